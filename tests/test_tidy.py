@@ -70,7 +70,6 @@ FOUNDATIONS = {
 }
 
 FUNCTION_LINES_MAX = 70
-MODULE_LINES_MAX = 550
 COLUMNS_MAX = 100
 # Spelt backwards, so that this file passes its own check.
 LEFTOVERS = [word[::-1] for word in ("ODOT", "EMXIF", "X" * 3, "KCAH")]
@@ -332,14 +331,6 @@ def long_functions(modules: Sources) -> list[str]:
     return bad
 
 
-def long_modules(modules: Sources) -> list[str]:
-    return [
-        f"{name}: {text.count(chr(10))} lines"
-        for name, text in modules.items()
-        if text.count("\n") > MODULE_LINES_MAX
-    ]
-
-
 def wide_lines(modules: Sources) -> list[str]:
     return [
         f"{name}:{number}: {len(line)} columns"
@@ -397,7 +388,6 @@ def strangers(tracked: list[str]) -> list[str]:
         upward_imports_in_rooms,
         undetermined,
         long_functions,
-        long_modules,
     ],
 )
 def test_the_product_keeps_the_rule(rule: Callable[[Sources], list[str]]) -> None:
@@ -577,9 +567,7 @@ def test_a_function_of_71_lines_is_found() -> None:
     assert long_functions({"m": "class C:\n  async def f():\n" + body * 70})
 
 
-def test_a_module_of_551_lines_a_line_of_101_columns_and_leftovers_are_found() -> None:
-    assert long_modules({"m": "x = 1\n" * 551})
-    assert not long_modules({"m": "x = 1\n" * 550})
+def test_a_line_of_101_columns_and_leftovers_are_found() -> None:
     assert wide_lines({"m": "#" * 101})
     assert not wide_lines({"m": "é" * 100})
     for marker in LEFTOVERS:

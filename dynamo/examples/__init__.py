@@ -8,6 +8,5 @@
     python -m dynamo.examples.shop         a shop on Flask, served by several processes
 
 `main(ring)` is the story that is told then; the class above it is what to take with you. Each
-says what it promises while nodes are down or the network is cut, and `tests/test_examples.py` has
-it keep that.
+states its guarantees during node failures and network partitions; `tests/examples` checks them.
 """

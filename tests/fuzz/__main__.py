@@ -7,9 +7,6 @@ import json
 import os
 import sys
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[1]))  # the ring in the hand, as the tests import it
 
 from .feeding import FOUND, Figures, feed
 from .targets import TARGETS

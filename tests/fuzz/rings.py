@@ -10,14 +10,14 @@ import random
 from typing import Any
 
 import msgspec
-from client_fakes import TAG, failed, ring_is
-from hand import Hand
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from tests.support.client_fakes import TAG, failed, ring_is
+from tests.support.hand import Hand
 
 from . import traffic
 from .mutation import bent

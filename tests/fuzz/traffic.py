@@ -6,12 +6,12 @@ from functools import cache
 from typing import Any
 
 import msgspec
-from hand import Hand
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.values import convergent as cv
 from dynamo.core.values.records import CHECK_BYTES
+from tests.support.hand import Hand
 
 Sent = tuple[str, str, Message]  # sender, "client" for all clients; receiver; message
 CONFIG = {"exchange_ms": 60, "gossip_ms": 50, "timeout_ms_max": 1_000}

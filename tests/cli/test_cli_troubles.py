@@ -1,0 +1,193 @@
+"""What the screens say of versions, of a second process under a node's name, and of a disk that is
+not mounted: on a ring that is made of its answers."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from typing import Any
+
+import pytest
+
+from dynamo.cli.common import exits
+from dynamo.cli.main import main
+from dynamo.core.version import VERSION
+from dynamo.server.admin import Denied
+from tests.support.fakering import FakeRing
+from tests.support.troubled_ring import TWIN, Troubled, run_twice
+
+Out = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def ring(monkeypatch: pytest.MonkeyPatch) -> Troubled:
+    ring = Troubled()
+    monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: ring)
+    monkeypatch.delenv("DYNAMO_URL", raising=False)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys, "stdin", io.StringIO(""))
+    return ring
+
+
+def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
+    """What a command says, on one line: where it is broken depends on the terminal."""
+    capsys.readouterr()
+    assert main(list(argv)) == code
+    out, err = capsys.readouterr()
+    assert max(map(len, out.splitlines())) <= 80
+    return " ".join((out + err).split())
+
+
+def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
+    capsys.readouterr()
+    assert main([*argv, "--json"]) == code
+    found: dict[str, Any] = json.loads(capsys.readouterr().out)
+    return found
+
+
+# --- versions -------------------------------------------------------------------------------------
+
+
+def test_a_ring_of_one_version_does_not_speak_of_it_but_to_scripts(
+    ring: Troubled, capsys: Out
+) -> None:
+    assert "ersion" not in said(capsys, "status")
+    assert {node["version"] for node in told(capsys, "status")["nodes"]} == {VERSION}
+    assert f"all 3 nodes that answer run {VERSION}" in said(capsys, "version")
+    assert said(capsys, "doctor").endswith("Nothing is wrong, as far as this tells.")
+
+
+def test_who_runs_what_is_said_where_nodes_differ(ring: Troubled, capsys: Out) -> None:
+    ring.says["n2"] = {}  # a node of the first release says nothing of it
+    ring.nodes["n3"].state = "down"
+    who = f"n2 runs 0.1.0; n1 runs {VERSION}"
+    assert f"Versions differ: {who}." in said(capsys, "status")
+    versions = {node["name"]: node["version"] for node in told(capsys, "status")["nodes"]}
+    assert versions == {"n1": VERSION, "n2": "0.1.0", "n3": None}
+    assert f"Ring shop: {who}; n3: no answer" in said(capsys, "version")
+    assert told(capsys, "version")["nodes"] == versions
+    found = said(capsys, "doctor", code=exits.UNHEALTHY)
+    assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in found
+
+
+def test_a_mixed_ring_is_healthy_since_upgrades_wait_for_that(ring: Troubled, capsys: Out) -> None:
+    ring.says["n2"] = {}
+    assert told(capsys, "health")["healthy"] is True
+
+
+def test_two_builds_of_one_version_are_told_apart(ring: Troubled, capsys: Out) -> None:
+    ring.says["n2"] = {"version": VERSION, "build": "bb"}
+    who = f"n1 and n3 run {VERSION} (build aa); n2 runs {VERSION} (build bb)"
+    assert who in said(capsys, "status")
+
+
+def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> None:
+    monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:1")
+    found = told(capsys, "version")
+    assert found["nodes"] is None
+    assert (found["version"], found["format"], found["protocol"]) == (VERSION, 1, 1)
+
+
+def test_nodes_that_ask_for_a_key_do_not_keep_the_version_back(
+    ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    def denied(*_: Any) -> Any:
+        raise Denied("this ring has keys")
+
+    monkeypatch.setattr(ring, "ring", denied)
+    found = said(capsys, "version")
+    assert found.startswith(f"dynamo {VERSION}")
+    assert "this ring has keys" in found
+
+
+# --- a second process under a node's name ---------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("alone", "fix"),
+    [
+        (20, f"20 keys have writes that only it took: dynamo aside --url dynamo://{TWIN} > "
+             f"taken.jsonl, dynamo import taken.jsonl; then stop the one at {TWIN}"),
+        (1, "1 key has a write that only it took"),
+        (0, f"stop the one at {TWIN}; it has taken no write alone"),
+        (None, f"stop the one at {TWIN}, and look at its directory before you delete it"),
+    ],
+)  # fmt: skip
+def test_a_node_that_runs_twice_is_named_with_both_addresses(
+    alone: int | None, fix: str, ring: Troubled, capsys: Out
+) -> None:
+    run_twice(ring, alone)
+    what = f"n3 runs twice: the ring works with the one at 127.0.0.1:7003, and the one at {TWIN}"
+    for argv, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
+        found = said(capsys, argv, code=code)
+        assert f"{what} serves nobody" in found
+        assert fix in found
+    assert what in said(capsys, "health", code=exits.UNHEALTHY)
+    assert told(capsys, "status")["duplicates"] == [
+        {"name": "n3", "member": "127.0.0.1:7003", "address": TWIN, "taken_alone": alone}
+    ]
+
+
+@pytest.mark.parametrize("twin_is_member", [False, True])
+def test_asked_itself_it_is_said_first_that_it_is_not_the_node(
+    twin_is_member: bool, ring: Troubled, capsys: Out
+) -> None:
+    run_twice(ring, 20)
+    ring.says["n1"].pop("duplicates")  # nobody else has noticed
+    ring.twin_is_member = twin_is_member
+    found = said(capsys, "status", "--url", f"dynamo://{TWIN}")
+    assert found.startswith(
+        f"{TWIN} IS NOT n3: it calls itself so, and the ring works with n3 at 127.0.0.1:7003."
+    )
+    assert "20 keys have writes that only it took" in found
+    nodes = told(capsys, "status", "--url", f"dynamo://{TWIN}")["nodes"]
+    assert [node["address"] for node in nodes] == [
+        f"127.0.0.1:{port}" for port in (7001, 7002, 7003)
+    ]
+
+
+# --- a disk that is not mounted -------------------------------------------------------------------
+
+
+def test_a_node_that_lacks_its_data_is_named_until_that_is_over(
+    ring: Troubled, capsys: Out
+) -> None:
+    ring.says["n2"] |= {"began_empty": True}
+    sentence = (
+        "n2 began with an empty data directory, and the ring knows it as a node with data: if its "
+        "disk is merely not mounted, stop it, mount the disk and start it again; the other nodes "
+        "refill it otherwise"
+    )
+    assert sentence in said(capsys, "status")
+    found = said(capsys, "doctor", code=exits.UNHEALTHY)
+    assert "n2 began with an empty data directory" in found
+    assert "Fix: if its disk is merely not mounted, stop it" in found
+    assert told(capsys, "health")["healthy"] is True, (
+        "a disk that was replaced keeps nobody waiting"
+    )
+    ring.says["n2"]["began_empty"] = False
+    assert "empty" not in said(capsys, "status")
+
+
+# --- tables ---------------------------------------------------------------------------------------
+
+
+def test_n10_stands_behind_n2(monkeypatch: pytest.MonkeyPatch, ring: Troubled, capsys: Out) -> None:
+    many = FakeRing({f"n{number}": "" for number in range(1, 12)})
+    monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: many)
+    names = [node["name"] for node in told(capsys, "status")["nodes"]]
+    assert names == [f"n{number}" for number in range(1, 12)]
+
+
+def test_hints_begin_with_their_totals(
+    ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    for homes, total in (
+        (("n3", "n3"), "14 hints wait (4.0 KiB) for n3."),
+        (("n3", "n10"), "14 hints wait (4.0 KiB): 7 for n3 and 7 for n10."),
+    ):
+        owed = [{"home": home, "count": 7, "bytes": 2048, "oldest_wall_ms": 0} for home in homes]
+        answers = {"n1": {"hints": owed[:1]}, "n2": {"hints": owed[1:]}, "n3": {"hints": []}}
+        monkeypatch.setattr(ring, "_hints", answers.__getitem__)
+        assert said(capsys, "hints").startswith(total)

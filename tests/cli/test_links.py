@@ -1,0 +1,530 @@
+"""Nodes and links that are ill and not dead: what probes tell of them, what people are shown, and
+when it is called a fault."""
+
+from __future__ import annotations
+
+import errno
+import io
+import json
+import random
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import pytest
+
+from dynamo.cli.common import exits
+from dynamo.cli.common.shared import Ring
+from dynamo.cli.common.survey import Survey
+from dynamo.cli.main import main
+from dynamo.cli.watch.findings import Facts
+from dynamo.cli.watch.linkchecks import speed
+from dynamo.cli.watch.membership import Membership
+from dynamo.cli.watch.nodechecks import links, nodes
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.links import ANSWERS, PACE_MS, PROBES, RESENT_MS, Links
+from dynamo.embedded.ring import local
+from dynamo.server.admin import Admin
+from dynamo.server.config import Address
+from dynamo.server.figures import NAMED_MAX, _links
+from dynamo.server.knocking import NAMELESS, OPEN, REFUSED, SILENT, knock
+from tests.support.fakering import FakeRing
+from tests.support.hand import Hand
+
+Out = pytest.CaptureFixture[str]
+
+
+# --- what a node remembers ------------------------------------------------------------------------
+
+
+class Probing:
+    """One peer that is probed once a second."""
+
+    def __init__(self) -> None:
+        self.links = Links()
+        self.now = 0
+
+    def probe(self, *took_ms: int | None) -> list[int]:
+        for ms in took_ms:
+            self.now += 1_000
+            self.links.sent("n2", self.now, self.now)
+            if ms is not None:
+                self.links.answered("n2", self.now, self.now + ms)
+        return self.links.told()["n2"]
+
+
+def test_a_record_tells_the_usual_round_trip_and_the_least() -> None:
+    probing = Probing()
+    assert probing.probe(None) == [-1, -1, 0, 0, 0, -1], "nothing is known of a probe under way"
+    assert probing.probe(7, 3, 90) == [7, 3, 4, 1, 0, 3]
+    assert probing.probe(*[2] * ANSWERS) == [2, 2, 14, 1, 0, 2], "what was before is over"
+    assert probing.probe(*[2] * PROBES) == [2, 2, PROBES, 0, 0, 2]
+
+
+def test_lost_are_probes_without_an_answer_and_those_that_tcp_sent_twice() -> None:
+    probing = Probing()
+    probing.probe(*[3] * 5)
+    assert probing.probe(None, 3, RESENT_MS + 3, 3, RESENT_MS + 2) == [3, 3, 10, 2, 0, 3]
+
+
+def test_an_outage_counts_once_and_is_seen_while_it_lasts() -> None:
+    probing = Probing()
+    probing.probe(*[3] * 9)
+    assert probing.probe(*[None] * 8) == [3, 3, 10, 1, 7, 3]
+    assert probing.probe(3) == [3, 3, 11, 1, 0, 3]
+
+
+def test_a_way_that_has_become_long_loses_nothing() -> None:
+    probing = Probing()
+    probing.probe(*[3] * ANSWERS)
+    assert probing.probe(*[400] * ANSWERS) == [400, 3, 15, 1, 0, 400]
+
+
+def test_other_answers_and_probes_in_quick_succession_are_passed_over() -> None:
+    probing = Probing()
+    probing.links.answered("n9", 1, 1)
+    probing.probe(5)
+    probing.links.answered("n2", 77, probing.now + 900)
+    probing.links.sent("n2", 78, probing.now + PACE_MS - 1)
+    probing.links.answered("n2", 78, probing.now + PACE_MS + 50)
+    assert probing.links.told()["n2"] == [5, 5, 1, 0, 0, 5]
+
+
+def test_a_node_that_was_stopped_does_not_count_what_was_under_way() -> None:
+    probing = Probing()
+    probing.probe(5, None)
+    probing.links.paused()
+    assert probing.probe(5) == [5, 5, 2, 0, 0, 5]
+
+
+def test_a_node_tells_how_late_it_comes() -> None:
+    links = Links()
+    assert links.late_ms() == 0
+    for late_ms in [0, 0, 0, 0, 0, 90, 110, 130]:
+        links.woke(late_ms)
+    assert links.late_ms() == 110
+
+
+def test_real_nodes_measure_each_other() -> None:
+    hand = Hand(probe_ms=600, probe_timeout_ms=200, suspicion_ms=2_000)
+    hand.hold = lambda src, dst, message: dst == "n3" and isinstance(message, (m.Ping, m.Pong))
+    for _ in range(400):  # what n3 gets of it waits up to 31 ms
+        hand.run(31)
+        hand.flying, hand.held = hand.flying + hand.held, []
+    told = hand.nodes["n1"].inspection.status()["links"]
+    assert told["n2"][:2] == [2, 2]
+    assert 8 <= told["n3"][0] <= 33
+    assert all(each[2] > 15 and each[3] == 0 for each in told.values())
+    hand.kill("n3")
+    hand.run(3_000)
+    assert hand.nodes["n1"].inspection.status()["links"]["n3"][4] >= 3
+
+
+def test_figures_name_few_peers() -> None:
+    def families(count: int) -> dict[str, Any]:
+        names = [f"n{at}" for at in range(count)]
+        links = {name: [at, 0, 30, 3, 0, at] for at, name in enumerate(names)}
+        status = {"links": links, "peers": dict.fromkeys(names, "up"), "late_ms": 20}
+        status["peers"]["n0"] = "down"
+        return {name: samples for name, _, _, samples in _links(status)}
+
+    few = families(3)
+    assert few["dynamo_probe_round_trip_seconds"] == [
+        [{"peer": "n1"}, 0.001],
+        [{"peer": "n2"}, 0.002],
+    ]
+    assert few["dynamo_probes_lost_ratio"][0] == [{"peer": "n1"}, 0.1]
+    assert few["dynamo_late_seconds"] == [[{}, 0.02]]
+    many = families(NAMED_MAX + 2)
+    assert many["dynamo_probe_round_trip_seconds"] == [[{"peer": "others"}, 0.021]]
+
+
+# --- what is a fault ------------------------------------------------------------------------------
+
+Told = dict[str, dict[str, Any]]
+
+
+def answers(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Told:
+    """What nodes answer that are all well."""
+    names = [f"n{at + 1}" for at in range(count)]
+    return {
+        one: {
+            "peers": {other: "up" for other in names if other != one},
+            "links": {other: [usual_ms(), 1, 30, 0, 0, 1] for other in names if other != one},
+            "late_ms": 1,
+        }
+        for one in names
+    }
+
+
+def survey_of(told: Told) -> Survey:
+    nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(told, 1)}
+    return Survey(Ring("shop", 1, 3, 8, 0, 0, nodes, [tuple(nodes)[:3]] * 8), told)
+
+
+def found(told: Told) -> list[str]:
+    return [each.what for each in speed(Facts(survey_of(told), Membership({}, {}, [])))]
+
+
+def stopped_in_turns(rng: random.Random, runs_ms: int, stands_ms: int) -> list[int]:
+    """The record of a node that runs for a while and then stands still, all the time."""
+    probing = Probing()
+    for _ in range(PROBES):
+        at = rng.randrange(runs_ms + stands_ms)
+        probing.probe(1 + max(0, at - runs_ms))
+    return probing.links.told()["n2"]
+
+
+@pytest.mark.parametrize("count", [2, 3, 5, 14])
+def test_a_node_that_stands_still_in_turns_is_named(count: int) -> None:
+    rng, seen = random.Random(count), 0
+    for _ in range(100):
+        told = answers(count)
+        told["n2"]["late_ms"] = 120
+        for name in told.keys() - {"n2"}:
+            told[name]["links"]["n2"] = stopped_in_turns(rng, 40, 250)
+        what = found(told)
+        assert what in ([], ["n2 is slow: its process stands still again and again"])
+        seen += len(what)
+    assert seen >= 90
+
+
+@pytest.mark.parametrize("count", [2, 3, 5, 14])
+@pytest.mark.parametrize("busy_ms", [(40, 90, 180), (5, 30, 115)])
+def test_a_ring_under_load_is_well(count: int, busy_ms: tuple[int, int, int]) -> None:
+    """As measured with five nodes on two cores: most is asked of n2, and it answers last."""
+    rng = random.Random(count)
+    least_ms, usual_ms, most_ms = busy_ms
+    for _ in range(100):
+        told = answers(count)
+        for answer in told.values():
+            answer["late_ms"] = rng.randrange(5, 45)
+            for other in answer["links"]:
+                ms = rng.randrange(least_ms, usual_ms)
+                if other == "n2":
+                    ms = rng.randrange(usual_ms, most_ms)
+                answer["links"][other] = [ms, 1, 30, rng.randrange(3), 0, rng.randrange(1, 30)]
+        assert found(told) == []
+
+
+def test_distance_is_no_fault() -> None:
+    told = answers(5)
+    for name in ("n1", "n2", "n3"):
+        for far in ("n4", "n5"):
+            told[name]["links"][far] = told[far]["links"][name] = [182, 180, 30, 0, 0, 182]
+    assert found(told) == []
+
+
+def test_a_far_node_whose_network_became_slow_is_named() -> None:
+    told = answers(5)
+    for name in ("n1", "n2", "n3", "n4"):
+        told[name]["links"]["n5"] = told["n5"]["links"][name] = [280, 80, 30, 0, 0, 280]
+    assert found(told) == [
+        "n5 is slow, whoever asks it: its answers take long, or are lost on the way"
+    ]
+
+
+@pytest.mark.parametrize("count", [2, 3, 5])
+@pytest.mark.parametrize(
+    ("link", "word"),
+    [([250, 240, 30, 0, 0, 250], "is slow"), ([1, 1, 30, 6, 0, 1], "loses messages")],
+)
+def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], word: str) -> None:
+    told = answers(count)
+    told["n1"]["links"]["n2"] = told["n2"]["links"]["n1"] = link
+    if count == 2:
+        link = [250, 1, 30, 0, 0, 250] if word == "is slow" else link
+        told["n1"]["links"]["n2"] = told["n2"]["links"]["n1"] = link
+    what = found(told)
+    beside = ", and other nodes reach both well" if count > 2 else ""
+    assert what == [f"the link between n1 and n2 {word}{beside}"]
+
+
+@pytest.mark.parametrize("state", ["up", "suspect"])
+def test_a_link_on_which_hardly_anything_gets_through_is_named_all_the_time(state: str) -> None:
+    """TCP waits longer after each loss, so that at times there is no answer at all."""
+    told = answers(5)
+    for one, other in (("n1", "n3"), ("n3", "n1")):
+        told[one]["links"][other][4] = 6
+        told[one]["peers"][other] = state
+    assert found(told) == [
+        "the link between n1 and n3 loses messages, and other nodes reach both well"
+    ]
+
+
+def test_a_record_that_is_short_is_no_evidence() -> None:
+    told = answers(3)
+    for name in ("n1", "n3"):
+        told[name]["links"]["n2"] = [250, 1, 14, 4, 0, 250]
+    assert found(told) == []
+
+
+def test_a_link_that_is_broken_one_way_is_named() -> None:
+    """One hears the other, which hears nothing: neither gets an answer."""
+    told = answers(5)
+    told["n1"]["links"]["n3"][4] = told["n3"]["links"]["n1"][4] = 9
+    told["n3"]["peers"]["n1"] = "down"
+    facts = Facts(survey_of(told), Membership({}, {}, []))
+    (finding,) = links(facts)
+    assert finding.what.startswith("n1 and n3 do not reach each other")
+    told["n1"]["links"]["n3"][4] = 0  # n3 has just been started, and has yet to hear of n1
+    assert not [*links(facts)]
+
+
+def test_nodes_of_an_older_version_tell_nothing() -> None:
+    told = answers(3)
+    for answer in told.values():
+        del answer["links"], answer["late_ms"]
+    assert found(told) == []
+
+
+# --- the screen -----------------------------------------------------------------------------------
+
+
+class Measured(FakeRing):
+    """Its nodes tell of their links; `odd` are those that are not as the others."""
+
+    def __init__(self, names: list[str]) -> None:
+        super().__init__(dict.fromkeys(names, ""))
+        self.odd: dict[tuple[str, str], list[int]] = {}
+
+    def _status(self, name: str) -> dict[str, Any]:
+        others = [other for other in self.nodes if other != name]
+        told = {other: self.odd.get((name, other), [2, 0, 30, 0, 0, 2]) for other in others}
+        return super()._status(name) | {"links": told, "late_ms": 1}
+
+
+Show = Callable[..., tuple[Measured, Callable[..., str]]]
+
+
+@pytest.fixture
+def show(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Show:
+    def made(*names: str) -> tuple[Measured, Callable[..., str]]:
+        ring = Measured([*names])
+        monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: ring)
+        monkeypatch.delenv("DYNAMO_URL", raising=False)
+        monkeypatch.setenv("COLUMNS", "80")
+        monkeypatch.setattr(sys, "stdin", io.StringIO(""))
+
+        def said(*argv: str, code: int = exits.OK) -> str:
+            capsys.readouterr()
+            assert main([*argv]) == code
+            out, err = capsys.readouterr()
+            assert "--json" in argv or max(map(len, out.splitlines()), default=0) <= 80
+            return out if code == exits.OK else out + err
+
+        return ring, said
+
+    return made
+
+
+def test_the_matrix_has_a_cell_for_each_way(show: Show) -> None:
+    ring, said = show("n1", "n2", "n3", "n4", "n5")
+    ring.odd = {
+        ("n1", "n2"): [0, 0, 30, 0, 0, 0],
+        ("n1", "n4"): [1, 0, 30, 6, 0, 1],
+        ("n2", "n3"): [120, 0, 30, 0, 0, 120],
+        ("n3", "n1"): [2, 0, 30, 1, 12, 2],
+        ("n4", "n1"): [-1, -1, 0, 0, 0, -1],
+    }
+    ring.nodes["n5"].state = "down"
+    text = said("links")
+    assert [line.split() for line in text.splitlines()[:6]] == [
+        ["n1", "n2", "n3", "n4", "n5"],
+        ["n1", "-", "<1", "2", "lost", "20", "%", "down"],
+        ["n2", "2", "-", "120", "2", "down"],
+        ["n3", "silent", "2", "-", "2", "down"],
+        ["n4", "?", "2", "2", "-", "down"],
+        ["n5", "?", "?", "?", "?", "-"],
+    ]
+    assert "Round trips of probes in ms, from row to column." in text
+
+
+def test_three_nodes_need_no_more_than_a_table(show: Show) -> None:
+    _, said = show("n1", "n2", "n3")
+    assert said("links") == (
+        "    n1  n2  n3\nn1   -   2   2\nn2   2   -   2\nn3   2   2   -\n\n"
+        "Round trips of probes in ms, from row to column.\n"
+    )
+
+
+def test_fourteen_nodes_fit_and_long_names_are_numbered(show: Show) -> None:
+    _, said = show(*(f"n{at}" for at in range(1, 15)))
+    assert said("links").count("n14") == 2
+    names = [f"storage-eu-west-1a.example-{at}" for at in range(1, 15)]
+    ring, said = show(*names)
+    ring.odd[names[2], names[0]] = ring.odd[names[0], names[2]] = [1, 0, 30, 6, 0, 1]
+    text = said("links")
+    rows = [line for line in text.splitlines() if "example-14" in line]
+    assert all(line.startswith("14 storage-eu") for line in rows)
+    assert sum(line.split().count("2") for line in rows) == 13, "in blocks, each column once"
+    assert f"the link between {names[0]} and {names[2]} loses messages" in " ".join(text.split())
+
+
+def test_one_node_is_shown_both_ways(show: Show) -> None:
+    ring, said = show("n1", "n2", "n3")
+    ring.odd["n1", "n2"] = [33, 0, 30, 0, 0, 33]
+    lines = said("links", "n2").splitlines()
+    assert lines[0] == "n2 and the others"
+    assert [line.split() for line in lines[2:5]] == [
+        ["NODE", "TO", "IT", "FROM", "IT"],
+        ["n1", "33", "2"],
+        ["n3", "2", "2"],
+    ]
+    assert "there is no member 'n9'" in said("links", "n9", code=exits.REFUSED)
+
+
+def test_of_a_large_ring_those_are_shown_that_stand_out(show: Show) -> None:
+    ring, said = show(*(f"n{at}" for at in range(1, 41)))
+    text = said("links")
+    assert text.startswith("No node stands out; the usual round trip is 2 ms.")
+    ring.nodes["n7"].state = "down"
+    ring.odd["n3", "n30"] = ring.odd["n30", "n3"] = [90, 0, 30, 0, 0, 90]
+    lines = said("links").splitlines()
+    assert [line.split() for line in lines[:3]] == [
+        ["n3", "n30"],
+        ["n3", "-", "90"],
+        ["n30", "90", "-"],
+    ]
+    assert "n7 is down." in lines
+    assert "2 of 39 nodes stand out" in " ".join(lines)
+
+
+def test_scripts_get_every_link_and_the_findings(show: Show) -> None:
+    ring, said = show("n1", "n2", "n3")
+    for name in ("n1", "n3"):
+        ring.odd[name, "n2"] = [110, 1, 30, 0, 0, 110]
+    told = json.loads(said("links", "--json"))
+    assert told["links"][0] == {
+        "from": "n1", "to": "n2", "state": "up",
+        "ms": 110, "least_ms": 1, "probes": 30, "lost": 0, "unanswered": 0, "lately_ms": 110,
+    }  # fmt: skip
+    assert len(told["links"]) == 6
+    assert [finding["what"][:10] for finding in told["findings"]] == ["n2 is slow"]
+
+
+# --- why a node is down ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("knock", "why", "fix"),
+    [
+        (REFUSED, "its machine is there, and its process does not run", "start it: dynamo node"),
+        (SILENT, "its machine does not answer", "ping 127.0.0.1"),
+        (OPEN, "its process is there and answers nothing", "look at its log"),
+        (NAMELESS, "its host name does not exist here", "name service"),
+    ],
+)
+def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
+    knock: str, why: str, fix: str, show: Show
+) -> None:
+    ring, said = show("n1", "n2", "n3")
+    ring.nodes["n3"].state = "down"
+    assert "n3 is down; all keys" in " ".join(said("status").split()), "no reason, no word of it"
+    ring.knocks["n3"] = knock
+    for argv in (["status"], ["health"]):
+        text = " ".join(said(*argv, code=exits.UNHEALTHY if argv == ["health"] else 0).split())
+        assert f"n3 is down: {why}" in text
+    (finding,) = json.loads(said("status", "--json"))["findings"]
+    assert why in finding["what"]
+    assert fix in finding["fix"]
+
+
+def test_of_several_that_are_down_each_has_its_reason(show: Show) -> None:
+    ring, said = show("n1", "n2", "n3", "n4", "n5")
+    ring.nodes["n4"].state = ring.nodes["n5"].state = "down"
+    ring.knocks = {"n4": OPEN, "n5": SILENT}
+    told = json.loads(said("status", "--json"))
+    assert [text[:30] for text in told["problems"][:2]] == [
+        "n4: its process is there and a",
+        "n5: its machine does not answe",
+    ]
+    assert told["findings"][0]["fix"].startswith("bring back the machines of n5")
+    assert "end the processes of n4, which hang" in told["findings"][0]["fix"]
+
+
+def test_a_node_that_only_this_machine_does_not_reach_is_not_called_dead() -> None:
+    told = answers(5)
+    del told["n5"]
+    found = survey_of(answers(5))._replace(answers=told, knocks={"n5": SILENT})
+    (finding,) = nodes(Facts(found, Membership({}, {}, [])))
+    assert finding.told == (
+        "n5 does not answer: it cannot be reached from here, and other nodes reach it"
+    )
+    assert "between this machine and 127.0.0.1:5" in finding.fix
+    (finding,) = nodes(Facts(found._replace(knocks={"n5": OPEN}), Membership({}, {}, [])))
+    assert finding.why == "other nodes hear it, and it was too slow for this command"
+
+
+@contextmanager
+def listening(backlog: int) -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0), backlog=backlog) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+def test_a_connection_tells_who_is_there() -> None:
+    with ExitStack() as opened:
+        there = opened.enter_context(listening(5))
+        full = opened.enter_context(listening(0))  # drops what comes next, as a firewall does
+        with listening(1) as gone:
+            pass
+        host, _, port = full.partition(":")
+        for _ in range(3):
+            filler = opened.enter_context(socket.socket())
+            filler.setblocking(False)
+            assert filler.connect_ex((host, int(port))) in (0, errno.EINPROGRESS)
+        began = time.monotonic()
+        found = knock({"a": there, "b": gone, "c": full}, 0.2)
+        assert time.monotonic() - began < 2
+    assert found == {"a": OPEN, "b": REFUSED, "c": SILENT}
+
+
+# --- real nodes -----------------------------------------------------------------------------------
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+def test_a_ring_names_what_is_ill_and_is_well_soon_after(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    def told() -> str:
+        capsys.readouterr()
+        main(["status", "--json"])
+        return str(json.loads(capsys.readouterr().out)["findings"])
+
+    def await_told(word: str, meanwhile: Callable[[], None]) -> None:
+        deadline, look = time.monotonic() + 40, 0.0
+        while True:
+            meanwhile()
+            if time.monotonic() >= look:
+                findings = told()
+                if word in findings or (not word and findings == "[]"):
+                    return
+                assert time.monotonic() < deadline, findings
+                look = time.monotonic() + 1
+
+    with local(nodes=3) as ring:
+        monkeypatch.setenv("DYNAMO_URL", ring.url_of("n1"))
+        sick = ring._process("n2")
+
+        def stumble() -> None:
+            sick.pause()
+            time.sleep(0.25)
+            sick.resume()
+            time.sleep(0.04)
+
+        await_told("n2 is slow", stumble)
+        await_told("", lambda: time.sleep(0.2))
+        places = {name: ring._process(name).client for name in ring.nodes}
+        Admin().faults({"n1": ["n3"], "n3": ["n1"]}, places, 5)
+        await_told("n1 and n3 do not reach each other, and other nodes", lambda: time.sleep(0.2))
+        Admin().faults({}, places, 5)
+        await_told("", lambda: time.sleep(0.2))
+        sick.pause()
+        await_told("its process is there and answers nothing", lambda: time.sleep(0.2))
+        sick.resume()
+        ring.kill("n2")
+        await_told("its process does not run", lambda: time.sleep(0.2))

@@ -1,0 +1,110 @@
+"""`dynamo repair` on real nodes whose records were damaged below their own checksums."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dynamo.cli.common import exits
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring as rings
+from dynamo.embedded.ring import Ring, local
+from dynamo.server.config import load
+from dynamo.storage import open_store
+from tests.support.commands import run_json, run_text
+
+pytestmark = pytest.mark.net
+
+Out = pytest.CaptureFixture[str]
+PARTITIONS = 16
+
+
+def damage(ring: Ring, name: str, key: str) -> bool:
+    """Flip a bit in the record that a stopped node has of a key; False if it has none."""
+    made = load(ring.path / name / "node.toml", {})
+    store = open_store(made.data_dir, made.durability, made.label, made.name)
+    skey = rings.storage_key(rings.full_key(b"default", key.encode()), PARTITIONS)
+    record = store.get(OBJECTS, skey)
+    if record is not None:
+        store.put(OBJECTS, skey, record[:-1] + bytes([record[-1] ^ 1]))
+    store.close()
+    return record is not None
+
+
+@pytest.fixture
+def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
+    with local(nodes=4, path=tmp_path / "ring", partitions=PARTITIONS) as made:
+        monkeypatch.setenv("DYNAMO_URL", made.url)
+        with made.client() as kv:
+            for i in range(30):
+                kv.put(f"k{i}", i)
+        yield made
+
+
+@pytest.mark.thorough
+def test_rot_is_found_by_reading_and_healed(ring: Ring, capsys: Out) -> None:
+    told = run_json(capsys, "repair")
+    assert (told["arcs"], told["differing"], told["lost"]) == (PARTITIONS, [], [])
+    ring.stop("n2")
+    rotten = sum(damage(ring, "n2", f"k{i}") for i in range(5))
+    ring.start("n2")
+    assert run_json(capsys, "repair", "--read")["rows_brought"] >= rotten > 0
+    told = run_json(capsys, "repair", "status")
+    assert told["lost"] == []
+    assert {node["node"]: node["scrub"]["found"] for node in told["nodes"]} == {
+        name: rotten if name == "n2" else 0 for name in ring.nodes
+    }
+    rows = [line.split() for line in run_text(capsys, "repair", "status")[0].splitlines()]
+    assert [row[:2] for row in rows[1:5]] == [[name, "on"] for name in ring.nodes]
+    assert run_json(capsys, "repair", "--dry-run")["differing"] == []
+    assert run_json(capsys, "repair", "pause")["nodes"] == ring.nodes
+    assert all(x["scrub"]["paused"] for x in run_json(capsys, "repair", "status")["nodes"])
+    assert run_json(capsys, "repair", "resume")["missing"] == []
+    for change in (["--rate", "2"], ["resume", "--rate", "3"]):
+        run_json(capsys, "repair", *change)
+        told = run_json(capsys, "repair", "status")
+        assert [x["rate_bytes_per_s"] for x in told["nodes"]] == [int(change[-1]) << 20] * 4
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "words",
+    ["status --rate 2", "pause --node n1", "resume --read", "--dry-run --rate 2"],
+)
+def test_an_option_that_would_do_nothing_is_refused(ring: Ring, words: str, capsys: Out) -> None:
+    """It was ignored, and whoever slowed repair down that way found out when it was too late."""
+    _, error = run_text(capsys, "repair", *words.split(), code=exits.USAGE)
+    assert "would do nothing" in error
+
+
+def test_what_is_refused_does_not_change_the_rate(ring: Ring, capsys: Out) -> None:
+    def rates() -> list[int]:
+        return [x["rate_bytes_per_s"] for x in run_json(capsys, "repair", "status")["nodes"]]
+
+    before = rates()
+    run_text(capsys, "repair", "--node", "n9", "--rate", "7", code=exits.REFUSED)
+    assert rates() == before
+
+
+@pytest.mark.thorough
+def test_a_key_without_a_good_copy_is_named_and_not_called_absent(
+    ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ring.nodes:
+        ring.stop(name)
+    assert sum(damage(ring, name, "k3") for name in ring.nodes) == 3
+    path = ring.path
+    ring.close()
+    with local(nodes=4, path=path, partitions=PARTITIONS) as again:
+        monkeypatch.setenv("DYNAMO_URL", again.url)
+        lost = run_json(capsys, "repair", "--read", code=exits.UNHEALTHY)["lost"]
+        assert lost == [{"bucket": "default", "key": "k3"}]
+        out, _ = run_text(capsys, "repair", "status", code=exits.UNHEALTHY)
+        assert "1 key without a good copy" in " ".join(out.split())
+        run_text(capsys, "get", "k3", "--timeout", "500ms", code=exits.UNKNOWN)
+        assert "no good copy" in run_text(capsys, "explain", "k3", code=exits.ABSENT)[0]
+        run_text(capsys, "put", "k3", "anew")
+        assert run_text(capsys, "get", "k3")[0] == "anew\n"
+        assert run_json(capsys, "repair")["lost"] == []

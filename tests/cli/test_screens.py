@@ -1,0 +1,132 @@
+"""Tables on a terminal of 80 columns, for a ring of 14 nodes with short names and long ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from rich.text import Text
+
+from dynamo.cli.common import exits, show
+from dynamo.cli.main import main
+from dynamo.core.version import VERSION
+from tests.support.fakering import FakeRing
+
+Out = pytest.CaptureFixture[str]
+
+LONG = [f"storage-eu-west-1{letter}" for letter in "abcd"]
+NAMES = [*(f"n{number}" for number in range(1, 11)), *LONG]
+DAY_MS = 86_400_000
+
+
+class Large(FakeRing):
+    """Much is stored, two nodes are down, and others keep hints for them."""
+
+    def __init__(self) -> None:
+        super().__init__(dict.fromkeys([*NAMES, "n11"], ""), outside=["n11"])
+        for name in ("n10", LONG[1]):
+            self.nodes[name].state = "down"
+            for other in ("n3", LONG[0]):
+                self.nodes[other].hints[name] = 120_400
+
+    def _status(self, name: str) -> dict[str, Any]:
+        deleted = {"keys": 0, "since_wall_ms": 0, "kept_by": {}}
+        more = {"keys": 1_812_204, "up_ms": 10 * DAY_MS, "version": VERSION, "build": "aa"}
+        return super()._status(name) | more | {"deleted": deleted}
+
+    def _metrics(self, name: str) -> dict[str, Any]:
+        return {"metrics": []}
+
+    def _hints(self, name: str) -> dict[str, Any]:
+        hints = self.nodes[name].hints.items()
+        told = [{"home": home, "count": count, "bytes": 400 * count} for home, count in hints]
+        return {"hints": told}
+
+    def _repair(self, name: str) -> dict[str, Any]:
+        scrub = {"rows": 1_204_332, "ago_ms": DAY_MS, "found": 3, "hurried": False}
+        told = {"paused": False, "pairs": [["n1", 0, 0, 1204, 0]], "lost": [], "scrub": scrub}
+        return told | {"oldest_ms": DAY_MS, "pulled": 1_204_332, "pushed": 99_120, "bytes": 1 << 26}
+
+
+@pytest.fixture(autouse=True)
+def ring(monkeypatch: pytest.MonkeyPatch) -> Large:
+    ring = Large()
+    monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: ring)
+    monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:7001")
+    monkeypatch.setenv("COLUMNS", "80")
+    return ring
+
+
+def screen(capsys: Out, command: str, code: int = exits.OK) -> list[str]:
+    capsys.readouterr()
+    assert main(command.split()) == code
+    lines = capsys.readouterr().out.splitlines()
+    assert max(map(len, lines)) <= 80
+    assert not any("…" in line for line in lines)
+    return lines
+
+
+def rows(lines: list[str]) -> list[list[str]]:
+    """The words of the lines that begin with a node."""
+    return [line.split() for line in lines if line.partition(" ")[0] in (*NAMES, "n11")]
+
+
+def test_status_keeps_names_addresses_and_hints_whole(capsys):
+    lines = screen(capsys, "status")
+    found = rows(lines)
+    assert [row[0] for row in found] == [*NAMES, "n11"]
+    assert [row[1] for row in found] == [f"127.0.0.1:{7001 + at}" for at in range(15)]
+    assert found[2][2:] == ["up", "1,812,204", "120,400", "→", "n10,"]
+    assert f"120,400 → {LONG[1]}" in " ".join(" ".join(lines).split())
+
+
+def test_repair_status_breaks_no_number(capsys):
+    found = rows(screen(capsys, "repair status"))
+    assert [row[0] for row in found] == NAMES
+    assert found[0] == ["n1", "on", "1d", "0h", "ago", "1,204", "1,204,332", "(66", "%)", "3"]
+
+
+@pytest.mark.parametrize("command", ["gossip", "cluster plan"])
+def test_nodes_stand_in_the_order_in_which_people_count(capsys, command):
+    main(["cluster", "join", "n11"])
+    order = [row[0] for row in rows(screen(capsys, command))]
+    assert [name for name in order if name != "n11"] == NAMES
+
+
+def test_groups_that_know_different_things_are_in_that_order_too(ring, capsys):
+    for name in ("n10", "n2", "n9"):
+        ring.nodes[name].hash = "other"
+        ring.nodes[name].state = "up"
+    told = " ".join(" ".join(screen(capsys, "status")).split())
+    assert f"not all agree: n1 n3 n4 n5 n6 n7 n8 {LONG[0]} {LONG[2]} {LONG[3]} | n2 n9 n10)" in told
+
+
+def test_ring_and_hints_keep_names_whole(capsys):
+    for command in ("ring", "hints"):
+        words = " ".join(screen(capsys, command)).split()
+        assert {"n10", LONG[1]} <= {*words}
+
+
+def test_a_table_spares_columns_before_it_cuts_words(monkeypatch):
+    def drawn(columns: int) -> str:
+        monkeypatch.setenv("COLUMNS", str(columns))
+        made = show.table(["NODE", ">KEYS", "HOLDS"], [["n1", "1,000", "a b, c d"]], ["KEYS"])
+        return "\n".join(line.rstrip() for line in lines_of(made))
+
+    assert drawn(40) == "NODE   KEYS  HOLDS\nn1    1,000  a b, c d"
+    assert drawn(18) == "NODE   KEYS  HOLDS\nn1    1,000  a b,\n             c d"
+    assert drawn(15) == "NODE  HOLDS\nn1    a b, c d"
+
+
+def lines_of(table: object) -> list[str]:
+    out = show.console()
+    with out.capture() as captured:
+        out.print(table)
+    return captured.get().splitlines()
+
+
+def test_styles_stay_where_a_list_is_broken(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "6")
+    cell = Text("n1 a, ").append("n2 b", "bold")
+    lines = lines_of(show.table(["X"], [[cell]]))
+    assert [line.rstrip() for line in lines] == ["X", "n1 a,", "n2 b"]

@@ -1,0 +1,98 @@
+"""What a client counts, and tells Prometheus."""
+
+from __future__ import annotations
+
+import json
+import logging
+import random
+
+import pytest
+
+import dynamo
+from dynamo.client.protocol.figures import ANSWER_BITS, TOOK_MAX, Figures
+from dynamo.core.base import messages as m
+from dynamo.testing import FakeClient, Ring
+from tests.support.client_fakes import FakeRing
+
+
+def test_each_outcome_is_counted_under_its_name() -> None:
+    with Ring(nodes=3) as ring:
+        kv = ring.client(merge=dynamo.merge.union)
+        kv.put("k", ["a"], context=None)
+        kv.put("k", ["b"], context=None)
+        assert sorted(kv["k"]) == ["a", "b"]  # written back: a third put
+        with pytest.raises(dynamo.ConfigurationError):
+            kv.get("k", r=4)
+        ring.client().put("k", ["c"])  # another client's, over what it has not seen
+        ring.kill("n2")
+        with pytest.raises(dynamo.OperationError):
+            kv.put("k", ["d"], w=3, sloppy=False, timeout=0.2)
+        found = kv.metrics()
+        assert found["requests"]["get"] == {"ok": 1, "ConfigurationError": 1}
+        assert found["requests"]["put"].pop("ok") == 3
+        assert sum(found["requests"]["put"].values()) == 1
+        assert (found["merges"], found["conflicts"], found["in_flight"]) == (1, 0, 0)
+        assert found["latency"]["put"]["count"] == 3
+        assert list(found["nodes"]) == ["n1", "n2", "n3"]
+        assert json.loads(json.dumps(found)) == found
+
+
+def test_quantiles_buckets_and_the_sum_are_those_of_the_answers() -> None:
+    kv = FakeClient()
+    for ms in (3, 3, 3, 700):
+        kv.slow(ms / 1000, times=1)
+        kv.get("k")
+    kv.time_out("k", applied=True)
+    with pytest.raises(dynamo.QuorumTimeout):
+        kv.put("k", 1)
+    found = kv.metrics()
+    spans = found["latency"]["get"]
+    assert (spans["p50"], spans["p99"], spans["max"]) == (0.004, 0.701, 0.701)
+    assert spans["sum"] == pytest.approx(0.713)
+    assert [count for _, count in spans["buckets"]] == [0, 0, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4]
+    assert (found["requests"]["put"]["QuorumTimeout"], found["maybe_applied"]) == (1, 1)
+    assert found["latency"]["put"]["count"] == 0
+
+
+def test_what_is_remembered_of_long_times_has_a_limit_and_no_figure_falls() -> None:
+    figures, rng = Figures(), random.Random(1)
+    for ms in [*range(5_000), *[rng.randrange(20_000) for _ in range(5_000)]]:
+        figures.took[ms << ANSWER_BITS | m.NUMBERS[m.GetOk]] += 1
+    before = figures.metrics(None)["latency"]["get"]
+    assert figures.thin() is figures.took
+    after = figures.metrics(None)["latency"]["get"]
+    assert len(figures.took) < TOOK_MAX / 4
+    for name in ("count", "sum", "buckets"):
+        assert after[name] == before[name]
+    for name in ("p50", "p99", "max"):
+        assert after[name] == pytest.approx(before[name], rel=0.04)
+
+
+def test_prometheus_gets_every_figure_of_every_client() -> None:
+    prometheus = pytest.importorskip("prometheus_client")
+    registry = prometheus.CollectorRegistry()
+    with Ring(nodes=3) as ring:
+        shop, other = ring.client(), FakeClient()
+        registry.register(dynamo.Collector(shop=shop, other=other))
+        shop["a"] = 1
+        text = prometheus.generate_latest(registry).decode()
+    for line in (
+        'dynamo_client_requests_total{client="shop",kind="put",outcome="ok"} 1.0',
+        'dynamo_client_request_seconds_count{client="other",kind="get"} 0.0',
+        'dynamo_client_retries_total{client="other"} 0.0',
+        'dynamo_client_node_avoided{client="shop",node="n3"} 0.0',
+    ):
+        assert line in text.splitlines()
+    told = {name.removeprefix("dynamo_client_") for name in shop.metrics()}
+    assert all(f"dynamo_client_{name}" in text for name in told - {"requests", "latency", "nodes"})
+    with pytest.raises(dynamo.ConfigurationError, match="shop=kv"):
+        dynamo.Collector()
+
+
+@pytest.mark.net
+def test_the_log_tells_of_nodes_and_of_the_ring(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "dynamo")
+    with FakeRing() as ring, dynamo.connect(ring.url) as kv:
+        kv["a"] = 1
+    assert "the ring fake, version 1: n1, n2, n3" in caplog.messages
+    assert any(text.endswith("can be reached") for text in caplog.messages)

@@ -1,0 +1,1242 @@
+"""The session alone: virtual time, answers made by hand, no sockets and no sleeps.
+
+Invariants S1-S4 are those of `dynamo/client/protocol/session.py`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import subprocess
+import sys
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo.client import errors
+from dynamo.client.calls.batch import BATCH_OPS, BATCH_OPS_MIN, GROWS_EVERY, stream
+from dynamo.client.options import Options
+from dynamo.client.protocol.budget import RETRIES
+from dynamo.client.protocol.engine import NO_TAG, Engine
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.routing import Node, Ring
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+from dynamo.core.cluster.ring import arc_of, full_key
+from dynamo.sim.promises.merging import doubled
+from tests.support.client_fakes import TAG, failed, ring_is
+
+MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns nothing
+A1, A2, A3, A4 = (f"{host}:{port}" for _, host, port in MEMBERS)
+KEY = full_key(b"default", b"cart")
+
+
+class Desk:
+    """A session at time `now`, with everything it sends collected by address."""
+
+    def __init__(
+        self,
+        *,
+        seeds: tuple[str, ...] = (A1,),
+        ring: bool = True,
+        direct: bool = False,
+        **options: Any,
+    ) -> None:
+        """`direct`: reads ask their owners at once. Else a node coordinates each, for the tests of
+        how one that is asked is replaced by another."""
+        self.session = Engine(seeds, random.Random(1), **options)
+        if not direct:
+            self.session._direct = SimpleNamespace(ask=lambda now_ms, op: False)
+        self.now = 1_000
+        self.refusing: list[str] = []  # addresses without a connection
+        if ring:
+            op = self.get()
+            (_, asked) = self.sent()[0]
+            self.session.handle(self.now, A1, [ring_is(asked.req, MEMBERS)], TAG)
+            (_, message) = self.sent()[0]
+            self.answer(A1, m.GetOk(message.req, b"", [], ["n1"]))
+            assert self.ended() == [op]
+
+    def put(self, timeout_ms: int = 900, **more: Any) -> Op:
+        tail = (more.pop("w", 0), more.pop("pw", 0), m.SLOPPY, 0, more.pop("value", b"v"))
+        op = Op(m.Put, more.pop("key", KEY), self.now + timeout_ms, tail, **more)
+        self.session.submit(self.now, op)
+        return op
+
+    def get(self, timeout_ms: int = 900, **more: Any) -> Op:
+        tail = (more.pop("r", 0), more.pop("pr", 0), m.SLOPPY)
+        op = Op(m.Get, more.pop("key", KEY), self.now + timeout_ms, tail, **more)
+        self.session.submit(self.now, op)
+        return op
+
+    def sent(self) -> list[tuple[str, Message]]:
+        """What goes out now, message by message."""
+        out: list[tuple[str, Message]] = []
+        while frames := self.session.outgoing(self.now):
+            for address, messages in frames:
+                if address in self.refusing:
+                    self.session.unsent(self.now, address, messages)
+                else:
+                    out += [(address, message) for message in messages]
+        return out
+
+    def answer(self, address: str, *messages: Message) -> None:
+        self.session.handle(self.now, address, messages)
+
+    def ended(self) -> list[Op]:
+        return self.session.take_completed()
+
+    def wait(self, ms: int) -> None:
+        """Let time pass in the steps that the session asks for."""
+        end = self.now + ms
+        while (due := self.session.next_due_ms()) <= end:
+            assert due > self.now, "a session never asks to be called at once, again and again"
+            self.now = due
+            self.session.tick(self.now)
+        self.now = end
+
+    def ok(self, message: Message) -> Message:
+        return m.PutOk(message.req, b"ctx", [], ["n1", "n2"], [], b"")
+
+
+# --- routing ----------------------------------------------------------------------------------
+
+
+def test_requests_go_to_the_first_owner_of_their_arc() -> None:
+    desk = Desk(ring=False)
+    owners = [[2, 1, 0], [0, 1, 2], [1, 2, 0], [3, 0, 1]] * 2
+    desk.get()
+    ring = ring_is(desk.sent()[0][1].req, MEMBERS, owners=owners)
+    desk.session.handle(desk.now, A1, [ring], TAG)
+    desk.sent()
+    for i in range(20):
+        key = full_key(b"default", b"key%d" % i)
+        desk.put(key=key)
+        (address, _), *others = desk.sent()
+        assert others == []
+        assert address == (A1, A2, A3, A4)[owners[arc_of(key, 8)][0]]
+
+
+def test_operations_wait_for_the_ring_and_then_go_out_together() -> None:
+    desk = Desk(ring=False)
+    desk.put()
+    desk.get()
+    (address, asked), *others = desk.sent()
+    assert (address, type(asked), others) == (A1, m.Ring, [])
+    desk.session.handle(desk.now, A1, [ring_is(asked.req, MEMBERS)], TAG)
+    frames = desk.session.outgoing(desk.now)
+    assert [(a, [type(x) for x in batch]) for a, batch in frames] == [(A1, [m.Put, m.Get])]
+
+
+def test_the_next_seed_is_asked_when_one_is_silent_or_refuses() -> None:
+    desk = Desk(seeds=(A1, A2, A3), ring=False)
+    desk.refusing = [A2]
+    desk.get()
+    assert [a for a, _ in desk.sent()] == [A1]
+    desk.wait(100)
+    assert desk.sent() == []  # A2 refused
+    desk.wait(1)
+    assert [a for a, _ in desk.sent()] == [A3]
+
+
+def test_the_tag_of_the_first_ring_is_pinned() -> None:
+    desk = Desk(ring=False)
+    desk.get()
+    req = desk.sent()[0][1].req
+    assert desk.session.tag == NO_TAG
+    frame = frames.encode_frame(TAG, "n1", 1, 5, [ring_is(req, MEMBERS)])
+    desk.session.receive(desk.now, A1, frame)
+    assert desk.session.tag == TAG
+    req = desk.sent()[0][1].req
+    foreign = frames.encode_frame(b"another!", "n1", 1, 5, [m.GetOk(req, b"", [], [])])
+    desk.session.receive(desk.now, A1, foreign)
+    assert desk.ended() == []
+    assert desk.session.stats["malformed"] == 1
+
+
+def test_garbage_and_impossible_rings_are_counted_and_dropped() -> None:
+    desk = Desk(ring=False)
+    desk.get()
+    req = desk.sent()[0][1].req
+    good = ring_is(req, MEMBERS)
+    desk.session.receive(desk.now, A1, b"\x00" * 50)
+    desk.answer(A1, replace(good, owners=b"\x03\x00"))  # cut short
+    assert desk.session.stats["malformed"] == 2
+    assert desk.session.ring is None
+    desk.wait(100)  # and the seed is asked again
+    assert isinstance(desk.sent()[0][1], m.Ring)
+
+
+def test_a_pinned_client_asks_nobody_else_whatever_happens() -> None:
+    desk = Desk(ring=False, via=A3, seeds=(A1, A2))
+    op = desk.put()
+    (address, asked) = desk.sent()[0]
+    assert address == A3
+    desk.session.handle(desk.now, A3, [ring_is(asked.req, MEMBERS)], TAG)
+    asked_nodes = [a for a, _ in desk.sent()]
+    for _ in range(12):
+        desk.wait(75)
+        asked_nodes += [a for a, _ in desk.sent()]
+    assert set(asked_nodes) == {A3}
+    assert desk.ended() == [op]
+
+
+def test_via_of_a_name_that_is_no_member_is_an_error_that_lists_them() -> None:
+    desk = Desk()
+    op = desk.get(pin="n9")
+    assert desk.ended() == [op]
+    assert isinstance(op.error, errors.ConfigurationError)
+    assert "n1, n2, n3, n4" in str(op.error)
+
+
+def test_an_old_ring_is_refreshed_with_the_next_request() -> None:
+    """In its frame, for a blocking client reads no further than its answer; and by another node."""
+    desk = Desk()
+    desk.now += 1_000
+    desk.get()
+    (first, mine), (second, others) = desk.session.outgoing(desk.now)
+    assert [type(message) for message in mine] == [m.Get, m.Ring]
+    assert [type(message) for message in others] == [m.Ring]
+    assert first != second
+
+
+def test_a_newer_ring_moves_requests_to_the_new_owners() -> None:
+    desk = Desk()
+    desk.now += 10_001
+    desk.get()
+    req = next(message.req for _, message in desk.sent() if isinstance(message, m.Ring))
+    address = next(iter(a for a in (A1, A2, A3, A4) if req in desk.session._nodes[a].waiting))
+    desk.answer(address, ring_is(req, MEMBERS, version=2, owners=[[3, 0, 1]] * 8))
+    desk.put()
+    assert desk.sent()[0][0] == A4
+
+
+def test_the_same_version_with_other_addresses_is_taken_and_an_older_one_is_not() -> None:
+    """A ring that was restarted with other ports, and a node that was away."""
+    desk = Desk()
+    moved = [(name, host, port + 100) for name, host, port in MEMBERS]
+    for version, members, first in ((1, moved, "10.0.0.1:7101"), (0, MEMBERS, "10.0.0.1:7101")):
+        desk.now += 10_001
+        desk.get()
+        question = next(item for item in desk.sent() if isinstance(item[1], m.Ring))
+        desk.answer(question[0], ring_is(question[1].req, members, version=version))
+        desk.put()
+        assert desk.sent()[0][0] == first
+
+
+# --- tries ------------------------------------------------------------------------------------
+
+
+def test_a_silent_put_goes_to_the_next_owners_with_one_id_and_rising_attempts() -> None:
+    """S2. Time is shared out: 900 ms over three tries."""
+    desk = Desk()
+    desk.put()
+    seen = [(desk.now - 1_000, *pair) for pair in desk.sent()]
+    for _ in range(2):
+        desk.wait(300)
+        seen += [(desk.now - 1_000, *pair) for pair in desk.sent() if isinstance(pair[1], m.Put)]
+    assert [(at, address, put.attempt) for at, address, put in seen] == [
+        (0, A1, 0),
+        (300, A2, 1),
+        (600, A3, 2),
+    ]
+    assert len({put.put_id for _, _, put in seen}) == 1
+    assert len({put.req for _, _, put in seen}) == 3
+
+
+def refuse_all(desk: Desk) -> int:
+    """Every node refuses whatever it is asked; how often one was asked."""
+    asked = 0
+    for _ in range(20):
+        for address, message in desk.sent():
+            asked += isinstance(message, m.Put)
+            desk.answer(address, failed(message.req, m.OVERLOADED, retry_after_ms=50))
+        desk.wait(60)
+    return asked
+
+
+def test_a_ring_with_too_much_to_do_is_not_asked_three_times_as_much() -> None:
+    """A node refused four of five, clients tried each three times, and it had fifteen to refuse."""
+    desk = Desk()
+    for _ in range(5_000):
+        desk.put(timeout_ms=900)
+    asked = refuse_all(desk)
+    assert 5_000 < asked <= 5_000 * 1.1 + RETRIES[1]
+    ended = desk.ended()
+    assert len(ended) == 5_000
+    assert all(type(op.error) is errors.Overloaded and not op.maybe_applied for op in ended)
+    assert desk.session.stats["retries_spared"]
+
+
+def test_after_a_calm_time_a_batch_may_be_refused_and_tried_again() -> None:
+    desk = Desk()
+    for _ in range(int(RETRIES[1] / 2)):
+        desk.put(timeout_ms=900)
+    assert refuse_all(desk) == 3 * int(RETRIES[1] / 2)
+
+
+def test_what_is_refused_of_a_batch_waits_until_it_is_taken_up() -> None:
+    """`put_many` has so many under way and no more, and its caller wants all of them done."""
+    desk = Desk()
+    desk.session._retries.owed = 512.0
+    op = desk.put(timeout_ms=900)
+    op.slot = ("key", None)
+    for _ in range(5):
+        (address, message) = next(pair for pair in desk.sent() if isinstance(pair[1], m.Put))
+        assert address == A1
+        desk.answer(address, failed(message.req, m.OVERLOADED, retry_after_ms=50))
+        desk.wait(150)
+    (address, message) = next(pair for pair in desk.sent() if isinstance(pair[1], m.Put))
+    desk.answer(address, desk.ok(message))
+    assert desk.ended() == [op]
+    assert op.error is None
+
+
+def test_a_batch_has_fewer_under_way_where_some_are_refused() -> None:
+    def flow() -> Any:
+        yield Op(m.Get, KEY, 10_000, (0, 0, m.SLOPPY))
+
+    under_way: list[Op] = []
+    lengths = []
+    refusal = (Node(A1), failed(1, m.OVERLOADED))
+    run = stream(((i, flow()) for i in range(100_000)), lambda *_: None, Options())
+    issued = next(run)
+    for turn in range(2_000):
+        under_way += issued
+        op = under_way.pop(0)
+        op.failure = refusal if turn < 1_000 else None
+        issued = run.send([op])
+        lengths.append(len(under_way) + len(issued))
+    assert lengths[0] == BATCH_OPS - 1
+    assert lengths[999] == BATCH_OPS_MIN
+    assert lengths[-1] == pytest.approx(BATCH_OPS_MIN + 1_000 / GROWS_EVERY, abs=1)
+
+
+def test_a_slow_node_that_answers_others_costs_budget_and_a_dead_one_does_not() -> None:
+    """Or a client with many requests under way would not get over a node that dies."""
+    desk = Desk()
+    for _ in range(2_000):
+        desk.put(timeout_ms=900)
+    desk.sent()
+    desk.wait(300)
+    assert len([1 for _, message in desk.sent() if isinstance(message, m.Put)]) == 2_000
+    desk = Desk()
+    for _ in range(2_000):
+        desk.put(timeout_ms=900)
+    first = desk.sent()
+    desk.wait(10)
+    desk.answer(first[0][0], desk.ok(first[0][1]))
+    desk.wait(290)
+    again = len([1 for _, message in desk.sent() if isinstance(message, m.Put)])
+    assert again == pytest.approx(RETRIES[1], abs=1)
+
+
+def test_two_puts_have_different_ids() -> None:
+    desk = Desk()
+    desk.put()
+    desk.put()
+    assert len({put.put_id for _, put in desk.sent()}) == 2
+
+
+def test_an_operation_ends_exactly_at_its_deadline() -> None:
+    """S1."""
+    desk = Desk()
+    op = desk.put(timeout_ms=777)
+    while not op.done:
+        desk.sent()
+        due = desk.session.next_due_ms()
+        desk.now = due
+        desk.session.tick(due)
+    assert op.ended_ms == op.started_ms + 777
+    assert isinstance(op.error, errors.QuorumTimeout)
+    assert op.error.elapsed == 0.777
+    assert desk.session.in_flight == 0
+
+
+def test_late_answers_are_dropped_by_number_and_never_reach_the_next_caller() -> None:
+    """S3, and riak-python-client #425: asked for X, given Y's value."""
+    desk = Desk()
+    first = desk.get(timeout_ms=20)
+    req = desk.sent()[0][1].req
+    desk.wait(20)
+    assert desk.ended() == [first]
+    second = desk.get()
+    desk.sent()
+    desk.answer(A1, m.GetOk(req, b"", [[1, b"old"]], ["n1"]))
+    assert desk.ended() == []
+    assert not second.done
+    assert desk.session.stats["late"] == 1
+
+
+def test_an_answer_from_another_node_than_the_one_asked_does_not_count() -> None:
+    """S3."""
+    desk = Desk()
+    desk.get()
+    (_, message) = desk.sent()[0]
+    desk.answer(A2, m.GetOk(message.req, b"", [], ["n2"]))
+    assert desk.ended() == []
+
+
+def test_an_answer_of_the_wrong_kind_is_refused_and_another_node_asked() -> None:
+    desk = Desk()
+    op = desk.get()
+    (_, message) = desk.sent()[0]
+    desk.answer(A1, m.PutOk(message.req, b"", [], [], [], b""))
+    desk.wait(50)
+    assert desk.sent()[0][0] == A2
+    assert not op.done
+
+
+def test_a_try_that_was_given_up_may_still_answer_first() -> None:
+    desk = Desk()
+    op = desk.put()
+    (_, first) = desk.sent()[0]
+    desk.wait(300)
+    (_, second) = next(pair for pair in desk.sent() if isinstance(pair[1], m.Put))
+    desk.answer(A1, desk.ok(first))
+    assert desk.ended() == [op]
+    assert op.coordinator == "n1"
+    desk.answer(A2, desk.ok(second))
+    assert desk.session.stats["late"] == 1
+
+
+def test_a_slow_read_is_hedged_once_to_the_next_owner() -> None:
+    desk = Desk()
+    op = desk.get()
+    desk.sent()
+    desk.wait(30)
+    ((address, message),) = desk.sent()
+    assert address == A2
+    assert desk.session.stats["hedges"] == 1
+    desk.answer(A2, m.GetOk(message.req, b"", [], ["n2"]))
+    assert desk.ended() == [op]
+    assert not desk.session._nodes[A1].avoided  # slow once is no crime
+
+
+def test_a_slow_read_pinned_to_a_node_that_has_left_is_not_hedged() -> None:
+    desk = Desk()
+    desk.now += 1_000
+    op = desk.get(pin="n1")
+    sent = desk.sent()
+    get = next(message for _, message in sent if isinstance(message, m.Get))
+    address, question = next(pair for pair in sent if isinstance(pair[1], m.Ring))
+    left = [member for member in MEMBERS if member[0] != "n1"]
+    desk.answer(address, ring_is(question.req, left, version=2, owners=[[0, 1, 2]] * 8))
+    desk.wait(100)
+    assert not [message for _, message in desk.sent() if isinstance(message, m.Get)]
+    desk.answer(A1, m.GetOk(get.req, b"", [], ["n1"]))
+    assert desk.ended() == [op]
+    assert op.error is None
+
+
+def test_hedges_are_budgeted_so_that_a_slow_ring_is_not_asked_twice_for_everything() -> None:
+    desk = Desk()
+    for _ in range(200):
+        desk.get()
+    desk.sent()
+    desk.wait(250)
+    desk.sent()
+    assert 0 < desk.session.stats["hedges"] <= 32 + 200 // 16
+
+
+def test_a_silent_node_is_avoided_until_it_answers_a_probe() -> None:
+    desk = Desk()
+    desk.put()
+    desk.sent()
+    desk.wait(300)
+    desk.sent()
+    desk.put()
+    assert desk.sent()[0][0] == A2
+    desk.wait(100)
+    desk.put()
+    sent = desk.sent()
+    probe = next(message for address, message in sent if address == A1)
+    assert isinstance(probe, m.Ring)
+    desk.answer(A1, ring_is(probe.req, MEMBERS))
+    desk.put()
+    assert desk.sent()[0][0] == A1
+
+
+def test_with_every_node_avoided_requests_still_go_out() -> None:
+    desk = Desk()
+    for address in (A1, A2, A3, A4):
+        desk.session.lost(desk.now, address)
+    desk.put()
+    assert len([pair for pair in desk.sent() if isinstance(pair[1], m.Put)]) == 1
+
+
+def test_a_broken_connection_moves_its_requests_at_once() -> None:
+    desk = Desk()
+    op = desk.put()
+    desk.sent()
+    desk.session.lost(desk.now, A1)
+    puts = [pair for pair in desk.sent() if isinstance(pair[1], m.Put)]
+    assert [(address, put.attempt) for address, put in puts] == [(A2, 1)]
+    desk.answer(A2, desk.ok(puts[0][1]))
+    assert op.done
+    assert op.error is None
+
+
+def test_what_could_not_be_handed_over_is_no_attempt() -> None:
+    desk = Desk()
+    desk.session.reachable(desk.now, A1)
+    desk.refusing = [A1]
+    desk.put()
+    ((address, put),) = desk.sent()
+    assert (address, put.attempt) == (A2, 0)
+
+
+def test_a_first_connection_is_waited_for_rather_than_passed_over() -> None:
+    desk = Desk()
+    desk.refusing = [A1]
+    desk.put()
+    assert desk.sent() == []
+    desk.refusing = []
+    desk.session.reachable(desk.now, A1)
+    assert [address for address, _ in desk.sent()] == [A1]
+
+
+def test_nobody_reachable_names_every_node_and_why() -> None:
+    desk = Desk(seeds=(A1, A2), ring=False)
+    desk.refusing = [A1, A2]
+    op = desk.put()
+    while not op.done:
+        desk.sent()
+        desk.wait(10)
+    assert isinstance(op.error, errors.ConnectionFailed)
+    assert set(op.error.seeds) == {A1, A2}
+    assert "no connection" in op.error.seeds[A1]
+    assert A2 in str(op.error)
+    assert op.error.maybe_applied is False
+
+
+def test_a_seed_that_speaks_another_version_is_told_apart_from_silence() -> None:
+    desk = Desk(ring=False)
+    op = desk.get(timeout_ms=90)
+    desk.sent()
+    desk.session.receive(desk.now, A1, b"dy\x09\x00" + bytes(8))
+    desk.wait(90)
+    assert op.error is not None
+    assert "protocol version 9" in str(op.error)
+
+
+# --- refusals ---------------------------------------------------------------------------------
+
+DONE_NOTHING = [
+    (m.UNAVAILABLE, errors.QuorumUnavailable),
+    (m.OVERLOADED, errors.Overloaded),
+    (m.DISK_FULL, errors.DiskFull),
+]
+FINAL = [
+    (m.INVALID, errors.ConfigurationError),
+    (m.TOO_LARGE, errors.ValueTooLarge),
+    (m.KEY_TOO_LONG, errors.KeyTooLong),
+    (m.TOO_MANY_SIBLINGS, errors.TooManySiblings),
+    (m.BAD_CONTEXT, errors.BadContext),
+]
+
+
+@pytest.mark.parametrize(("code", "kind"), FINAL)
+def test_a_request_that_can_never_work_is_not_tried_again(code: int, kind: type) -> None:
+    desk = Desk()
+    op = desk.put()
+    (_, put) = desk.sent()[0]
+    desk.answer(A1, failed(put.req, code, "the reason"))
+    assert desk.ended() == [op]
+    assert type(op.error) is kind
+    assert "the reason" in str(op.error)
+    assert op.error is not None
+    assert not op.error.maybe_applied
+
+
+@pytest.mark.parametrize(("code", "kind"), DONE_NOTHING)
+def test_refusals_are_tried_on_other_owners_and_then_reported(code: int, kind: type) -> None:
+    desk = Desk()
+    op = desk.put()
+    asked = []
+    for _ in range(3):
+        ((address, put),) = desk.sent()
+        asked.append(address)
+        desk.answer(address, failed(put.req, code, retry_after_ms=5))
+        desk.wait(200)
+    assert asked == [A1, A2, A3]
+    assert desk.ended() == [op]
+    assert type(op.error) is kind
+    assert op.error is not None
+    assert not op.error.maybe_applied
+
+
+def test_pauses_between_tries_grow_and_are_jittered() -> None:
+    pauses = []
+    for seed in range(8):
+        desk = Desk()
+        desk.session._rng = random.Random(seed)
+        desk.put()
+        for _ in range(2):
+            ((address, put),) = desk.sent()
+            desk.answer(address, failed(put.req, m.UNAVAILABLE))
+            before = desk.now
+            desk.now = desk.session.next_due_ms()
+            desk.session.tick(desk.now)
+            pauses.append(desk.now - before)
+    assert all(5 <= pause <= 10 for pause in pauses[::2])
+    assert all(10 <= pause <= 20 for pause in pauses[1::2])
+    assert len(set(pauses)) > 4
+
+
+def test_nodes_that_are_not_ready_do_not_use_up_the_tries() -> None:
+    desk = Desk()
+    op = desk.put()
+    refused = 0
+    while not op.done:
+        for address, message in desk.sent():
+            if isinstance(message, m.Put) and refused < 5:
+                refused += 1
+                desk.answer(address, failed(message.req, m.NOT_READY))
+            elif isinstance(message, m.Put):
+                desk.answer(address, desk.ok(message))
+        desk.wait(20)
+    assert op.error is None
+
+
+# --- a ring that changes ----------------------------------------------------------------------
+
+A5 = "10.0.0.1:7005"
+FIVE = [*MEMBERS, ("n5", "10.0.0.1", 7005)]
+
+
+def ask_again(desk: Desk) -> tuple[str, Message]:
+    """Let the ring go out of date, and start a read; the question that goes along."""
+    desk.now += 1_000
+    desk.get()
+    return next(item for item in desk.sent() if isinstance(item[1], m.Ring))
+
+
+def as_known(question: Message, members: list[tuple[str, str, int]] = MEMBERS) -> Message:
+    """A RING_IS of the version that was named: without owners."""
+    return replace(
+        ring_is(question.req, members, version=question.known_version),
+        owners=b"",
+    )
+
+
+def test_the_ring_is_asked_for_once_a_second_while_there_are_requests() -> None:
+    desk = Desk()
+    asked = []
+    for _ in range(50):
+        desk.wait(100)
+        desk.get(timeout_ms=50)
+        for address, message in desk.sent():
+            if isinstance(message, m.Ring):
+                asked.append((desk.now, address))
+                desk.answer(address, as_known(message))
+            else:
+                desk.answer(address, m.GetOk(message.req, b"", [], ["n1"]))
+    times = dict.fromkeys(now for now, _ in asked)
+    assert {after - before for before, after in itertools.pairwise(times)} == {1_000}
+    assert len(asked) < 2 * len(times), "one in turn, and whoever gets a request if that is another"
+    assert {address for _, address in asked} == {A1, A2, A3, A4}, "in turn"
+    desk.wait(60_000)
+    assert desk.sent() == [], "and not while there are none"
+
+
+def test_an_answer_without_owners_means_as_you_know_it() -> None:
+    desk = Desk()
+    address, question = ask_again(desk)
+    assert question.known_version == 1, "the version that is known"
+    before = desk.session.ring
+    desk.answer(address, as_known(question))
+    assert desk.session.ring is before
+    # Nothing but an address may have changed: a node that came back elsewhere.
+    address, question = ask_again(desk)
+    moved = [("n1", "10.0.0.1", 7101), *MEMBERS[1:]]
+    desk.answer(address, as_known(question, moved[::-1]))
+    desk.put()
+    assert desk.sent()[0][0] == "10.0.0.1:7101"
+    # And one that leaves out an owner makes no ring.
+    address, question = ask_again(desk)
+    desk.answer(address, as_known(question, moved[1:]))
+    assert desk.session.stats["malformed"] == 1
+    desk.put()
+    assert desk.sent()[0][0] == "10.0.0.1:7101"
+
+
+def test_a_node_that_does_not_belong_to_the_ring_costs_a_pause_and_no_try() -> None:
+    desk = Desk()
+    op = desk.put(tries=1)
+    ((address, put),) = desk.sent()
+    desk.now += 500
+    desk.answer(address, failed(put.req, m.NOT_A_MEMBER))
+    ((other, question),) = desk.sent()
+    assert (type(question), other != address) == (m.Ring, True), "asked at once, and of another"
+    desk.wait(10)
+    ((other, put),) = desk.sent()
+    assert (type(put), other) == (m.Put, A2)
+    desk.answer(other, desk.ok(put))
+    assert (desk.ended(), op.error) == ([op], None)
+
+
+def test_a_node_outside_the_ring_is_not_believed_because_it_answers_questions() -> None:
+    desk = Desk()
+    desk.put()
+    ((address, put),) = desk.sent()
+    desk.answer(address, failed(put.req, m.NOT_A_MEMBER))
+    assert address == A1
+    seen = []
+    for _ in range(9):
+        desk.wait(100)
+        desk.put(timeout_ms=50)
+        for address, message in desk.sent():
+            if isinstance(message, m.Ring):
+                desk.answer(address, as_known(message))
+            else:
+                seen.append(address)
+                desk.answer(address, desk.ok(message))
+    assert A1 not in seen
+    desk.wait(1_000)
+    desk.put()
+    for address, message in desk.sent():
+        if isinstance(message, m.Ring):
+            desk.answer(address, as_known(message))
+    desk.put()
+    assert A1 in [address for address, _ in desk.sent()], "it may have joined since"
+
+
+def test_that_a_node_is_no_member_is_told_only_if_there_is_nothing_else_to_tell() -> None:
+    for code, kind in ((m.TIMED_OUT, "QuorumTimeout"), (m.NOT_A_MEMBER, "QuorumUnavailable")):
+        desk = Desk()
+        op = desk.put()
+        first = True
+        while not op.done:
+            for address, message in desk.sent():
+                if isinstance(message, m.Put):
+                    desk.answer(address, failed(message.req, code if first else m.NOT_A_MEMBER))
+                    first = False
+            desk.wait(20)
+        assert type(op.error).__name__ == kind
+        assert not op.error.maybe_applied
+
+
+def test_whoever_left_the_ring_is_asked_nothing_new_and_may_still_answer() -> None:
+    desk = Desk()
+    first = desk.get()
+    ((address, get),) = desk.sent()
+    assert address == A1
+    address, question = ask_again(desk)
+    left = [(name, host, port) for name, host, port in FIVE if name != "n1"]
+    desk.answer(address, ring_is(question.req, left, version=2, owners=[[0, 1, 3]] * 8))
+    assert not desk.session.let_go(A1), "an answer is waited for"
+    desk.answer(A1, m.GetOk(get.req, b"", [], ["n1"]))
+    assert first in desk.ended()
+    desk.wait(900)  # and the read that went along with the question is over
+    assert desk.session.let_go(A1)
+    assert desk.session.addresses() == [A2, A3, A4, A5]
+    desk.answer(A1, m.GetOk(99, b"", [], ["n1"]))  # too late, and harmless
+    for call in (desk.session.lost, desk.session.reachable):
+        call(desk.now, A1)
+
+
+def test_what_rests_at_a_node_that_left_goes_to_those_that_are_there() -> None:
+    desk = Desk()
+    address, question = ask_again(desk)
+    desk.refusing = [A1, A2, A3, A4]
+    op = desk.put(timeout_ms=5_000)
+    desk.sent()
+    assert op.resting_at is not None
+    desk.answer(address, ring_is(question.req, FIVE[4:], version=2, owners=[[0]] * 8, n=1))
+    assert [(a, type(message)) for a, message in desk.sent()][-1] == (A5, m.Put)
+    desk.wait(900)  # the read that went along with the question has ended
+    assert desk.session.let_go(A1)
+
+
+def test_nodes_that_came_and_went_are_not_remembered() -> None:
+    desk = Desk()
+    for number in range(100):
+        address, question = ask_again(desk)
+        names = [("n1", "10.0.0.1", 7001), (f"x{number}", "10.0.0.2", 8000 + number)]
+        answer = ring_is(question.req, names, version=2 + number, owners=[[0, 1]] * 8)
+        desk.answer(address, answer)
+        desk.wait(900)
+    assert len(desk.session._nodes) <= 4
+
+
+def test_the_seeds_are_asked_again_when_every_node_that_was_known_is_gone() -> None:
+    """A client that slept while the whole ring was replaced; its seed is a name that stays."""
+    desk = Desk(ring=False, seeds=("seed.example:7001",))
+    desk.get(timeout_ms=50)
+    ((seed, question),) = desk.sent()
+    desk.session.handle(desk.now, seed, [ring_is(question.req, MEMBERS)], TAG)
+    desk.sent()
+    desk.wait(60_000)
+    desk.refusing = [A1, A2, A3, A4]
+    op = desk.get(timeout_ms=5_000)
+    asked: list[tuple[str, Message]] = []
+    while not asked:
+        asked = [item for item in desk.sent() if item[0] == seed]
+        desk.wait(10)
+    assert isinstance(asked[0][1], m.Ring)
+    answer = ring_is(asked[0][1].req, FIVE[4:], version=9, owners=[[0]] * 8, n=1)
+    desk.answer(seed, answer)
+    ((address, get),) = desk.sent()
+    assert (address, type(get)) == (A5, m.Get)
+    desk.answer(A5, m.GetOk(get.req, b"", [], ["n5"]))
+    assert op.error is None
+    assert desk.ended()[-1] is op
+
+
+def test_a_seed_whose_connection_comes_up_is_asked_while_nobody_else_is_there() -> None:
+    desk = Desk(ring=False, seeds=("seed.example:7001",))
+    desk.get(timeout_ms=50)
+    ((seed, question),) = desk.sent()
+    desk.session.handle(desk.now, seed, [ring_is(question.req, MEMBERS)], TAG)
+    desk.wait(60_000)
+    desk.sent()
+    desk.refusing = [A1, A2, A3, A4, seed]
+    desk.get(timeout_ms=5_000)
+    desk.sent()
+    desk.wait(400)
+    desk.sent()
+    desk.refusing.remove(seed)
+    desk.session.reachable(desk.now, seed)
+    assert [(a, type(message)) for a, message in desk.sent() if a == seed] == [(seed, m.Ring)]
+
+
+def test_an_owner_of_which_nobody_knows_where_it_is_counts_and_is_never_asked() -> None:
+    desk = Desk(ring=False)
+    desk.get(timeout_ms=50)
+    ((_, question),) = desk.sent()
+    members = [("n1", "", 0), *MEMBERS[1:3]]
+    desk.session.handle(desk.now, A1, [ring_is(question.req, members)], TAG)
+    ring = desk.session.ring
+    assert ring is not None
+    assert [len(arc) for arc in ring.owners] == [3] * 8
+    assert desk.session.addresses() == [A2, A3]
+    op = desk.put(timeout_ms=3_000)
+    asked = set()
+    while not op.done:
+        asked |= {address for address, _ in desk.sent()}
+        desk.wait(50)
+    assert asked <= {A1, A2, A3}, "A1 is the seed"
+    nobody = ring_is(1, [("n1", "", 0)] * 1, n=1)
+    with pytest.raises(m.Malformed, match="no node has an address"):
+        Ring(nobody, {})
+
+
+def test_a_timeout_tells_who_answered_and_who_did_not() -> None:
+    desk = Desk()
+    op = desk.put(tries=1)
+    (_, put) = desk.sent()[0]
+    assert put.timeout_ms == 850  # 50 ms are kept back for this very account
+    desk.wait(850)
+    account = failed(
+        put.req, m.TIMED_OUT, required=2, received=1, acked=("n1",), silent=("n2", "n3"), maybe=1
+    )
+    desk.answer(A1, account)
+    error = op.error
+    assert isinstance(error, errors.QuorumTimeout)
+    assert isinstance(error, TimeoutError)
+    assert (error.required, error.received, error.asked) == (2, 1, 3)
+    assert (error.coordinator, error.key, error.op) == ("n1", "cart", "put")
+    assert "got 1 of 2 answers in 850 ms (n1 ok; n2 no answer; n3 no answer)" in str(error)
+    assert error.maybe_applied
+    assert error.timeout
+
+
+def test_of_several_timeouts_the_one_that_got_furthest_is_told() -> None:
+    desk = Desk()
+    op = desk.put()
+    (_, first) = desk.sent()[0]
+    desk.wait(300)
+    (_, second) = next(pair for pair in desk.sent() if isinstance(pair[1], m.Put))
+    desk.wait(550)
+    desk.answer(A1, failed(first.req, m.TIMED_OUT, received=1, acked=("n1",), maybe=1))
+    desk.answer(A2, failed(second.req, m.TIMED_OUT, received=0, silent=("n1",)))
+    desk.wait(50)
+    assert isinstance(op.error, errors.QuorumTimeout)
+    assert op.error.received == 1
+    assert "n1 ok" in str(op.error)
+
+
+# Each history is a list of what befalls the tries of one put, in order.
+SILENT, BREAKS, UNSENT, REFUSED, TIMED_OUT_MINTED, TIMED_OUT_BEFORE = range(6)
+TRUTH_TABLE = [
+    ([UNSENT, UNSENT, UNSENT], False),
+    ([REFUSED], False),
+    ([REFUSED, REFUSED, REFUSED], False),
+    ([UNSENT, REFUSED, REFUSED, REFUSED], False),
+    ([TIMED_OUT_BEFORE, REFUSED, REFUSED], False),
+    ([SILENT], True),
+    ([SILENT, REFUSED, REFUSED], True),
+    ([REFUSED, SILENT], True),
+    ([BREAKS, REFUSED, REFUSED], True),
+    ([TIMED_OUT_MINTED, REFUSED, REFUSED], True),
+    ([UNSENT, BREAKS, BREAKS, BREAKS], True),
+]
+
+
+@pytest.mark.parametrize(("history", "maybe"), TRUTH_TABLE)
+def test_maybe_applied_is_true_unless_every_try_is_known_to_have_done_nothing(
+    history: list[int], maybe: bool
+) -> None:
+    desk = Desk()
+    for address in (A1, A2, A3, A4):
+        desk.session.reachable(desk.now, address)
+    op = desk.put()
+    fate = iter(history)
+    while not op.done:
+        befalls = next(fate, history[-1])
+        desk.refusing = [A1, A2, A3, A4] if befalls == UNSENT else []
+        for address, message in desk.sent():
+            if not isinstance(message, m.Put):
+                continue
+            if befalls == BREAKS:
+                desk.session.lost(desk.now, address)
+            elif befalls == REFUSED:
+                desk.answer(address, failed(message.req, m.UNAVAILABLE))
+            elif befalls in (TIMED_OUT_MINTED, TIMED_OUT_BEFORE):
+                minted = int(befalls == TIMED_OUT_MINTED)
+                desk.answer(address, failed(message.req, m.TIMED_OUT, maybe=minted))
+        if not op.done:
+            desk.now = desk.session.next_due_ms()
+            desk.session.tick(desk.now)
+    assert op.error is not None
+    assert op.error.maybe_applied is maybe
+    assert not (maybe and isinstance(op.error, errors.QuorumUnavailable))
+
+
+def test_a_read_is_never_maybe_applied() -> None:
+    desk = Desk()
+    op = desk.get()
+    desk.sent()
+    desk.wait(900)
+    assert op.error is not None
+    assert not op.error.maybe_applied
+
+
+# --- limits -----------------------------------------------------------------------------------
+
+
+def test_operations_beyond_the_limit_are_refused_at_once() -> None:
+    desk = Desk(max_in_flight=2)
+    for _ in range(2):
+        desk.put()
+    op = desk.put()
+    assert desk.ended() == [op]
+    assert isinstance(op.error, errors.Overloaded)
+    assert op.error.retry_after > 0
+    assert desk.session.in_flight == 2
+
+
+def test_bytes_beyond_the_limit_are_refused_at_once() -> None:
+    desk = Desk(max_queued_bytes=1_000)
+    desk.put(value=b"x" * 900)
+    op = desk.put(value=b"x" * 900)
+    assert isinstance(op.error, errors.Overloaded)
+    assert "912 bytes" in str(op.error)
+
+
+def test_room_comes_back_when_operations_end_or_are_cancelled() -> None:
+    desk = Desk(max_in_flight=1)
+    first = desk.put()
+    desk.session.cancel(desk.now, first)
+    second = desk.put()
+    assert second.error is None
+    desk.wait(900)
+    assert (desk.session.in_flight, desk.session.queued_bytes) == (0, 0)
+
+
+def test_frames_are_cut_at_a_quarter_mebibyte() -> None:
+    desk = Desk()
+    for _ in range(10):
+        desk.put(value=b"x" * 100_000)
+    frames = desk.session.outgoing(desk.now)
+    assert [len(batch) for _, batch in frames] == [2, 2, 2, 2, 2]
+
+
+def test_nothing_is_kept_for_operations_that_have_ended() -> None:
+    desk = Desk()
+    for _ in range(100):
+        desk.put(timeout_ms=50)
+        desk.get(timeout_ms=60)
+    desk.sent()
+    desk.wait(5_000)
+    session = desk.session
+    assert len(desk.ended()) == 200
+    assert session._ops == {}
+    assert not session._wheel._buckets
+    assert all(len(node.waiting) <= 1 for node in session._nodes.values())  # a probe, at most
+
+
+@pytest.mark.parametrize(
+    ("options", "kind", "says"),
+    [
+        ({"w": 4}, errors.ConfigurationError, "3 replicas"),
+        ({"pw": 9}, errors.ConfigurationError, "3 replicas"),
+        ({"value": b"x" * ((4 << 20) + 1)}, errors.ValueTooLarge, "4,194,304"),
+        ({"key": full_key(b"default", b"k" * 1025)}, errors.KeyTooLong, "1,024"),
+    ],
+)
+def test_what_the_ring_can_never_do_is_refused_without_asking(
+    options: dict[str, Any], kind: type, says: str
+) -> None:
+    desk = Desk()
+    op = desk.put(**options)
+    assert desk.sent() == []
+    assert type(op.error) is kind
+    assert says in str(op.error)
+
+
+def test_requests_carry_no_more_time_than_nodes_allow_and_puts_end_with_it() -> None:
+    """Nodes remember put ids for twice the longest deadline; a later retry would mint anew."""
+    desk = Desk()
+    put, get = desk.put(timeout_ms=60_000), desk.get(timeout_ms=60_000)
+    assert [message.timeout_ms for _, message in desk.sent()] == [9_950, 10_000]
+    assert put.deadline_ms == desk.now + 10_000
+    assert get.deadline_ms == desk.now + 60_000
+
+
+# --- the same again ---------------------------------------------------------------------------
+
+
+def run_a_history(seed: int) -> str:
+    """Random answers to random requests; a transcript of everything sent and every outcome."""
+    rng = random.Random(seed)
+    desk = Desk(max_in_flight=40)
+    lines = []
+    for _ in range(400):
+        key = full_key(b"default", b"k%d" % rng.randrange(30))
+        (desk.put if rng.random() < 0.5 else desk.get)(key=key, timeout_ms=rng.randint(1, 400))
+        desk.refusing = rng.sample([A1, A2, A3, A4], rng.choice((0, 0, 1, 2)))
+        for address, message in desk.sent():
+            lines.append(f"{desk.now} {address} {message}")
+            fate = rng.random()
+            if fate < 0.1:
+                desk.session.lost(desk.now, address)
+            elif fate < 0.2:
+                desk.session.reachable(desk.now, address)
+            elif isinstance(message, m.Ring):
+                desk.answer(address, ring_is(message.req, MEMBERS, version=rng.randint(1, 3)))
+            elif fate < 0.4:
+                code = rng.choice((m.UNAVAILABLE, m.TIMED_OUT, m.OVERLOADED, m.NOT_READY))
+                desk.answer(address, failed(message.req, code, maybe=rng.randrange(2)))
+            elif fate < 0.8 and isinstance(message, m.Put):
+                desk.answer(address, desk.ok(message))
+            elif fate < 0.8:
+                desk.answer(address, m.GetOk(message.req, b"", [], []))
+        desk.wait(rng.randrange(12))
+        for op in desk.ended():
+            assert op.ended_ms <= max(op.deadline_ms, op.started_ms)  # S1
+            lines.append(f"{desk.now} {op!r} {op.error!r} {op.maybe_applied}")
+    desk.wait(1_000)
+    assert desk.session.in_flight == 0
+    assert desk.session.queued_bytes == 0
+    return "\n".join(lines)
+
+
+def test_random_histories_end_every_operation_once_and_in_time() -> None:
+    for seed in range(30):
+        run_a_history(seed)
+
+
+def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
+    """S4: the simulator replays by seed, in another process."""
+    program = (
+        "import tests.client.test_client_session as t, zlib; "
+        "print(zlib.crc32(t.run_a_history(7).encode()))"
+    )
+    digests = {
+        subprocess.run(
+            [sys.executable, "-c", program],
+            env={"PYTHONHASHSEED": seed, "PYTHONPATH": ":".join(filter(None, sys.path))},
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout
+        for seed in ("1", "2")
+    }
+    assert len(digests) == 1
+
+
+# --- updates of convergent values (T4) --------------------------------------------------------
+
+
+def update(desk: Desk, timeout_ms: int = 900) -> Op:
+    tail = (0, 0, m.SLOPPY | m.UPDATE, 0, b"+1")
+    op = Op(m.Put, KEY, desk.now + timeout_ms, tail)
+    desk.session.submit(desk.now, op)
+    return op
+
+
+def tries(desk: Desk) -> list[tuple[str, Message]]:
+    """What is sent of it, and to whom, within a while."""
+    found = []
+    for _ in range(20):
+        found += [
+            (address, message) for address, message in desk.sent() if isinstance(message, m.Put)
+        ]
+        if found:
+            break
+        desk.wait(10)
+    return found
+
+
+def test_an_update_that_was_handed_over_is_repeated_at_the_same_node_only() -> None:
+    desk = Desk()
+    op = update(desk)
+    found = tries(desk)
+    desk.wait(300)
+    found += tries(desk)
+    desk.session.lost(desk.now, A1)
+    found += tries(desk)
+    assert [(address, message.attempt) for address, message in found] == [(A1, 0), (A1, 1), (A1, 2)]
+    desk.wait(900)
+    assert tries(desk) == []
+    assert desk.ended() == [op]
+    assert isinstance(op.error, errors.QuorumTimeout)
+    assert op.error.maybe_applied
+    assert "an increment would count twice" in str(op.error)
+
+
+def test_an_update_that_does_as_much_twice_as_once_goes_elsewhere_like_any_put() -> None:
+    desk = Desk()
+    op = update(desk)
+    op.once = False  # as `changes` says of adds
+    found = tries(desk)
+    desk.session.lost(desk.now, A1)
+    found += tries(desk)
+    assert [(address, message.attempt) for address, message in found] == [(A1, 0), (A2, 1)]
+    assert found[0][1].put_id == found[1][1].put_id, (
+        "under the same id, for owners that know it (S2)"
+    )
+    assert doubled(op), "so what was taken out may be back"
+
+
+def test_an_update_goes_elsewhere_while_it_is_certain_that_nothing_was_done() -> None:
+    desk = Desk()
+    desk.refusing = [A1]
+    update(desk)
+    [(address, message)] = tries(desk)
+    assert (address, message.attempt) == (A2, 0)
+    desk.answer(A2, failed(message.req, m.UNAVAILABLE))
+    [(address, message)] = tries(desk)
+    assert (address, message.attempt) == (A3, 0), "a first attempt still: nobody has to wonder"
+    desk.answer(A3, failed(message.req, m.TIMED_OUT, maybe=1))
+    [(address, message)] = tries(desk)
+    assert (address, message.attempt) == (A3, 2)
+
+
+@pytest.mark.parametrize(("maybe", "twice"), [(0, False), (1, True)])
+def test_judges_excuse_only_updates_that_two_nodes_may_have_made(maybe: int, twice: bool) -> None:
+    desk = Desk()
+    op = update(desk)
+    op.once = False
+    [(_, message)] = tries(desk)
+    desk.answer(A1, failed(message.req, m.TIMED_OUT if maybe else m.UNAVAILABLE, maybe=maybe))
+    [(address, message)] = tries(desk)
+    assert address == A2
+    desk.answer(A2, desk.ok(message))
+    assert desk.ended() == [op]
+    assert doubled(op) is twice
+
+
+@pytest.mark.parametrize("stand_ins", [[], [["n1", "n2"]]])
+def test_they_excuse_one_that_its_node_had_passed_on_before_it_stood_in(
+    stand_ins: list[Any],
+) -> None:
+    desk = Desk()
+    op = update(desk)
+    desk.wait(300)
+    (_, message) = tries(desk)[-1]
+    assert message.attempt == 1, "the second try, at the same node"
+    desk.answer(A1, replace(desk.ok(message), stand_ins=stand_ins))
+    assert desk.ended() == [op]
+    assert doubled(op) is bool(stand_ins)
+
+
+def test_an_interrupted_update_goes_on_at_its_node_in_another_session() -> None:
+    desk = Desk()
+    op = update(desk)
+    desk.sent()
+    op.begin_again()
+    other = Desk()
+    other.session.submit(other.now, op)
+    assert [(address, message.attempt) for address, message in other.sent()] == [(A1, 1)]
+
+
+# --- reads that ask the owners at once ------------------------------------------------------------
+
+
+def part(message: m.Get, name: str, check: bytes = b"same", number: int = 1 << 10 | 2) -> m.GetOk:
+    """What an owner says of its own copy, where two are needed."""
+    context, values = (b"", []) if message.flags & m.BRIEF else (b"c", [[5, b"v"]])
+    return m.GetOk(message.req, context, values, [name], number, check)
+
+
+def directly() -> tuple[Desk, Op, list[tuple[str, m.Get]]]:
+    """A read that two owners were asked for at once."""
+    desk = Desk(direct=True)
+    op = desk.get()
+    return desk, op, desk.sent()
+
+
+def test_a_read_asks_as_many_owners_as_it_needs_and_one_of_them_for_the_values():
+    desk, op, asked = directly()
+    assert [address for address, _ in asked] == [A1, A2]
+    assert [message.flags for _, message in asked] == [
+        m.SLOPPY | m.DIRECT, m.SLOPPY | m.DIRECT | m.BRIEF,
+    ]  # fmt: skip
+    desk.answer(A2, part(asked[1][1], "n2"))
+    assert not op.done
+    desk.answer(A1, part(asked[0][1], "n1"))
+    assert desk.ended() == [op]
+    assert (op.answer.context, op.answer.values) == (b"c", [[5, b"v"]])
+    assert (sorted(op.answer.acked), op.answer.part) == (["n1", "n2"], 0)
+
+
+@pytest.mark.parametrize(
+    "other", [{"check": b"else"}, {"number": 2 << 10 | 2}], ids=["another copy", "another register"]
+)
+def test_where_copies_differ_a_node_coordinates_the_read(other):
+    desk, op, asked = directly()
+    desk.answer(A1, part(asked[0][1], "n1"))
+    desk.answer(A2, part(asked[1][1], "n2", **other))
+    ((address, message),) = desk.sent()
+    assert (address, message.flags) == (A1, m.SLOPPY)
+    desk.answer(A1, m.GetOk(message.req, b"both", [[6, b"w"]], ["n1", "n2"]))
+    assert desk.ended() == [op]
+    assert op.answer.context == b"both"
+
+
+def test_an_owner_that_reads_by_itself_answers_for_all():
+    """It is not synced, or of a release that does not know of such reads."""
+    desk, op, asked = directly()
+    desk.answer(A2, m.GetOk(asked[1][1].req, b"c", [[5, b"v"]], ["n2", "n3"]))
+    assert desk.ended() == [op]
+
+
+def test_one_owner_alone_is_not_enough():
+    desk, op, asked = directly()
+    desk.answer(A1, part(asked[0][1], "n1"))
+    desk.answer(A2, m.Failed(asked[1][1].req, m.UNAVAILABLE, "too few nodes"))
+    desk.wait(300)
+    ((_, message),) = desk.sent()
+    assert (op.done, message.flags) == (False, m.SLOPPY)
+
+
+def test_where_copies_often_differ_nodes_coordinate_nearly_all_reads():
+    desk = Desk(direct=True)
+    direct = 0
+    for _ in range(400):
+        desk.get()
+        asked = desk.sent()
+        direct += len(asked) == 2
+        for number, (address, message) in enumerate(asked):
+            if message.flags & m.DIRECT:
+                desk.answer(address, part(message, "n", check=b"%d" % number))
+        for address, message in desk.sent() if len(asked) == 2 else asked:
+            desk.answer(address, m.GetOk(message.req, b"", [], ["n1", "n2"]))
+    assert len(desk.ended()) == 400
+    assert 64 < direct < 140

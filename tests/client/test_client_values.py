@@ -1,0 +1,569 @@
+"""What calls mean: contexts, conflicts, merges, batches.
+
+Flows are run by hand: each operation they yield is answered from a list.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+import dynamo
+from dynamo.client import merge
+from dynamo.client.causality.memory import Memory, moment
+from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+from dynamo.testing import FakeClient
+from tests.support.scripted_client import CODER, Hand, N, found, stored, written
+
+
+def conflict(context: bytes, *siblings: Any) -> Message:
+    return m.Conflict(1, context, stored(*siblings))
+
+
+# --- the three ways to write ------------------------------------------------------------------
+
+
+def test_a_put_of_a_key_never_read_replaces_what_its_client_was_told_last() -> None:
+    hand = Hand()
+    hand.put(1, written(b"c1"))
+    assert hand.last == (m.AUTO, b"", 1)
+    hand.put(2, conflict(b"c2", "theirs"), written(b"c3"))
+    assert [(op.mode, op.context) for op in hand.ops[1:]] == [(m.AUTO, b"c1"), (m.AUTO, b"c2")]
+    assert hand.last == (m.AUTO, b"c2", 2)
+    assert not hand.ops[2].flags & m.UNREAD
+
+
+def test_the_rounds_of_a_put_are_one_put_and_ask_for_it_only_where_it_may_be_stored() -> None:
+    for doubtful in (False, True):
+        hand = Hand()
+        flow = hand._put("k", 1, dynamo.AUTO, N, N, N, N, N, N)
+        first = next(flow)
+        first.put_id, first.sent, first.uncertain = b"id", 2, doubtful
+        first.answer = conflict(b"c2", "theirs")
+        second = flow.send(first)
+        assert (second.put_id, second.sent) == (b"id", 2 if doubtful else 0)
+        assert second.maybe_applied is doubtful
+
+
+def test_an_old_node_answers_the_same_again_and_gets_a_causal_put() -> None:
+    hand = Hand()
+    hand.put(1, conflict(b"c2", "theirs"), conflict(b"c2", "theirs"), written(b"c3"))
+    assert hand.last == (m.CAUSAL, b"c2", 1)
+
+
+def test_late_in_its_time_a_put_is_stored_over_what_it_was_shown() -> None:
+    hand = Hand()
+    flow = hand._put("k", 1, dynamo.AUTO, N, N, N, N, N, N)
+    first = next(flow)
+    first.started_ms, first.deadline_ms, first.asked_ms, first.ended_ms = 0, 1_000, 749, 750
+    first.answer = conflict(b"c2", "theirs")
+    last = flow.send(first)
+    assert (last.mode, last.context, last.flags & m.UNREAD) == (m.CAUSAL, b"c2", m.UNREAD)
+
+
+def test_a_put_after_a_get_covers_what_was_got() -> None:
+    hand = Hand()
+    assert hand.get(found(b"c1", "old")) == "old"
+    hand.put("new", written(b"c2"))
+    assert hand.last == (m.CAUSAL, b"c1", "new")
+
+
+def test_a_put_after_reading_absence_covers_that_absence() -> None:
+    hand = Hand()
+    assert hand.get(found(b"c0"), default="none") == "none"
+    hand.put(1, written(b"c1"))
+    assert hand.last == (m.CAUSAL, b"c0", 1)
+
+
+def test_a_put_after_an_own_put_covers_that_put() -> None:
+    hand = Hand()
+    result = hand.put(1, written(b"c1"))
+    assert bytes(result.context) == b"c1"
+    assert (result.acked_by, result.stand_ins, result.siblings) == (["n1", "n4"], {"n4": "n2"}, [])
+    hand.put(2, written(b"c2"))
+    assert hand.last == (m.AUTO, b"c1", 2)
+
+
+def test_who_has_read_replaces_that_and_his_own_writes_since_and_nothing_else() -> None:
+    hand = Hand()
+    hand.get(found(b"c1", "job"))
+    result = hand.put("save 1", written(b"all", "save 1", "cancel"))
+    assert (result.context, result.siblings) == (None, ["save 1", "cancel"])
+    hand.put("save 2", written(b"all", "save 2", "cancel"))
+    assert hand.last == (m.CAUSAL, b"own", "save 2")
+
+
+def test_an_explicit_context_is_used_whatever_was_seen_since() -> None:
+    hand = Hand()
+    entry = hand.read(found(b"c1", "a"))
+    hand.get(found(b"c2", "b"))
+    hand.put("mine", written(b"c3"), context=entry.context)
+    assert hand.last == (m.CAUSAL, b"c1", "mine")
+
+
+def test_a_blind_put_covers_nothing_even_of_what_was_seen() -> None:
+    hand = Hand()
+    hand.get(found(b"c1", "a"))
+    hand.put("mine", written(b"c2", "mine", "a"), context=None)
+    assert hand.last == (m.BLIND, b"", "mine")
+
+
+def test_str_and_bytes_of_one_key_share_what_was_seen() -> None:
+    hand = Hand()
+    hand.put(1, written(b"c1"), key=b"k")
+    hand.put(2, written(b"c2"), key="k")
+    assert hand.last[:2] == (m.AUTO, b"c1")
+
+
+def test_a_delete_covers_and_is_remembered_like_a_put() -> None:
+    hand = Hand()
+    hand.get(found(b"c1", "a"))
+    hand.delete(written(b"c2"))
+    assert hand.last == (m.CAUSAL, b"c1", None)
+    assert hand.ops[-1].flags & m.DELETE
+    hand.put("again", written(b"c3"))
+    assert hand.last == (m.CAUSAL, b"c2", "again")
+
+
+# --- conflicts in reads -----------------------------------------------------------------------
+
+
+def test_get_of_several_values_raises_and_the_error_can_resolve_them() -> None:
+    hand = Hand()
+    with pytest.raises(dynamo.ConflictError) as caught:
+        hand.get(found(b"c2", "a", "b"))
+    assert caught.value.siblings == ["a", "b"]
+    assert bytes(caught.value.context) == b"c2"
+    caught.value.resolve("ab")
+    assert hand.last == (m.CAUSAL, b"c2", "ab")
+
+
+def test_siblings_delivered_by_an_error_of_get_count_as_seen() -> None:
+    hand = Hand()
+    with pytest.raises(dynamo.ConflictError):
+        hand.get(found(b"c2", "a", "b"))
+    hand.put("mine", written(b"c3"))
+    assert hand.last == (m.CAUSAL, b"c2", "mine")
+
+
+def test_an_entry_shows_all_values_and_its_value_raises() -> None:
+    entry = Hand().read(found(b"c2", "a", "b"))
+    assert (entry.exists, entry.conflict, entry.siblings) == (True, True, ["a", "b"])
+    assert entry.stamps == [0.1, 0.099]
+    with pytest.raises(dynamo.ConflictError):
+        _ = entry.value
+
+
+def test_an_entry_of_an_absent_key() -> None:
+    entry = Hand().read(found(b"c0"))
+    assert (entry.exists, entry.value, entry.siblings, entry.conflict) == (False, None, [], False)
+    assert bytes(entry.context) == b"c0"
+    assert entry.trace.answered == ["n1", "n2"]
+
+
+def test_a_merge_of_the_bucket_answers_get_and_is_written_back() -> None:
+    hand = Hand(merge.union)
+    assert hand.get(found(b"c2", ["b"], ["a"]), written(b"c3")) == ["a", "b"]
+    assert hand.last == (m.CAUSAL, b"c2", ["a", "b"])
+    hand.put([], written(b"c4"))
+    assert hand.last[:2] == (m.CAUSAL, b"c3")
+
+
+def test_a_merge_of_one_call_is_not_written_back_unless_asked() -> None:
+    hand = Hand()
+    assert hand.get(found(b"c2", 1, 2), merge=max) == 2
+    assert len(hand.ops) == 1
+    eager = Hand(write_back=True)
+    assert eager.get(found(b"c2", 1, 2), written(b"c3"), merge=max) == 2
+    assert eager.last == (m.CAUSAL, b"c2", 2)
+
+
+def test_a_failed_write_back_does_not_fail_the_get() -> None:
+    hand = Hand(max)
+    assert hand.get(found(b"c2", 1, 2), dynamo.QuorumTimeout("late")) == 2  # type: ignore[arg-type]
+    hand.put(3, written(b"c3"))
+    assert hand.last == (m.CAUSAL, b"c2", 3)
+
+
+def test_the_most_specific_merge_decides() -> None:
+    hand = Hand(min)
+    assert hand.get(found(b"c2", 1, 2), merge=max) == 2
+    with pytest.raises(dynamo.ConflictError):
+        hand.get(found(b"c2", 1, 2), merge=merge.raise_)
+
+
+# --- siblings that nobody has read ---------------------------------------------------------------
+
+
+def test_a_put_is_never_refused_because_of_siblings_and_leaves_them() -> None:
+    hand = Hand()
+    result = hand.put("c", conflict(b"c2", "a", "b"), written(b"c3", "c", "a", "b"))
+    assert result.siblings == ["c", "a", "b"]
+    assert hand.last == (m.AUTO, b"c2", "c")
+    assert hand.ops[-1].flags & m.UNREAD, "of what the context covers its node leaves the siblings"
+    hand.put("d", conflict(b"c3", "c", "a", "b"), written(b"c4", "d", "a", "b"))
+    assert hand.ops[2].context == b"", "what came with siblings is not for who has not read them"
+    assert hand.ops[-1].flags & m.UNREAD
+
+
+def test_a_read_makes_siblings_seen() -> None:
+    hand = Hand()
+    hand.put(3, conflict(b"c2", 1, 2), written(b"c3", 3, 1, 2))
+    hand.read(found(b"c4", 3, 1, 2))
+    hand.put(4, written(b"c5"))
+    assert hand.last == (m.CAUSAL, b"c4", 4)
+
+
+def test_old_nodes_keep_siblings_beside_a_put_that_covers_nothing() -> None:
+    hand = Hand()
+    hand.put("c", *[conflict(b"c2", "a", "b")] * 2, written(b"c3", "c", "a", "b"))
+    assert hand.last == (m.BLIND, b"", "c")
+
+
+def test_with_a_merge_siblings_are_taken_in_and_so_is_what_comes_then() -> None:
+    hand = Hand("+".join)  # the newest is the one being put
+    hand.put("c", conflict(b"c2", "a", "b"), conflict(b"c3", "a+b"), written(b"c4"))
+    assert [CODER.decode("k", op.tail[4]) for op in hand.ops] == ["c", "c+a+b", "c+a+b"]
+    assert hand.last == (m.AUTO, b"c3", "c+a+b")
+    assert not any(op.put_id for op in hand.ops), "each is a put of its own"
+
+
+def test_a_merge_that_cannot_tell_leaves_siblings_as_they_are() -> None:
+    def undecided(values: list[Any]) -> Any:
+        raise merge.Undecided
+
+    hand = Hand(undecided)
+    hand.put("c", conflict(b"c2", "a", "b"), written(b"c3", "c", "a", "b"))
+    assert hand.last == (m.AUTO, b"c2", "c")
+
+
+def test_who_asks_for_conflicts_gets_them_and_nothing_is_done() -> None:
+    hand = Hand(merge.raise_)
+    for call in (hand.put, lambda _, *answers: hand.delete(*answers)):
+        with pytest.raises(dynamo.ConflictError) as caught:
+            call(1, conflict(b"c2", "a", "b"))
+        assert caught.value.siblings == ["a", "b"]
+        assert not caught.value.maybe_applied
+
+
+def test_a_delete_by_who_has_not_read_removes_everything() -> None:
+    hand = Hand(max)
+    hand.delete(conflict(b"c2", "a", "b"), written(b"c3"))
+    assert hand.last == (m.AUTO, b"c2", None)
+    assert not hand.ops[-1].flags & m.UNREAD
+
+
+# --- modify -----------------------------------------------------------------------------------
+
+
+def test_modify_writes_over_exactly_what_it_read() -> None:
+    hand = Hand()
+    assert hand.modify(lambda x: x + 1, found(b"c1", 41), written(b"c2")) == 42
+    assert hand.last == (m.AUTO, b"c1", 42)
+    assert hand.ops[-1].flags & m.IF_SAME
+
+
+def test_modify_applies_its_function_anew_where_others_were_quicker() -> None:
+    hand = Hand()
+    answers = (found(b"c1", 1), conflict(b"c2", 5), conflict(b"c3", 7), written(b"c4"))
+    assert hand.modify(lambda x: x + 1, *answers) == 8
+    assert hand.last == (m.AUTO, b"c3", 8)
+
+
+def test_modify_does_not_apply_its_function_twice_where_a_try_may_be_stored() -> None:
+    hand = Hand()
+    flow = hand._modify("k", lambda x: x + 1, 0, N, N, N)
+    get = next(flow)
+    get.answer = found(b"c1", 1)
+    put = flow.send(get)
+    put.uncertain, put.answer = True, conflict(b"c2", 2)
+    leaving = flow.send(put)
+    assert leaving.kind == PAUSE
+    with pytest.raises(dynamo.Overtaken) as caught:
+        flow.send(leaving)
+    assert caught.value.maybe_applied
+
+
+def test_modify_raises_in_time_having_done_nothing_unless_it_can_merge() -> None:
+    for chosen in (None, max):
+        hand = Hand(chosen)
+        flow = hand._modify("k", lambda x: x + 1, 0, N, N, N)
+        get = next(flow)
+        get.started_ms, get.deadline_ms, get.answer = 0, 1_000, found(b"c1", 1)
+        put = flow.send(get)
+        put.deadline_ms, put.asked_ms, put.ended_ms = 1_000, 799, 800
+        put.answer = conflict(b"c2", 5)
+        following = flow.send(put)
+        if chosen is not None:
+            assert (following.mode, following.context) == (m.CAUSAL, b"c2")
+            continue
+        with pytest.raises(dynamo.Overtaken) as caught:
+            flow.send(following)
+        assert not caught.value.maybe_applied
+
+
+def test_modify_of_an_absent_key_starts_from_the_default() -> None:
+    hand = Hand()
+    assert hand.modify(lambda x: [*x, 1], found(b"c0"), written(b"c1"), default=[]) == [1]
+
+
+def test_modify_merges_siblings_before_and_after() -> None:
+    hand = Hand(max)
+    answers = (found(b"c1", 1, 5), written(b"c2", 6, 9), written(b"c3"))
+    assert hand.modify(lambda x: x + 1, *answers) == 9
+    assert [op.tail[4] for op in hand.ops[1:]] == [CODER.encode("k", v) for v in (6, 9)]
+    assert hand.last == (m.CAUSAL, b"c2", 9)
+
+
+def test_modify_without_a_merge_raises_only_before_its_write() -> None:
+    hand = Hand()
+    with pytest.raises(dynamo.ConflictError) as before:
+        hand.modify(lambda x: x, found(b"c1", 1, 2))
+    assert not before.value.maybe_applied
+    assert hand.modify(lambda x: x + 1, found(b"c1", 1), written(b"c2", 2, 7)) == 2
+
+
+def test_modify_leaves_siblings_to_the_next_reader_once_its_change_is_stored() -> None:
+    hand = Hand(max)
+    assert hand.modify(lambda x: x + 1, found(b"c1", 1), *[written(b"c", 2, 5)] * 2) == 5
+    assert hand.last == (m.CAUSAL, b"c", 5)
+
+
+def test_a_change_keeps_the_time_to_live() -> None:
+    payload = CODER.encode("k", 1)
+    ends = m.GetOk(1, b"c1", [[1_000, payload, 61_000]], ["n1", "n2"])
+    for ttl, expected in ((None, 60_000), (5, 5_000)):
+        hand = Hand()
+        hand.run(hand._modify("k", lambda x: x + 1, 0, N, N, N, ttl), ends, written(b"c2"))
+        assert hand.ops[-1].tail[3] == expected
+        assert bool(hand.ops[-1].flags & m.KEEP_TTL) is (ttl is None)
+
+
+def test_pop_and_setdefault_decide_anew_where_others_were_quicker() -> None:
+    hand = Hand()
+    assert hand.run(hand._pop("k", N), found(b"c1", 1), conflict(b"c2", 2), written(b"c3")) == 2
+    assert hand.last == (m.AUTO, b"c2", None)
+    assert hand.run(hand._setdefault("k", 1), found(b"c0"), conflict(b"c1", "theirs")) == "theirs"
+
+
+# --- overlapping calls ------------------------------------------------------------------------
+
+
+def test_a_get_that_began_before_a_put_ended_does_not_make_its_caller_forget_the_put() -> None:
+    memory = Memory()
+    began = moment()
+    memory.put(b"k", b"c1")
+    memory.read(b"k", began, b"c0")
+    seen = memory.get(b"k")
+    assert seen is not None
+    assert (seen.context, seen.is_read) == (b"c1", True)
+
+
+def test_what_was_seen_is_bounded_and_the_least_recent_goes_first() -> None:
+    memory = Memory(limit=3)
+    for name in (b"a", b"b", b"c", b"a", b"d"):
+        memory.read(name, moment(), b"ctx")
+    assert len(memory) == 3
+    assert memory.get(b"b") is None
+    assert memory.get(b"a") is not None
+
+
+# --- many -------------------------------------------------------------------------------------
+
+
+def run_batch(flow: Any, answer: Callable[[Op], Any], together: list[int]) -> Any:
+    """Answer every operation of a batch, the last one first; note how many came at a time."""
+    held: list[Op] = []
+    done: list[Op] | None = None
+    try:
+        while True:
+            issued = next(flow) if done is None else flow.send(done)
+            held += issued
+            together.append(len(held))
+            op = held.pop()
+            given = answer(op)
+            if isinstance(given, Exception):
+                op.error = given  # type: ignore[assignment]
+            else:
+                op.answer = given
+            done = [op]
+    except StopIteration as stop:
+        return stop.value
+
+
+def test_get_many_sorts_keys_into_found_missing_and_failed() -> None:
+    hand = Hand()
+    keys = ["found", "missing", "broken", 7, ""]
+
+    def answer(op: Op) -> Any:
+        name = op.key[-5:]
+        if name == b"roken":
+            return dynamo.QuorumTimeout("too late")
+        return found(b"c", "v") if name == b"found" else found(b"c")
+
+    results = run_batch(hand._get_many(keys, N, N, N, N, N, False), answer, [])
+    assert results.found == {"found": "v"}
+    assert results.missing == ["missing"]
+    assert {key: type(error) for key, error in results.failed.items()} == {
+        "broken": dynamo.QuorumTimeout,
+        7: dynamo.WrongType,
+        "": dynamo.KeyInvalid,
+    }
+
+
+def test_put_many_maps_keys_to_what_was_written_and_raises_only_if_asked() -> None:
+    hand = Hand()
+    items = {"a": 1, "b": 2}
+
+    def answer(op: Op) -> Any:
+        return dynamo.QuorumTimeout("late") if op.key[-1:] == b"b" else written(b"c")
+
+    results = run_batch(hand._put_many(items, dynamo.AUTO, N, N, N, N, N, N, False), answer, [])
+    assert isinstance(results.found["a"], dynamo.Written)
+    assert isinstance(results.failed["b"], dynamo.QuorumTimeout)
+    flow = hand._put_many(items, dynamo.AUTO, N, N, N, N, N, N, True)
+    with pytest.raises(dynamo.BatchError) as caught:
+        run_batch(flow, answer, [])
+    assert set(caught.value.failed) == {"b"}
+    assert "1 of 2 keys failed" in str(caught.value)
+    with pytest.raises(ExceptionGroup):
+        raise caught.value
+    matching, rest = caught.value.split(dynamo.QuorumTimeout)
+    assert isinstance(matching, dynamo.BatchError)
+    assert rest is None
+
+
+def test_a_batch_keeps_a_bounded_number_of_operations_and_bytes_under_way() -> None:
+    hand = Hand()
+    together: list[int] = []
+    keys = [f"k{i}" for i in range(2_000)]
+    flow = hand._get_many(keys, N, N, N, N, N, False)
+    results = run_batch(flow, lambda op: found(b"c", 1), together)
+    assert len(results.found) == 2_000
+    assert max(together) == 512
+    big = {f"k{i}": b"x" * (4 << 20) for i in range(12)}
+    together = []
+    run_batch(
+        hand._put_many(big, None, N, N, N, N, N, N, False), lambda op: written(b"c"), together
+    )
+    assert max(together) <= 5
+
+
+# --- checks -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("key", [1, None, 1.5, ("a",), ["a"], bytearray(b"a")])
+def test_keys_of_other_types_are_refused_and_never_coerced(key: Any) -> None:
+    with pytest.raises(TypeError, match="keys are str or bytes") as caught:
+        Hand().put(1, key=key)
+    assert isinstance(caught.value, dynamo.DynamoError)
+
+
+@pytest.mark.parametrize("key", ["", b"", "\ud800"])
+def test_keys_that_cannot_be_keys_are_refused(key: Any) -> None:
+    with pytest.raises(ValueError) as caught:
+        Hand().put(1, key=key)
+    assert isinstance(caught.value, dynamo.DynamoError)
+
+
+@pytest.mark.parametrize("context", ["token", b"raw", 0])
+def test_a_context_of_another_type_is_refused(context: Any) -> None:
+    with pytest.raises(TypeError, match="AUTO"):
+        Hand().put(1, context=context)
+
+
+def test_a_merge_that_is_no_function_is_refused() -> None:
+    with pytest.raises(dynamo.ConfigurationError, match="merge"):
+        Hand().get(found(b"c", 1, 2), merge="newest")
+
+
+def test_a_value_that_does_not_fit_a_typed_bucket_is_refused_and_what_was_there_stays() -> None:
+    kv = FakeClient()
+    visitors = kv.bucket("visitors", Visitor)
+    ada, eve = Visitor("Ada", {"a"}), Visitor("Eve", set())
+    visitors["ada"] = ada
+    with pytest.raises(dynamo.CodecError, match="this bucket holds Visitor, and this int"):
+        visitors["ada"] = 5
+    with pytest.raises(dynamo.CodecError, match="this bucket holds Visitor"):
+        visitors.modify("ada", lambda visitor: {"nam": visitor.name})
+    with pytest.raises(dynamo.CodecError, match="'ada'"):  # before anything is sent
+        visitors.put_many({"eve": eve, "ada": Visitor(7, set())})
+    assert (visitors["ada"], visitors.get("eve")) == (ada, None)
+
+
+# --- merge functions --------------------------------------------------------------------------
+
+
+def test_union_and_intersection_of_lists_sets_and_dicts() -> None:
+    assert merge.union([[3, 1], [1, 2]]) == [1, 2, 3]
+    assert merge.union([{1}, {2}]) == {1, 2}
+    assert merge.union([{"a": "new", "b": 1}, {"a": "old", "c": 2}]) == {"a": "new", "b": 1, "c": 2}
+    assert merge.intersection([[3, 1, 2], (2, 3)]) == [3, 2]
+    assert merge.intersection([{1, 2}, frozenset({2}), {2, 3}]) == {2}
+    assert merge.intersection([{"a": "new", "b": 1}, {"a": "old", "c": 2}]) == {"a": "new"}
+    with pytest.raises(TypeError, match="int, list"):
+        merge.union([[1], 2])
+
+
+def test_greatest_chooses_the_same_of_equals_whatever_their_order() -> None:
+    latest = merge.greatest(lambda user: user["at"])
+    assert latest([{"at": 1, "n": 9}, {"at": 2, "n": 0}]) == {"at": 2, "n": 0}
+    tied = [{"at": 2, "n": 0}, {"n": 1, "at": 2}]
+    assert latest(tied) == latest(tied[::-1])
+
+
+@dataclasses.dataclass(frozen=True)
+class User:
+    name: str
+    tags: set[str]
+
+
+class Visitor(msgspec.Struct, frozen=True):
+    name: str
+    tags: set[str]
+
+
+@pytest.mark.parametrize("kind", [User, Visitor, dict])
+def test_by_field_merges_each_field_in_its_own_way(kind: Any) -> None:
+    siblings = [kind(name="Ada", tags={"a"}), kind(name="Ada", tags={"b"})]
+    assert merge.by_field({"tags": merge.union})(siblings) == kind(name="Ada", tags={"a", "b"})
+    renamed = [kind(name="Eve", tags={"a"}), *siblings]
+    with pytest.raises(merge.Undecided):
+        merge.by_field({"tags": merge.union})(renamed)
+    named = merge.by_field({"tags": merge.union}, others=merge.newest)(renamed)
+    assert named == kind(name="Eve", tags={"a", "b"})
+
+
+def test_by_field_takes_a_field_that_only_some_have_and_nothing_without_fields() -> None:
+    assert merge.by_field({"n": max})([{"n": 1}, {"n": 3}, {"at": 7}]) == {"n": 3, "at": 7}
+    with pytest.raises(TypeError, match="by_field takes"):
+        merge.by_field({})([1, 2])
+
+
+def test_a_merge_that_cannot_tell_leaves_the_conflict_to_the_caller() -> None:
+    one, two = {"name": "Ada"}, {"name": "Eve"}
+    hand = Hand(merge.by_field({"n": max}))
+    with pytest.raises(dynamo.ConflictError) as caught:
+        hand.get(found(b"c2", one, two))
+    assert caught.value.siblings == [one, two]
+    with pytest.raises(dynamo.ConflictError):
+        hand.modify(lambda user: user, found(b"c4", one, two))
+
+
+def test_longest_and_newest() -> None:
+    assert merge.longest(["ab", "abc", "abd"]) == merge.longest(["abd", "abc", "ab"]) == "abd"
+    assert merge.newest(["new", "old"]) == "new"
+    assert repr(merge.newest) == "dynamo.merge.newest"
+
+
+def test_dict_union_on_a_put_prefers_the_value_being_put() -> None:
+    hand = Hand(merge.union)
+    hand.put({"a": 1}, written(b"c", {"a": 1}, {"a": 0}))
+    hand.put({"a": 2}, written(b"d"))
+    assert hand.last[2] == {"a": 2}

@@ -1,0 +1,83 @@
+"""`wait_converged`: on a simulated ring, where differences can be made by hand."""
+
+from __future__ import annotations
+
+import pytest
+
+import dynamo
+from dynamo.client.calls.converged import NUDGE_EVERY_MS, ROUND_MS, Convergence
+from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring as rings
+from dynamo.sim import Ring
+from dynamo.testing import FakeClient
+from tests.support.client_fakes import ring_is
+
+
+def lose_row(ring: Ring, name: str, bucket: str, key: str) -> None:
+    """A node loses one row, in memory and on disk, and does not know it."""
+    node = ring.world.hosts[name].node
+    skey = rings.storage_key(rings.full_key(bucket.encode(), key.encode()), node.config.partitions)
+    store = node.replica._store
+    node.replica.trees.change(skey, int.from_bytes(store.get(OBJECTS, skey)[:8], "big"), -1)
+    store.delete(OBJECTS, skey)
+    store.commit()
+
+
+@pytest.fixture
+def nobody_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
+
+
+def test_it_returns_when_all_owners_hold_the_same() -> None:
+    with Ring(nodes=3) as ring, ring.client() as kv:
+        for i in range(20):
+            kv[f"key{i}"] = i
+        kv.wait_converged(30)
+        kv.wait_converged(30, bucket="default")
+
+
+def test_a_bucket_is_equal_while_another_one_is_not(nobody_repairs: None) -> None:
+    with Ring(nodes=3) as ring, ring.client() as kv:
+        shop, cart = kv.bucket("shop"), kv.bucket("cart")
+        for i in range(8):
+            shop[f"s{i}"] = cart[f"c{i}"] = i
+        kv.wait_converged(10)
+        lose_row(ring, "n2", "shop", "s3")
+        kv.wait_converged(10, bucket="cart")
+        began_ms = ring.now_ms
+        with pytest.raises(dynamo.NotConverged) as caught:
+            kv.wait_converged(3, bucket="shop")
+        assert "1 arcs differ" in str(caught.value)
+        assert "n2" in caught.value.nodes
+        assert 3_000 <= ring.now_ms - began_ms <= 3_000 + 3 * ROUND_MS + NUDGE_EVERY_MS
+        with pytest.raises(dynamo.NotConverged):
+            kv.wait_converged(1)
+
+
+def test_a_node_that_does_not_answer_is_named() -> None:
+    with Ring(nodes=3) as ring, ring.client() as kv:
+        kv["a"] = 1
+        ring.kill("n3")
+        with pytest.raises(dynamo.NotConverged, match="no answer from n3"):
+            kv.wait_converged(2)
+
+
+def test_a_key_that_may_not_ask_is_told_so_and_waits_for_nothing() -> None:
+    rounds = Convergence(b"", 9_000, 1_000).wait()
+    (asked,) = next(rounds)
+    asked.answer = ring_is(1, [("n1", "10.0.0.1", 7001)])
+    ops = rounds.send([asked])
+    while ops[0].kind != m.Status or ops[0].tail != ("roots",):  # it need not have them compare
+        ops[0].error = dynamo.AccessDenied("the key is not given for admin")
+        ops = rounds.send(ops)
+    ops[0].error = dynamo.AccessDenied("the key is not given for metrics")
+    with pytest.raises(dynamo.AccessDenied, match="metrics"):
+        rounds.send(ops)
+
+
+def test_a_fake_is_always_equal() -> None:
+    with FakeClient() as kv:
+        kv["a"] = 1
+        kv.wait_converged()

@@ -1,0 +1,262 @@
+"""Ctrl-C in the blocking client, at each place where Python delivers it.
+
+Python looks for signals after a call into C, at the beginning of a function, and at a jump back,
+nowhere else. `CtrlC(n)` counts these places in all that runs inside its block, and raises
+KeyboardInterrupt at the n-th. A test tries n = 0, 1, 2, ... until the call gets through.
+"""
+
+from __future__ import annotations
+
+import _weakrefset
+import dis
+import functools
+import gc
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from types import CodeType, FrameType, TracebackType
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+from tests.support.client_fakes import HOLD, FakeRing
+
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.net,
+    # One that was made, and not yet noted down, is closed by the collector.
+    pytest.mark.filterwarnings("ignore:Unclosed socket:ResourceWarning"),
+]
+
+# Python calls these when something is dropped, and nobody would hear of what they raise.
+CALLBACKS = {_weakrefset.__file__, weakref.__file__}
+
+BEGINNING = -1
+LOOKS = {"CALL", "CALL_KW", "CALL_FUNCTION_EX", "JUMP_BACKWARD"}
+
+
+@functools.cache
+def looks_after(code: CodeType) -> frozenset[int]:
+    """The offsets of instructions at whose end Python looks for signals."""
+    looks = [at.offset for at in dis.get_instructions(code) if at.opname in LOOKS]
+    return frozenset([BEGINNING, *looks])
+
+
+class CtrlC:
+    """Raise KeyboardInterrupt at the n-th place; `came` tells whether there were so many."""
+
+    def __init__(self, n: int) -> None:
+        self.came = False
+        self._left = n
+        self._last: dict[FrameType, int] = {}  # the instruction that each frame is at
+
+    def __enter__(self) -> CtrlC:
+        gc.disable()  # it runs at no place of the client's, and others hang callbacks on it
+        sys.settrace(self._trace)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        sys.settrace(None)
+        gc.enable()
+        assert not self.came or kind is KeyboardInterrupt, "Ctrl-C was swallowed"
+        return kind is KeyboardInterrupt
+
+    def _trace(self, frame: FrameType, event: str, arg: Any) -> Any:
+        if frame.f_code.co_filename == __file__ or frame.f_code.co_filename in CALLBACKS:
+            return None
+        if event == "call":
+            frame.f_trace_opcodes = True
+            frame.f_trace_lines = False
+        elif event == "return":
+            self._last.pop(frame, None)
+            if frame.f_back in self._last:
+                self._last[frame.f_back] = 0  # that was a call of Python: no look after it
+        elif event == "opcode":
+            looked = self._last.get(frame, BEGINNING) in looks_after(frame.f_code)
+            self._last[frame] = frame.f_lasti
+            if looked:
+                self._left -= 1
+                if self._left < 0:
+                    self.came = True
+                    raise KeyboardInterrupt
+        return self._trace
+
+
+def at_each_place(call: Callable[[], Any], before: Callable[[], Any], after: Callable[[], Any]):
+    """Interrupt `call` at place 0, 1, 2, ... until it gets through; returns how many there are."""
+    for place in range(20_000):
+        before()
+        with CtrlC(place) as ctrl_c:
+            call()
+        after()
+        if not ctrl_c.came:
+            return place
+    raise AssertionError("it never gets through")
+
+
+def usable(kv: dynamo.Client) -> None:
+    kv["after"] = 1
+    assert kv["after"] == 1
+    assert kv._core.engine.in_flight == 0
+    assert not kv._core._sleepers
+
+
+def descriptors() -> int:
+    return len(os.listdir("/proc/self/fd"))
+
+
+def test_wherever_ctrl_c_comes_the_client_stays_usable() -> None:
+    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+        usable(kv)
+        open_before = descriptors()
+        places = at_each_place(lambda: kv.put("k", 1), lambda: None, lambda: usable(kv))
+        assert places > 100
+        assert descriptors() < open_before + 20  # ZeroMQ closes what was dropped a little later
+
+
+def test_a_batch_that_is_interrupted_is_forgotten() -> None:
+    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+        usable(kv)
+        at_each_place(lambda: kv.get_many(["k"]), lambda: None, lambda: usable(kv))
+
+
+def interrupted(*args: object) -> None:
+    raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("part", ["_wires.flush", "_selector.select"])
+def test_a_second_ctrl_c_may_come_while_the_first_is_cleaned_up(
+    part: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first in the midst of a section under the lock, or outside."""
+    owner, name = part.split(".")
+    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+        usable(kv)
+        at_each_place(
+            lambda: kv.get("k"),
+            lambda: monkeypatch.setattr(getattr(kv._core, owner), name, interrupted),
+            lambda: (monkeypatch.undo(), usable(kv)),
+        )
+
+
+def test_an_interrupted_close_can_be_repeated_and_leaves_nobody_waiting() -> None:
+    clients: list[dynamo.Client] = []
+    waiting: list[Neighbour] = []
+    arrived = threading.Event()
+
+    def answer(name: str, message: Message) -> Any:
+        if not isinstance(message, m.Get) or not message.key.endswith(b"slow"):
+            return NotImplemented
+        arrived.set()
+        return HOLD
+
+    def before() -> None:
+        clients.append(dynamo.connect(fake.url, timeout=20))
+        usable(clients[-1])
+        waiting.append(Neighbour(clients[-1]))
+        arrived.clear()
+        waiting[-1].start()
+        assert arrived.wait(30)
+
+    def after() -> None:
+        clients[-1].close()
+        [outcome] = waiting[-1].join()
+        assert isinstance(outcome, dynamo.ClientClosed)
+        assert clients[-1]._core._bell.fileno() < 0
+
+    with FakeRing(answer=answer) as fake:
+        at_each_place(lambda: clients[-1].close(), before, after)
+
+
+def test_a_client_that_begins_anew_keeps_its_key_and_the_nodes_it_knows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with FakeRing() as fake, dynamo.connect(fake.url_of("n1"), timeout=20) as kv:
+        usable(kv)
+        core = kv._core
+        core._key = key = object()  # type: ignore[assignment]
+        for _ in range(2):  # the second time before it has learnt the ring again
+            monkeypatch.setattr(core._wires, "flush", interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                kv.get("k")
+        assert core._wires._key is key
+        assert sorted(node.address for node in core.engine._finder.seeds) == sorted(
+            f"{host}:{port}" for _, host, port in fake.members
+        )
+
+
+class Neighbour:
+    """A thread whose `get` is held back until the main thread has been interrupted."""
+
+    def __init__(self, kv: dynamo.Client) -> None:
+        self.got: list[Any] = []
+        self._kv = kv
+        self._thread = threading.Thread(target=self._run)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self.got.append(self._kv.get("slow"))
+        except BaseException as error:
+            self.got.append(error)
+
+    def join(self) -> list[Any]:
+        """What came of it, if it was started."""
+        if self._thread.ident is not None:
+            self._thread.join(30)
+            assert not self._thread.is_alive()
+        return self.got
+
+
+@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+def test_ctrl_c_in_one_thread_is_nothing_to_another(leads: bool) -> None:
+    """Its call goes on, whatever the interrupted one has half done as leader or as follower."""
+    neighbour: Neighbour
+    arrived = threading.Event()
+    holding = False
+
+    def answer(name: str, message: Message) -> Any:
+        if not holding or not isinstance(message, m.Get):
+            return NotImplemented
+        if message.key.endswith(b"mine") and not arrived.is_set():
+            if not message.flags & m.BRIEF:  # of the owners it asks, the first
+                neighbour.start()  # its request finds this one's thread waiting, as the leader
+            return HOLD
+        if message.key.endswith(b"slow"):
+            arrived.set()
+            if leads:
+                fake.release()
+            return HOLD
+        return NotImplemented
+
+    def before() -> None:
+        nonlocal neighbour, holding
+        neighbour = Neighbour(kv)
+        arrived.clear()
+        holding = True
+        if not leads:
+            neighbour.start()
+            assert arrived.wait(30)
+
+    def after() -> None:
+        nonlocal holding
+        holding = False
+        fake.release()
+        assert neighbour.join() in ([], ["kept"])
+        usable(kv)
+
+    with FakeRing(answer=answer) as fake, dynamo.connect(fake.url, timeout=30) as kv:
+        kv["slow"] = "kept"
+        at_each_place(lambda: kv.get("mine"), before, after)

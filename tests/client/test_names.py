@@ -1,0 +1,409 @@
+"""Host names that are slow, unknown, or lead elsewhere, and what clients are told of it.
+
+The resolver is the test's own: no question leaves this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import zmq
+
+import dynamo
+from dynamo.cli.main import main
+from dynamo.client.drivers import wires
+from dynamo.client.protocol.engine import Engine
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+from dynamo.core.cluster.ring import Member
+from dynamo.server.admin import Admin
+from dynamo.server.config import Address
+from dynamo.server.loop import Server
+from dynamo.server.peers import Peers
+from dynamo.storage import names
+from tests.support.client_fakes import FakeRing, ring_is
+
+pytestmark = pytest.mark.net
+
+
+class Resolver:
+    """Knows the names of a test. One without addresses is answered when `released`."""
+
+    def __init__(self) -> None:
+        self.known: dict[str, list[str]] = {}
+        self.asked: Counter[str] = Counter()
+        self.released = threading.Event()
+        self.slow_s = 30.0
+
+    def getaddrinfo(self, host: str, port: int, **_: Any) -> list[Any]:
+        if host[0].isdecimal() or ":" in host:
+            found = [host]
+        else:
+            self.asked[host] += 1
+            found = self.known.get(host, [])
+            if host.startswith("slow"):
+                self.released.wait(self.slow_s)
+        if not found:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [self._entry(address, port) for address in found]
+
+    @staticmethod
+    def _entry(address: str, port: int) -> Any:
+        if ":" in address:
+            return socket.AF_INET6, socket.SOCK_STREAM, 6, "", (address, port, 0, 0)
+        return socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port)
+
+
+@pytest.fixture
+def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
+    made = Resolver()
+    monkeypatch.setattr(socket, "getaddrinfo", made.getaddrinfo)
+    monkeypatch.setattr(names, "_of_process", [])
+    yield made
+    made.released.set()
+
+
+def port_of(ring: FakeRing) -> int:
+    return ring.members[0][2]
+
+
+def closed_port(host: str, port: int = 0) -> socket.socket:
+    """Bound, and not listening: nobody else gets the port, and connections are refused."""
+    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    made.bind((host, port))
+    return made
+
+
+# --- names that are slow --------------------------------------------------------------------------
+
+
+def test_a_slow_name_harms_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
+    with FakeRing() as ring, dynamo.connect(ring.url) as beside:
+        beside["a"] = 1
+        good = ring.url.removeprefix("dynamo://")
+        with dynamo.connect(f"dynamo://slow.test:7001,{good}", timeout=5) as kv:
+            assert kv["a"] == 1
+            assert resolver.asked["slow.test"] == 1
+            assert [beside.get("a", timeout=1) for _ in range(20)] == [1] * 20
+
+
+def test_the_error_says_that_a_name_is_still_being_resolved(resolver: Resolver) -> None:
+    with dynamo.connect("dynamo://slow.test:7001", timeout=0.3) as kv:
+        with pytest.raises(
+            dynamo.ConnectionFailed, match="host name is still being resolved"
+        ) as caught:
+            kv.get("a")
+        assert list(caught.value.seeds) == ["slow.test:7001"]
+        with pytest.raises(dynamo.ConnectionFailed):
+            kv.get("a")
+    assert resolver.asked["slow.test"] == 1, "a second thread would hang like the first"
+
+
+def test_a_name_that_always_takes_long_is_reached(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What is found counts from when it was found."""
+    monkeypatch.setattr(wires, "SEARCH_MS", 100)
+    resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 0.2
+    with FakeRing() as ring, dynamo.connect(f"dynamo://slow.test:{port_of(ring)}") as kv:
+        assert kv.get("a", timeout=5) is None
+
+
+def test_names_that_hang_leave_room_for_others(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(names, "SEARCHES_MAX", 3)
+    monkeypatch.setattr(names, "PATIENCE_MS", 100)
+    resolver.known["good.test"] = ["127.0.0.1"]
+    found = names.shared()
+    for number in range(5):
+        found.look(f"slow{number}.test:1", 1_000)
+    assert resolver.asked.total() == 3
+    assert not found.look("good.test:1", 1_000).done
+    time.sleep(0.12)
+    found.look("good.test:1", 1_000)
+    await_(lambda: found.look("good.test:1", 1_000).place == "127.0.0.1:1")
+
+
+def test_ctrl_c_as_a_search_begins_does_not_end_all_later_ones(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolver.known["good.test"] = ["127.0.0.1"]
+    found = names.shared()
+    with monkeypatch.context() as patched:
+        patched.setattr(threading.Thread, "start", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            found.look("good.test:1", 1_000)
+    await_(lambda: found.look("good.test:1", 1_000).place == "127.0.0.1:1")
+
+
+def interrupted(thread: threading.Thread) -> None:
+    raise KeyboardInterrupt
+
+
+def test_a_forked_client_finds_names_by_itself(resolver: Resolver) -> None:
+    """The search that the parent has under way has no thread in the child."""
+    with FakeRing() as ring:
+        address = f"slow.test:{port_of(ring)}"
+        resolver.known["slow.test"] = ["127.0.0.1"]
+        kv = dynamo.connect(f"dynamo://{address}", timeout=0.1)
+        with pytest.raises(dynamo.ConnectionFailed):
+            kv.get("a")
+        child = os.fork()
+        if child == 0:
+            code = 1
+            try:
+                resolver.released = threading.Event()
+                resolver.released.set()
+                code = int(kv.get("a", timeout=5) is not None)
+            finally:
+                os._exit(code)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+        kv.close()
+
+
+# --- where names lead -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("found", [["127.0.0.1"], ["127.0.0.9", "127.0.0.1"], ["::1", "127.0.0.1"]])
+def test_a_ring_is_reached_by_name(resolver: Resolver, found: list[str]) -> None:
+    """Also where only one address of several has somebody who listens."""
+    resolver.known["ring.test"] = found
+
+    async def story(url: str) -> Any:
+        async with dynamo.connect_async(url, wait=5) as kv:
+            return await kv.get("a")
+
+    with FakeRing() as ring, ExitStack() as stack:
+        for host in found[:-1]:
+            with suppress(OSError):  # a machine without IPv6
+                stack.enter_context(closed_port(host, port_of(ring)))
+        url = f"dynamo://ring.test:{port_of(ring)}?via=ring.test:{port_of(ring)}"
+        with dynamo.connect(url, timeout=5) as kv:
+            kv["a"] = 1
+            assert kv["a"] == 1
+        assert asyncio.run(story(url)) == 1
+
+
+def test_a_name_may_lead_to_ipv6(resolver: Resolver) -> None:
+    resolver.known["six.test"] = ["::1"]
+    with ExitStack() as stack:
+        context = stack.enter_context(zmq.Context())
+        node = stack.enter_context(context.socket(zmq.ROUTER))
+        node.setsockopt(zmq.IPV6, 1)
+        try:
+            port = node.bind_to_random_port("tcp://[::1]")
+        except zmq.ZMQError:
+            pytest.skip("this machine has no IPv6")
+        client = open_wires(f"six.test:{port}")
+        stack.callback(client.close)
+        turn_until(client, lambda: bool(client._up))
+
+
+def open_wires(address: str) -> wires.Wires:
+    session = Engine([address], random.Random(1))
+    client = wires.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+    client._open(address)
+    return client
+
+
+def turn_until(client: wires.Wires, done: Callable[[], bool]) -> None:
+    (address,) = client._sockets
+
+    def turned() -> bool:
+        client._look_ms = 0
+        client.tick()
+        client.arrived(address)
+        return done()
+
+    await_(turned)
+
+
+def await_(done: Callable[[], bool]) -> None:
+    until = time.monotonic() + 10
+    while not done():
+        assert time.monotonic() < until
+        time.sleep(0.005)
+
+
+def test_a_name_is_followed_and_seldom_looked_up_while_it_stays(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also if somebody else has the old address by then, and takes the connection."""
+    monkeypatch.setattr(wires, "SEARCH_MS", 10)
+    resolver.known["moves.test"] = ["127.0.0.1"]
+    with ExitStack() as stack:
+        context = stack.enter_context(zmq.Context())
+        first = stack.enter_context(context.socket(zmq.ROUTER))
+        port = first.bind_to_random_port("tcp://127.0.0.1")
+        second = stack.enter_context(context.socket(zmq.ROUTER))
+        second.bind(f"tcp://127.0.0.2:{port}")
+        client = open_wires(f"moves.test:{port}")
+        stack.callback(client.close)
+        turn_until(client, lambda: bool(client._up))
+        end = time.monotonic() + 0.7
+        turn_until(client, lambda: time.monotonic() > end)
+        assert 3 <= resolver.asked["moves.test"] <= 9, "after 10, 20, 40 ... ms"
+        resolver.known["moves.test"] = ["127.0.0.2"]
+        place = f"127.0.0.2:{port}"
+        turn_until(client, lambda: bool(client._up) and [*client._places.values()] == [place])
+
+
+# --- what the error says --------------------------------------------------------------------------
+
+
+def test_a_host_that_does_not_exist_is_told_at_once(resolver: Resolver) -> None:
+    async def ask() -> None:
+        async with dynamo.connect_async("dynamo://dbb.test:7001", timeout=30) as kv:
+            await kv.get("a")
+
+    began = time.monotonic()
+    with dynamo.connect("dynamo://dbb.test:7001,dbc.test:7001", timeout=30) as kv:
+        for _ in range(2):
+            with pytest.raises(dynamo.ConnectionFailed, match=r"unknown host name 'dbb\.test'"):
+                kv["a"]
+    with pytest.raises(dynamo.ConnectionFailed, match=r"unknown host name 'dbb\.test'"):
+        asyncio.run(ask())
+    assert time.monotonic() - began < 10
+
+
+def test_wait_also_waits_for_a_host_that_is_to_come(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wires, "SEARCH_MS", 50)
+    with FakeRing() as ring:
+        timer = threading.Timer(0.3, lambda: resolver.known.update({"later.test": ["127.0.0.1"]}))
+        timer.start()
+        dynamo.connect(f"dynamo://later.test:{port_of(ring)}", wait=10).close()
+        timer.join()
+
+
+@pytest.mark.thorough
+def test_each_cause_is_told_by_host(resolver: Resolver) -> None:
+    with ExitStack() as stack:
+        closed = stack.enter_context(closed_port("127.0.0.1"))
+        full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        for _ in range(3):  # the kernel drops what comes beyond, as a firewall would
+            waiting = stack.enter_context(socket.socket())
+            waiting.setblocking(False)
+            waiting.connect_ex(full.getsockname())
+        stranger = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        causes = {
+            "dbb.test:7001": "unknown host name",
+            f"127.0.0.1:{closed.getsockname()[1]}": "nobody listens on this port",
+            f"127.0.0.1:{full.getsockname()[1]}": "no answer, as from a machine that is off",
+            f"127.0.0.1:{stranger.getsockname()[1]}": "something answers, but",
+        }
+        kv = stack.enter_context(dynamo.connect(f"dynamo://{', '.join(causes)}", timeout=2))
+        with pytest.raises(dynamo.ConnectionFailed) as caught:
+            kv.get("a")
+    assert list(caught.value.seeds) == list(causes)
+    for address, cause in causes.items():
+        assert cause in caught.value.seeds[address]
+
+
+def test_a_tunnel_to_one_node_is_told_from_a_ring_that_is_down(resolver: Resolver) -> None:
+    with closed_port("127.0.0.1") as closed:
+        elsewhere = [("n1", "127.0.0.1", closed.getsockname()[1])]
+
+        def answer(name: str, message: Message) -> Any:
+            asks = isinstance(message, m.Ring)
+            return ring_is(message.req, elsewhere) if asks else NotImplemented
+
+        with FakeRing(1, answer) as ring, dynamo.connect(ring.url, timeout=0.5) as kv:
+            address = ring.url.removeprefix("dynamo://")
+            for _ in range(2):
+                with pytest.raises(dynamo.ConnectionFailed, match=f"add via={address}"):
+                    kv.get("a")
+            with dynamo.connect(ring.url, via=address, timeout=5) as through:
+                assert through.get("a") is None
+
+
+# --- between nodes --------------------------------------------------------------------------------
+
+
+def test_a_peer_whose_name_is_slow_does_not_keep_a_node_from_others(resolver: Resolver) -> None:
+    resolver.known["n3.test"] = ["127.0.0.1"]
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    peer = context.socket(zmq.PULL)
+    port = peer.bind_to_random_port("tcp://127.0.0.1")
+    members = {
+        "n2": Member("n2", "slow.test", port - 1, port),
+        "n3": Member("n3", "n3.test", port - 1, port),
+    }
+    config = SimpleNamespace(probe_ms=100)
+    node = SimpleNamespace(_context=context, _settings=SimpleNamespace(config=config), _guard=None)
+    node._socket = partial(Server._socket, cast(Any, node))
+    cluster = SimpleNamespace(
+        name="n1", people=1, peers=lambda: list(members), member=members.get, outlived=None
+    )
+    connect = partial(Server._connect, cast(Any, node))
+    peers = Peers(cast(Any, cluster), connect, Counter(), 1_000, lambda name: -1)
+    try:
+        queue = peers.queue("n3", 0)
+        assert queue is not None
+
+        def sent() -> bool:
+            peers.tidy(0)
+            queue.backlog.clear()
+            return queue.send(b"frame", 0)
+
+        await_(sent)
+        assert peer.recv() == b"frame"
+        assert resolver.asked == {"slow.test": 1, "n3.test": 1}
+    finally:
+        context.destroy(linger=0)
+
+
+def test_a_command_asks_the_nodes_whose_names_are_known(resolver: Resolver) -> None:
+    resolver.known["n2.test"] = ["127.0.0.1"]
+    with FakeRing() as ring:
+        nodes = {"slow": Address("slow.test", 7001), "n2": Address("n2.test", port_of(ring))}
+        assert list(Admin().ring(nodes, 5.0)) == ["n2"]
+        began_s = time.monotonic()
+        assert Admin().ring({"typo": Address("n4.test", 7001)}, 5.0) == {}
+        assert time.monotonic() - began_s < 4.0, "nobody waits for a host that does not exist"
+
+
+def test_a_node_that_stands_still_is_not_cut_off_by_the_kernel() -> None:
+    """With frames on the way to it TCP_MAXRT would do that, as if it were gone."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    closed = closed_port("127.0.0.1")
+    client = open_wires(f"127.0.0.1:{closed.getsockname()[1]}")
+    try:
+        sockets = [*client._sockets.values()]
+        sockets.append(Server._socket(cast(Any, SimpleNamespace(_context=context)), zmq.PUSH))
+        assert [max(made.get(zmq.TCP_MAXRT), 0) for made in sockets] == [0, 0]
+    finally:
+        client.close()
+        closed.close()
+        context.destroy(linger=0)
+
+
+# --- the first URL --------------------------------------------------------------------------------
+
+
+def test_a_new_ring_is_told_with_the_url_of_all_its_nodes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without it commands would ask the first node alone."""
+    monkeypatch.delenv("DYNAMO_URL", raising=False)
+    monkeypatch.chdir(tmp_path)
+    assert main(["config", "init", "ring", "--nodes", "4"]) == 0
+    listed = ",".join(f"127.0.0.1:{port}" for port in range(7001, 7005))
+    assert f"\n  export DYNAMO_URL=dynamo://{listed}\n" in capsys.readouterr().out
+    assert main(["config", "init", "one"]) == 0
+    assert "DYNAMO_URL" not in capsys.readouterr().out

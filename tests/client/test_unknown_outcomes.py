@@ -1,0 +1,121 @@
+"""Puts that follow a put with an unknown outcome."""
+
+from __future__ import annotations
+
+import pytest
+
+import dynamo
+from dynamo.sim import Ring
+from dynamo.testing import FakeClient
+
+
+def test_the_same_value_put_again_after_a_timeout_is_no_conflict() -> None:
+    """The error says that this is safe; it stood beside itself."""
+    for applied in (True, False):
+        kv = FakeClient()
+        kv["k"] = 1
+        kv.time_out("k", applied=applied, op="put")
+        with pytest.raises(dynamo.QuorumTimeout, match="does no harm"):
+            kv["k"] = 2
+        kv["k"] = 2
+        assert kv["k"] == 2
+        kv["k"] = 3
+        assert kv["k"] == 3
+
+
+def test_another_value_after_a_timeout_replaces_what_was_stored() -> None:
+    for applied in (True, False):
+        kv = FakeClient()
+        kv["k"] = 1
+        kv.time_out("k", applied=applied, op="put")
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv["k"] = 2
+        kv["k"] = 3
+        assert kv.read("k").siblings == [3]
+
+
+def test_a_put_after_one_in_doubt_is_a_put() -> None:
+    """It was taken for the old one: acknowledged, and nothing was written."""
+    with Ring(nodes=3) as ring, ring.client() as kv, ring.client() as other:
+        kv.set_properties(conflicts="newest")
+        kv["k"] = "on"
+        ring.partition({"n1"}, {"n2"}, {"n3"})
+        with pytest.raises(dynamo.DynamoError):
+            kv.put("k", "off", w=3, timeout=0.5)
+        ring.heal()
+        ring.wait_converged()
+        other["k"] = "on"
+        kv.put("k", "off")
+        assert other["k"] == "off"
+
+
+def test_what_was_put_after_a_timeout_has_its_own_time_to_live() -> None:
+    kv = FakeClient()
+    kv.time_out("k", applied=True, op="put")
+    with pytest.raises(dynamo.QuorumTimeout):
+        kv.put("k", 1, ttl=5)
+    kv.advance(4)
+    kv.put("k", 1, ttl=5)
+    kv.advance(3)
+    assert kv["k"] == 1
+
+
+def test_what_others_wrote_after_a_timeout_is_not_overwritten_unseen() -> None:
+    kv = FakeClient()
+    kv["k"] = 1
+    assert kv["k"] == 1
+    kv.time_out("k", applied=True, op="put")
+    with pytest.raises(dynamo.QuorumTimeout):
+        kv["k"] = 2
+    kv.overtake("k", 9)
+    kv["k"] = 2
+    assert sorted(kv.read("k").siblings) == [2, 9]
+
+
+def test_so_it_is_on_a_ring() -> None:
+    with Ring(nodes=3) as ring, ring.client() as kv:
+        kv["k"] = 1
+        ring.partition({"n1"}, {"n2"}, {"n3"})
+        with pytest.raises(dynamo.DynamoError):
+            kv.put("k", 2, w=3, timeout=0.5)
+        ring.heal()
+        kv.put("k", 2, w=3)
+        assert kv.read("k").siblings == [2]
+
+
+def test_an_outage_of_several_puts_leaves_the_last_one() -> None:
+    kv = FakeClient()
+    kv["k"] = 1
+    kv.time_out("k", applied=True, op="put", times=3)
+    for value in (2, 2, 3):
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv["k"] = value
+    kv.fail("k", dynamo.QuorumUnavailable, op="put")
+    with pytest.raises(dynamo.QuorumUnavailable):
+        kv["k"] = 4
+    with dynamo.deadline(0.5):
+        kv["k"] = 4
+    assert kv.read("k").siblings == [4]
+    kv.modify("k", lambda x: x + 1)
+    kv["k"] = 6
+    assert kv["k"] == 6
+
+
+def test_values_that_are_to_stand_side_by_side_do() -> None:
+    kv = FakeClient()
+    kv.time_out("k", applied=True, op="put")
+    with pytest.raises(dynamo.QuorumTimeout):
+        kv.put("k", 1, context=None)
+    kv.put("k", 2, context=None)
+    assert sorted(kv.read("k").siblings) == [1, 2]
+
+
+def test_a_put_with_other_levels_goes_through_after_one_in_doubt() -> None:
+    """The error advises w=1; the old put was sent first, at its old level, and failed again."""
+    with Ring(nodes=3) as ring, ring.client(via="n1") as kv:
+        ring.partition({"n1"}, {"n2", "n3"})
+        for _ in range(3):
+            with pytest.raises(dynamo.DynamoError):
+                kv.put("k", 1, timeout=0.5)
+        kv.put("k", 1, w=1, timeout=0.9)
+        assert kv.get("k", r=1) == 1

@@ -1,0 +1,332 @@
+"""What a put means, as histories: a, b and c are processes, each with a client of its own.
+
+Most run on a simulated ring and on real processes. What needs busy ones is in `test_shop`, and the
+flows behind it, answer by answer, in `test_client_values`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import dynamo
+import dynamo.sim
+from dynamo.core.base import messages as m
+from dynamo.testing import FakeClient
+from tests.support.hand import Hand
+
+Connect = Callable[..., dynamo.Client]
+
+
+@pytest.fixture(params=["simulated", pytest.param("real", marks=pytest.mark.net)])
+def new_ring(request: pytest.FixtureRequest) -> Callable[[int], Any]:
+    """Makes a ring of so many nodes."""
+    if request.param == "simulated":
+        return lambda nodes: dynamo.sim.Ring(nodes=nodes)
+    return lambda nodes: dynamo.local(nodes=nodes, durability="memory")
+
+
+@pytest.fixture
+def connect() -> Iterator[Connect]:
+    """Makes clients, and closes them."""
+    with ExitStack() as clients:
+        yield lambda ring, **options: clients.enter_context(ring.client(**options))
+
+
+@pytest.fixture
+def ring(new_ring: Callable[[int], Any]) -> Iterator[Any]:
+    with new_ring(3) as ring:
+        yield ring
+
+
+@pytest.fixture
+def simulated() -> Iterator[dynamo.sim.Ring]:
+    with dynamo.sim.Ring(nodes=3) as ring:
+        yield ring
+
+
+def shown(kv: dynamo.Client) -> list[Any]:
+    """All values of "k", as a request sees them that does nothing else."""
+    with dynamo.request():
+        return sorted(kv.read("k").siblings, key=str)
+
+
+def in_thread(call: Callable[[], Any]) -> None:
+    thread = threading.Thread(target=call)
+    thread.start()
+    thread.join()
+
+
+# --- who has read nothing -------------------------------------------------------------------------
+
+
+def test_a_put_replaces_what_is_there_whoever_wrote_it(ring: Any, connect: Connect) -> None:
+    a, b = connect(ring), connect(ring)
+    a["k"] = 1
+    b["k"] = 2
+    a["k"] = 3
+    assert shown(b) == [3]
+    b["k"] = 4
+    del a["k"]
+    assert shown(b) == []
+
+
+def test_one_writer_needs_one_round_trip_and_two_in_turn_two(ring: Any, connect: Connect) -> None:
+    a, b = connect(ring), connect(ring)
+    a["k"] = b["k"] = 0
+    traces = [a.put("k", n, explain=True).trace for n in (1, 2)]
+    traces.append(b.put("k", 3, explain=True).trace)
+    assert [len(trace.asked) for trace in traces] == [2, 1, 2]
+
+
+def split(ring: Any, connect: Connect) -> None:
+    """Two sides write L and R, and meet again."""
+    ring.partition({"n1", "n2"}, {"n3", "n4", "n5"})
+    connect(ring, via="n1").put("k", ["L"])
+    connect(ring, via="n4").put("k", ["R"])
+    ring.heal()
+    ring.wait_converged()
+
+
+@pytest.mark.thorough
+def test_siblings_stay_until_somebody_reads_them_and_of_other_puts_the_last(
+    new_ring: Callable[[int], Any],
+    connect: Connect,
+) -> None:
+    with new_ring(5) as ring:
+        split(ring, connect)
+        c = connect(ring)
+        c["k"] = ["C"]
+        c["k"] = ["D"]
+        assert shown(c) == [["D"], ["L"], ["R"]]
+        for number in range(200):
+            connect(ring)["k"] = [number]
+        assert shown(c) == [["L"], ["R"], [199]]
+        with pytest.raises(dynamo.ConflictError) as caught:
+            c.get("k")
+        c["k"] = [item for value in caught.value.siblings for item in value]
+        assert len(shown(c)) == 1
+
+
+@pytest.mark.thorough
+def test_a_merge_function_takes_siblings_in(
+    new_ring: Callable[[int], Any],
+    connect: Connect,
+) -> None:
+    with new_ring(5) as ring:
+        split(ring, connect)
+        connect(ring, merge=dynamo.merge.union)["k"] = ["C"]
+        (merged,) = shown(connect(ring))
+        assert sorted(merged) == ["C", "L", "R"]
+
+
+@pytest.mark.thorough
+def test_a_delete_by_who_has_not_read_removes_siblings(
+    new_ring: Callable[[int], Any],
+    connect: Connect,
+) -> None:
+    with new_ring(5) as ring:
+        split(ring, connect)
+        del connect(ring)["k"]
+        assert shown(connect(ring)) == []
+
+
+def test_a_writer_far_away_is_served_while_another_one_writes_all_the_time() -> None:
+    with dynamo.sim.Ring(nodes=3) as ring:
+
+        def far(kv: dynamo.Client) -> None:
+            ring.world.network.slow("far", 50)  # each way
+            for number in range(5):
+                kv["k"] = f"a{number}"
+
+        def near(kv: dynamo.Client) -> None:
+            for number in range(300):
+                kv["k"] = f"b{number}"
+                ring.advance(0.02)
+
+        ring.run(far, near, timeout=1)
+        ring.client()["k"] = "last"
+        assert shown(ring.client()) == ["last"]
+
+
+# --- who has read ---------------------------------------------------------------------------------
+
+
+def test_what_others_wrote_since_it_was_read_stays_beside(simulated: Any) -> None:
+    a, b = simulated.client(), simulated.client()
+    a["k"] = ["tea"]
+    assert a["k"] == ["tea"]
+    b["k"] = [*b["k"], "jam"]
+    simulated.advance(11)
+    a["k"] = ["tea", "milk"]
+    assert shown(b) == [["tea", "jam"], ["tea", "milk"]]
+
+
+def test_a_job_that_reads_once_and_saves_often_leaves_one(ring: Any, connect: Connect) -> None:
+    a, b = connect(ring), connect(ring)
+    a["k"] = "job"
+    assert a["k"] == "job"
+    b["k"] = b["k"] + ", cancel"
+    for number in range(100):
+        a["k"] = f"saved {number}"
+    assert shown(b) == ["job, cancel", "saved 99"]
+
+
+def test_requests_of_one_process_are_not_each_other(ring: Any, connect: Connect) -> None:
+    a, b = connect(ring), connect(ring)
+    for other in (a, b):
+        with dynamo.request():
+            a["k"] = 1
+        with dynamo.request():
+            assert a["k"] == 1
+        with dynamo.request():
+            other["k"] = 2
+        with dynamo.request():
+            a["k"] = 3
+        assert shown(b) == [3]
+    a["k"] = 1
+    assert a["k"] == 1  # outside of requests it is this thread
+    b["k"] = 2
+    a["k"] = 3
+    assert shown(b) == [2, 3]
+
+
+def test_a_request_goes_on_in_its_threads_and_tasks() -> None:
+    kv = FakeClient()
+
+    def read() -> None:
+        assert kv.get("k", []) == []
+
+    for run in (
+        lambda: in_thread(dynamo.in_request(read)),
+        lambda: asyncio.run(asyncio.to_thread(read)),
+    ):
+        with dynamo.request():
+            run()
+            with dynamo.request():
+                kv["k"] = ["b"]
+            kv["k"] = ["a"]
+        assert shown(kv) == [["a"], ["b"]]
+        with dynamo.request():
+            del kv["k"]
+
+
+@pytest.mark.parametrize("wait", [0, 3])
+def test_threads_that_share_a_client_do_not_lose_each_others_additions(wait: float) -> None:
+    kv, both = FakeClient(), threading.Barrier(2)
+
+    def add(item: str) -> None:
+        found = kv.get("k", [])
+        both.wait()
+        kv.advance(wait)
+        both.wait()
+        kv["k"] = [*found, item]
+
+    threads = [threading.Thread(target=add, args=(item,)) for item in "xy"]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert shown(kv) == [["x"], ["y"]]
+
+
+def test_another_thread_that_reads_does_not_see_for_this_one() -> None:
+    kv = FakeClient()
+    kv["k"] = "job"
+    assert kv["k"] == "job"
+    with dynamo.request():
+        kv["k"] = "cancel"
+    in_thread(lambda: kv["k"])
+    for number in range(3):
+        kv["k"] = number
+    assert shown(kv) == [2, "cancel"]
+
+
+def test_a_key_left_alone_for_long_goes_by_what_the_process_has_seen() -> None:
+    for seconds, left in ((29, [2, "mine"]), (31, ["mine"])):
+        kv = FakeClient()
+        kv["k"] = 1
+        assert kv["k"] == 1
+        in_thread(lambda kv=kv: kv.put("k", kv["k"] + 1))
+        kv.advance(seconds)
+        kv["k"] = "mine"
+        assert shown(kv) == left
+
+
+# --- changes --------------------------------------------------------------------------------------
+
+
+def test_a_slow_change_among_busy_ones_counts_or_did_nothing(simulated: Any) -> None:
+    counted, doubtful = [0], []
+
+    def busy(kv: dynamo.Client) -> None:
+        for _ in range(40):
+            kv.modify("k", lambda n: n + 1, 0)
+            counted[0] += 1
+
+    def slowly(n: int) -> int:
+        simulated.advance(0.02)
+        return n + 1
+
+    def slow(kv: dynamo.Client) -> None:
+        for _ in range(5):
+            try:
+                kv.modify("k", slowly, 0)
+                counted[0] += 1
+            except dynamo.Overtaken as error:
+                doubtful.append(error.maybe_applied)
+
+    simulated.run(busy, busy, busy, slow, timeout=1)
+    assert shown(simulated.client()) == counted
+    assert counted[0] >= 120
+    assert not any(doubtful)
+
+
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+def test_changes_of_many_at_once_all_count(simulated: Any, conflicts: str) -> None:
+    simulated.client().set_properties(conflicts=conflicts)
+
+    def visit(kv: dynamo.Client) -> None:
+        for _ in range(20):
+            kv.modify("k", lambda n: n + 1, 0)
+
+    simulated.run(*[visit] * 8, timeout=5)
+    assert shown(simulated.client()) == [160]
+
+
+# --- frames that come late ------------------------------------------------------------------------
+
+
+def values(hand: Hand, node: str) -> list[bytes]:
+    return [value[1] for value in hand.get(node).values]
+
+
+def test_a_round_that_comes_late_erases_nothing_that_was_written_since() -> None:
+    """A put is refused at one node, as x is there, and stored at a slow one. Somebody reads both
+    and writes w; then the put's next round arrives, over x."""
+    hand = Hand()
+    slow, quick, _ = hand.owners()
+    hand.put(quick, "x")
+    refused = hand.put(quick, "v", again=False)
+    assert isinstance(refused, m.Conflict)
+    hand.put(slow, "v", mode=m.BLIND)
+    hand.put(quick, "w", mode=m.CAUSAL, context=hand.get(quick).context)
+    late = hand.put(quick, "v", context=refused.context, attempt=1, again=False)
+    assert isinstance(late, m.PutOk)
+    assert values(hand, quick) == [b"w"]
+
+
+def test_a_first_frame_that_was_held_up_stores_nothing() -> None:
+    hand = Hand()
+    a, b, _ = hand.owners()
+    hand.put(a, "1")
+    for value in ("2", "3"):
+        hand.put(a, value)
+    for node in (a, b):
+        hand.put(node, "1", again=False)
+        assert values(hand, node) == [b"3"]

@@ -1,0 +1,254 @@
+"""A ring is brought from one version to another, node by node, under load, and back again.
+
+    python -m tests.compatibility.test_upgrade REVISION
+        from that commit to this checkout, with figures
+    python -m pytest tests/compatibility/test_upgrade.py -m slow
+
+While it lasts nodes of both versions serve together: calls succeed, nothing acknowledged is lost,
+and what only the newer ones know of (here properties of a bucket) bothers nobody. `test_versions`
+has what makes that possible.
+
+Clients are brought up to date in their own time. So a quick test has nodes and clients of the first
+release and of this checkout side by side, on one key. Others open what that release has written
+(see `release1`), and upgrade a small ring of it.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.core.cluster.ring import full_key
+from dynamo.embedded import processes
+from dynamo.server.admin import Admin
+from dynamo.server.config import Address
+from tests.support import release1
+from tests.support.release1 import FIRST_RELEASE
+from tests.support.releases import HERE, code_of, environment
+from tests.support.ringload import Load
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
+
+BEFORE_PROPERTIES = "2d142c2"  # the last commit whose nodes know of no properties of buckets
+KEYS = [f"key{number}" for number in range(20)]
+
+
+def holds_what_was_written(kv: Any) -> None:
+    """See `release1`."""
+    for bucket, keys in release1.WRITTEN.items():
+        found = {key: sorted(kv.bucket(bucket).read(key).siblings, key=str) for key in keys}
+        assert found == keys
+    assert {key: kv.counter(key).value for key in release1.COUNTERS} == release1.COUNTERS
+    assert kv.set("tags").value == release1.TAGS
+    properties = kv.bucket("last").properties()
+    assert {x: getattr(properties, x) for x in release1.PROPERTIES} == release1.PROPERTIES
+
+
+def ends_ms(ring: Any, key: str) -> int:
+    """When a value ends, as one of its owners has it."""
+    nodes = {
+        name: Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2])) for name in ring.nodes
+    }
+    answers = Admin().status(nodes, f"key {full_key(b'default', key.encode()).hex()}", 5)
+    row = next(answer["row"] for answer in answers.values() if answer["row"])
+    return min(value["expires_ms"] for entry in row["entries"] for value in entry["values"])
+
+
+def test_what_the_first_release_left_on_disks_is_there_and_goes_on(tmp_path: Path) -> None:
+    with tarfile.open(release1.PACKED) as packed:
+        packed.extractall(tmp_path, filter="data")
+    with dynamo.local(nodes=4, path=tmp_path / "ring", partitions=8) as ring:
+        ring.wait_converged(timeout=60)
+        assert ring.status()["hints"] == 0, "n3 has what it missed"
+        for name in ring.nodes:
+            with ring.client(via=name) as kv:
+                holds_what_was_written(kv)
+        assert ends_ms(ring, "ends") > time.time() * 1000 + release1.AGES_S * 500
+        with ring.client() as kv:
+            kv["plain"] = "new"
+            kv.put("siblings", "one", context=kv.read("siblings").context)
+            kv.counter("hits").increment()
+            assert (kv["plain"], kv["siblings"], kv.counter("hits").value) == ("new", "one", 43)
+
+
+def there_and_back(old: Path, patch: pytest.MonkeyPatch) -> Load:
+    """Five nodes of the old code, each replaced by the new one, and then two of them by the old."""
+
+    def run(code: Path) -> None:
+        patch.setattr(processes, "_environment", lambda: environment(code))
+
+    run(old)
+    with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=10) as load:
+        run(HERE)
+        for count, name in enumerate(ring.nodes):
+            ring.stop(name)
+            ring.start(name)
+            if count == 2:
+                with ring.client(via=name) as kv:
+                    kv.bucket("kept a day").set_properties(ttl=86_400)
+        run(old)
+        for name in ring.nodes[:2]:
+            ring.stop(name)
+            ring.start(name)
+        load.stop()
+        ring.wait_converged(timeout=60)
+        load.check(ring, succeed=0.99)
+    return load
+
+
+# A client that is told what to do, and says what came of it; each time for somebody else.
+CLIENT = """
+import contextlib, json, sys, dynamo
+kv = dynamo.connect(sys.argv[1], timeout=5)
+
+def carry_out(call, key, value):
+    if call == "put":
+        return bool(kv.put(key, value))
+    if call == "add":
+        return kv.modify(key, lambda held: [*held, value], [])
+    if call == "blind":
+        return bool(kv.put(key, value, context=None))
+    return kv.read(key).siblings
+
+for line in sys.stdin:
+    try:
+        with getattr(dynamo, "request", contextlib.nullcontext)():
+            found = carry_out(*json.loads(line))
+    except dynamo.DynamoError as error:
+        found = type(error).__name__
+    print(json.dumps(found), flush=True)
+"""
+
+
+class Client:
+    """A client in a process of its own, of whichever version."""
+
+    def __init__(self, code: Path, url: str) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-c", CLIENT, url], env=environment(code), text=True,
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        )  # fmt: skip
+
+    def __call__(self, call: str, key: str, value: Any = None) -> Any:
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._process.stdin.write(json.dumps([call, key, value]) + "\n")
+        self._process.stdin.flush()
+        return json.loads(self._process.stdout.readline())
+
+    def close(self) -> None:
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait(10)
+        assert self._process.stdout is not None
+        self._process.stdout.close()
+
+
+@pytest.fixture(params=[("n1",), ("n2", "n3")], ids=["mostly old", "mostly new"])
+def sides(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[tuple[Client, Client]]:
+    """A client of the first release and one of today, of a ring of which some nodes are new."""
+    old = code_of(FIRST_RELEASE, tmp_path)
+    monkeypatch.setattr(processes, "_environment", lambda: environment(old))
+    with dynamo.local(nodes=3, durability="memory") as ring:
+        monkeypatch.setattr(processes, "_environment", lambda: environment(HERE))
+        for name in request.param:
+            ring.stop(name)
+            ring.start(name)
+        ring.wait_converged(timeout=60)
+        clients = Client(old, ring.url), Client(HERE, ring.url)
+        yield clients
+        for client in clients:
+            client.close()
+
+
+@pytest.mark.thorough
+def test_clients_and_nodes_of_the_first_release_and_of_today_share_a_key(
+    sides: tuple[Client, Client],
+) -> None:
+    old, new = sides
+    for number in range(6):  # keys of which each node is the first owner once in a while
+        key = f"turns{number}"
+        assert old("put", key, 1) is True
+        assert new("put", key, 2) is True
+        assert new("read", key) == [2]
+        assert new("put", key, 3) is True
+        assert old("read", key) == [3]
+        assert old("put", key, 4) is True
+        assert new("put", key, 5) is True
+        assert new("read", key) == old("read", key) == [5]
+
+        key = f"lists{number}"
+        for item in range(4):
+            (new if item % 2 else old)("add", key, item)
+        assert new("read", key) == old("read", key) == [[0, 1, 2, 3]]
+
+        key = f"siblings{number}"
+        old("blind", key, "L")
+        new("blind", key, "R")
+        for item in range(3):
+            assert new("put", key, item) is True, "never refused because of siblings"
+        found = old("read", key)
+        assert {"L", "R", 2} <= set(found), "and nobody has read them"
+        assert old("put", key, "both") is True
+        assert new("read", key) == ["both"]
+
+
+@pytest.mark.thorough
+def test_a_ring_is_upgraded_under_load_and_no_counter_is_harmed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What nodes of the first release would harm is refused until the last of them is gone."""
+    old, counts = code_of(FIRST_RELEASE, tmp_path), 0
+    monkeypatch.setattr(processes, "_environment", lambda: environment(old))
+    with (
+        dynamo.local(nodes=3, durability="interval") as ring,
+        Load(ring, KEYS[:5], clients=4) as load,
+    ):
+        monkeypatch.setattr(processes, "_environment", lambda: environment(HERE))
+        for name in ring.nodes:
+            ring.stop(name)
+            ring.start(name)
+            for via in ring.nodes:
+                with ring.client(via=via) as kv:
+                    kv.counter("hits").increment()
+                    counts += 1
+                    if name != ring.nodes[-1]:
+                        with pytest.raises(dynamo.ConfigurationError):
+                            kv.counter("ends", ttl=3_600).increment()
+        load.stop()
+        ring.wait_converged(timeout=60)
+        load.check(ring, succeed=0.99)
+        with ring.client() as kv:
+            assert (kv.counter("hits").value, kv.counter("ends").value) == (counts, 0)
+        for via in ring.nodes:
+            with ring.client(via=via) as kv:
+                kv.counter("ends", ttl=3_600).increment()
+                kv.counter("ends").increment()  # keeps the end
+        with ring.client() as kv:
+            assert kv.counter("ends").value == 6
+        assert ends_ms(ring, "ends") > 0
+
+
+@pytest.mark.slow
+def test_versions_work_together_while_nodes_are_brought_to_the_next_one_and_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    there_and_back(code_of(BEFORE_PROPERTIES, tmp_path), monkeypatch)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        revision = sys.argv[1] if len(sys.argv) > 1 else BEFORE_PROPERTIES
+        print(there_and_back(code_of(revision, Path(folder)), patch))

@@ -1,0 +1,188 @@
+"""What version 1 put on the wire and on disks is understood for ever, and nothing takes its place.
+
+    python -m tests.compatibility.test_versions
+        write `version1.json` anew: only while nobody runs version 1
+
+The tables here say what was. A test that fails means that nodes of two versions would not get on:
+a new field belongs at the end of its message or item, a new kind gets a new number, and whatever
+cannot be had in this way needs a higher `messages.VERSION` or `rocks.FORMAT`.
+`test_upgrade` tries it with real nodes.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import get_origin
+
+import msgspec
+
+from dynamo.core.base import frames, spaces
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import items
+from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET
+from dynamo.storage.memory import MemoryStore
+from tests.support.hand import Hand
+from tests.support.release1 import FRAMES
+
+STORES = Path(__file__).with_name("version1.json")
+
+# Fields by type: n an int, b bytes, s text, l a list.
+MESSAGES = {
+    1: ("PUT", "nnnbnnnbbnnnnnb"), 2: ("GET", "nnnbnnnnn"), 3: ("RING", "nnnn"),
+    4: ("STATUS", "nnns"), 5: ("FAULTS", "nnnl"), 6: ("SCAN", "nnnnnnbbn"), 7: ("CHANGE", "nnnsb"),
+    8: ("BACKUP", "nnns"), 16: ("PUT_OK", "nnblll"), 17: ("GET_OK", "nnbll"),
+    18: ("CONFLICT", "nnbl"), 19: ("FAILED", "nnnsnnllnn"), 20: ("RING_IS", "nnsnnnnnlbl"),
+    21: ("STATUS_IS", "nnb"), 22: ("SCAN_IS", "nnlbn"), 23: ("CHANGED", "nnnb"),
+    32: ("REPLICATE", "nnnbnnsnnblb"), 33: ("REPLICATE_OK", "nnnnb"), 34: ("FETCH", "nnnbnnb"),
+    35: ("FETCHED", "nnnnb"), 36: ("ASK_ID", "nnnbnnb"), 37: ("ID_IS", "nnnb"),
+    38: ("REFUSED", "nnnnnnll"), 39: ("FORWARD", "nnlnn"), 40: ("FORWARDED", "nnl"),
+    41: ("PING", "nn"), 42: ("PONG", "nn"), 43: ("ROOTS", "nnnl"), 44: ("ROOTS_ARE", "nnlllll"),
+    45: ("KEYS", "nnnnbbll"), 46: ("KEYS_ARE", "nnllbn"), 47: ("GOSSIP", "nlnn"),
+    48: ("BUCKETS", "nlnl"), 49: ("ITEMS", "nlnnnll"), 50: ("REGISTER", "nnnnnnll"),
+    51: ("REGISTERED", "nnnnnnlln"), 52: ("PROMISE", "nnnnnn"), 53: ("PROMISED", "nnnnnnn"),
+    54: ("VOTE", "nnnnnn"), 55: ("VOTED", "nnnnn"), 56: ("OFFER", "nnnnnnllnnl"),
+    57: ("OFFERED", "nnnl"), 58: ("PING_FOR", "nns"), 59: ("PONG_FOR", "nns"),
+    60: ("SWEEP", "nnnnl"), 61: ("SWEPT", "nnl"), 62: ("BURY", "nnnnnnnnl"), 63: ("BURIED", "nnnl"),
+    64: ("GOAL", "nnnnl"), 70: ("STATE", "nnnb"), 71: ("STATE_IS", "nnnl"),
+    72: ("PARENTS", "nnnnb"), 73: ("LEAVES", "nnnnl"),
+}  # fmt: skip
+# What later versions have put behind the fields of a message, as those mean it who leave it out.
+ADDED = {
+    "PUT_OK": [b""], "GET_OK": [0, b""], "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0],
+}  # fmt: skip
+ITEMS = {
+    "n": "incarnation host client_port peer_port zone",
+    "w": "ver status weight flags",
+    "s": "ver verb args",
+    "l": "number ident",
+    "t": "state started_wall_ms verbs before",
+    "r": "ver phase tie cur next",
+    "k": "ver publics allow",
+    "p": "ver conflicts type r w ttl_ms",
+    "g": "ver tie owners",
+    "c": "number",
+}
+PING = "647901004abe31fd95c408636c757374657231a26e3103cd04d291922907"
+
+
+# Messages that go inside of others are arrays, too.
+LETTERS = {"int": "n", "bytes": "b", "str": "s", "list": "l", "Raw": "l"}
+
+
+def name_of(kind: type[m.Message]) -> str:
+    return re.sub("(?<!^)(?=[A-Z])", "_", kind.__name__).upper()
+
+
+def fields(kind: type[m.Message]) -> str:
+    """The types of a message on the wire, that of its number first."""
+    types = [get_origin(x.type) or x.type for x in msgspec.structs.fields(kind)]
+    return "n" + "".join(LETTERS[x.__name__] for x in types)
+
+
+def test_messages_keep_their_numbers_and_gain_fields_only_at_the_end():
+    for kind, (name, was) in MESSAGES.items():
+        assert name_of(m.KINDS[kind]) == name
+        assert fields(m.KINDS[kind]).startswith(was), name
+
+
+def test_items_of_the_ring_gain_fields_only_at_the_end():
+    for kind, was in ITEMS.items():
+        assert " ".join(items.KINDS[kind].made._fields).startswith(was), kind
+
+
+def test_a_frame_is_what_it_was():
+    frame = frames.encode_frame(b"cluster1", "n1", 3, 1234, [m.Ping(7)])
+    assert frame.hex() == PING
+
+
+def test_frames_of_the_first_release_are_read_and_nothing_of_them_is_lost():
+    """Whatever came behind their fields since means to these senders what it meant then."""
+    hand, kinds = Hand(4), frozenset(m.KINDS.values())
+    recorded = {name: bytes.fromhex(text) for name, text in json.loads(FRAMES.read_text()).items()}
+    assert len(recorded) > 35
+    for name, frame in recorded.items():
+        sender, boot, sent_ms, (message,) = frames.decode_frame(frame, b"cluster1", kinds)
+        assert name_of(type(message)) == name
+        now = msgspec.msgpack.decode(frames.pack(message))
+        then = now[: len(MESSAGES[now[0]][1])]
+        assert now == [*then, *ADDED.get(name, ())]
+        assert frames.encode_frame(b"cluster1", sender, boot, sent_ms, [then]) == frame
+        if type(message) in m.FROM_PEER:
+            hand.nodes["n1"].step(hand.now, [(sender, message, hand.now)], hand.now)
+    assert hand.nodes["n1"].stats["malformed"] == 0
+
+
+def test_what_a_newer_node_adds_to_items_is_cut_and_items_it_invented_are_left_to_it():
+    hand = Hand(4)
+    cluster = hand.nodes["n1"].cluster
+    record = cluster.records["n4"]._replace(incarnation=7, host="elsewhere")
+    assert cluster.take_all([("n/n4", (*record, "more")), ("z/n4", (1, "new"))]) == (1, 1)
+    assert cluster.records["n4"] == record
+    assert not cluster.take("n/n4", (*record, "more")), "told again, it is no news"
+    hand.run(100)
+    assert {node.cluster.records["n4"].host for node in hand.nodes.values()} == {"127.0.0.1"}, (
+        "n4 has refuted it: everybody understands everybody"
+    )
+
+
+# --- on disk --------------------------------------------------------------------------------------
+
+
+def first_stores() -> dict[str, MemoryStore]:
+    """Stores with something of everything: siblings, counts, sets, what ends, deletes and hints."""
+    hand = Hand(4)
+    a, b, home = hand.owners()
+    for key in ("k", "plain", "ends", "gone"):
+        hand.put(a, f"first of {key}", key=key, ttl_ms=10_000_000 if key == "ends" else 0)
+    hand.delete(a, "delete", key="gone")
+    hand.update(a, COUNTER, [[], INCREMENT, 41], put_id="p1", key="hits")
+    hand.update(b, SET, [[], ADD, b"tea"], put_id="p2", key="tags")
+    hand.kill(home)
+    hand.run(400)
+    hand.put(a, "one", mode=m.BLIND)
+    hand.put(b, "two", mode=m.BLIND)
+    hand.update(b, COUNTER, [[], INCREMENT, 1], put_id="p3", key="hits")
+    assert sum(hand.hints(name) for name in hand.nodes) > 0
+    return hand.stores
+
+
+def packed(store: MemoryStore) -> dict[str, dict[str, str]]:
+    return {
+        str(space): {key.hex(): value.hex() for key, value in store.scan(space)}
+        for space in spaces.ALL
+    }
+
+
+def unpacked(rows: dict[str, dict[str, str]]) -> MemoryStore:
+    store = MemoryStore()
+    for space, found in rows.items():
+        for key, value in found.items():
+            store.put(int(space), bytes.fromhex(key), bytes.fromhex(value))
+    store.commit()
+    return store
+
+
+def test_stores_of_version_1_are_read_and_go_on():
+    hand = Hand(4)
+    rows = json.loads(STORES.read_text())
+    for name in hand.names:
+        hand.kill(name)
+        hand.stores[name] = unpacked(rows[name])
+    for name in hand.names:
+        hand.start(name)
+    hand.settle(3_000)
+    for via in hand.names:
+        assert hand.read(via) == ["first of k", "one", "two"]
+        assert hand.read(via, key="plain") == ["first of plain"]
+        assert hand.read(via, key="ends") == ["first of ends"]
+        assert hand.read(via, key="gone") == []
+        assert (hand.merged(via, key="hits"), hand.merged(via, key="tags")) == (42, {"tea"})
+    assert [hand.hints(name) for name in hand.names] == [0, 0, 0, 0], "they were delivered"
+
+
+if __name__ == "__main__":
+    found = {name: packed(store) for name, store in first_stores().items()}
+    STORES.write_text(json.dumps(found, indent=0) + "\n")
+    print(f"{STORES.name}: {STORES.stat().st_size:,} bytes")

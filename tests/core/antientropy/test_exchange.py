@@ -1,0 +1,642 @@
+"""Owners compare arcs and bring each other up to date."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT, Asked
+from dynamo.core.base import messages as m
+from dynamo.core.base.pace import Pace
+from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import Goal
+from dynamo.core.cluster.planner import tie_of
+from dynamo.core.safety.paxos import ABSTAIN_MS
+from tests.support.hand import Hand
+
+
+def load(hand: Hand, count: int, missing_at: str = "") -> list[str]:
+    """Put `count` keys whose replicas at `missing_at` never arrive; the keys it should own."""
+    keys = [f"key{i}" for i in range(count)]
+    hand.lose = lambda src, dst, message: dst == missing_at and isinstance(message, m.Replicate)
+    for key in keys:
+        via = next(name for name in hand.owners(key) if name != missing_at)
+        assert isinstance(hand.put(via, f"v-{key}", key=key, put_id=key, ms=4), m.PutOk)
+    hand.heal()
+    return [key for key in keys if missing_at in hand.owners(key)]
+
+
+def roots_agree(hand: Hand) -> bool:
+    for arc in range(hand.config.partitions):
+        owners = hand.nodes["n1"].table.owners(arc)
+        if len({hand.nodes[name].replica.trees.root(arc) for name in owners}) > 1:
+            return False
+    return True
+
+
+def test_what_an_owner_missed_is_found_without_a_read():
+    hand = Hand(replica_timeout_ms=100_000)
+    c = "n3"
+    keys = load(hand, 60, missing_at=c)
+    assert not roots_agree(hand)
+    hand.settle(100)
+    assert roots_agree(hand)
+    assert [hand.values(c, key) for key in keys] == [[f"v-{key}"] for key in keys]
+
+
+def test_both_sides_of_a_difference_take_the_others_rows():
+    hand = Hand(replica_timeout_ms=100_000)
+    a, b, c = hand.owners()
+    hand.isolate(a)
+    hand.put(a, "left", mode=m.BLIND, w=1)
+    hand.put(b, "right", mode=m.BLIND, w=1)
+    hand.settle(300)
+    assert [hand.values(name) for name in (a, b, c)] == [["left", "right"]] * 3
+
+
+@pytest.mark.parametrize("rows", [1, 3, 1000])
+def test_a_walk_goes_page_by_page_and_carries_on(rows):
+    hand = Hand(replica_timeout_ms=100_000, exchange_rows=rows, partitions=2)
+    keys = load(hand, 40, missing_at="n2")
+    hand.settle(400)
+    assert roots_agree(hand)
+    assert all(hand.values("n2", key) for key in keys)
+
+
+def test_a_walk_whose_page_was_lost_is_taken_up_again():
+    hand = Hand(replica_timeout_ms=100_000, exchange_ms=500)
+    load(hand, 20, missing_at="n2")
+    hand.lose = lambda src, dst, message: isinstance(message, m.KeysAre)
+    for node in hand.nodes.values():
+        node.exchange.hurry_all()
+    hand.run(200)
+    assert not roots_agree(hand)
+    hand.heal()
+    hand.run(2500)
+    assert roots_agree(hand)
+
+
+@pytest.mark.parametrize("deaf", ["n1", "n2", "n3"])
+def test_two_owners_compare_though_the_third_speaks_and_hears_nothing(deaf):
+    """I5: both asked the deaf one about the arc, again and again."""
+    hand = Hand(replica_timeout_ms=100_000, partitions=1)
+    hand.lose = lambda src, dst, message: dst == deaf or isinstance(message, m.Replicate)
+    for name in hand.names:
+        hand.put(name, "alone", key=f"of {name}", mode=m.BLIND, w=1)
+    hand.lose = lambda src, dst, message: dst == deaf
+    for name in hand.names:
+        if name != deaf:  # it has told its root, and did not hear the question that followed
+            hand.nodes[name].exchange.peer_progress.peers[deaf].differing[0] = True
+    hand.run(12_000)
+    a, b = (hand.nodes[name].replica.trees.root(0) for name in hand.names if name != deaf)
+    assert a == b
+
+
+def test_a_wiped_node_is_filled_again_and_is_ready_only_then():
+    """X1."""
+    hand = Hand(partitions=4)
+    keys = load(hand, 50)
+    hand.kill("n2")
+    hand.wipe("n2")
+    hand.lose = lambda src, dst, message: isinstance(message, m.KeysAre)
+    node = hand.start("n2")
+    hand.run(300)
+    assert not node.ready
+    hand.heal()
+    hand.run(3000)
+    assert node.ready
+    assert [hand.values("n2", key) for key in keys] == [[f"v-{key}"] for key in keys]
+    hand.kill("n2")
+    node = hand.start("n2")
+    hand.lose = lambda src, dst, message: isinstance(message, m.Roots)
+    hand.run(4)
+    assert node.ready, "it is durable that the arcs are synced"
+
+
+def test_a_fresh_ring_is_ready_once_its_members_have_met():
+    hand = Hand(nodes=5)
+    assert all(node.ready for node in hand.nodes.values())
+    lone = Hand(nodes=1)
+    assert lone.nodes["n1"].ready
+    assert isinstance(lone.put("n1", "v"), m.PutOk)
+    assert lone.read("n1") == ["v"]
+
+
+def test_a_corrupt_record_is_unknown_set_aside_and_healed():
+    """I14: corrupt is not absent; it is never returned, and peers heal it."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    hand.put(a, "v2")
+    store = hand.stores[a]
+    good = hand.record(a)
+    prefix = hand.nodes[a].replica.prefix(hand.arc())
+    store.put(OBJECTS, hand.skey(), good[:-1] + b"?")
+    store.commit()
+    hand.hold = lambda src, dst, message: isinstance(message, (m.RootsAre, m.KeysAre))
+    answer = hand.get(a)
+    assert [payload for _, payload in answer.values] == [b"v2"]
+    assert sorted(answer.acked) == sorted([b, c]), "the doubted owner does not count"
+    assert hand.nodes[a].stats["records_corrupt"] == 1
+    assert not hand.nodes[a].ready
+    assert hand.nodes[a].replica.prefix(hand.arc()) != prefix, "D3"
+    assert list(store.scan(QUARANTINE)) == [], "the read has brought a good copy"
+    hand.release()
+    hand.run(1500)
+    assert hand.nodes[a].ready
+    assert hand.record(a) == good
+
+
+def test_an_auto_put_at_a_wiped_owner_is_a_plain_overwrite():
+    """ "What the coordinator holds" must not be nothing because its disk was lost."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    hand.kill(a)
+    hand.wipe(a)
+    hand.start(a)
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(20)
+    answer = hand.put(a, "v2")
+    assert (type(answer), answer.values) == (m.PutOk, [])
+    assert hand.read(b) == ["v2"]
+
+
+def test_equal_replicas_exchange_roots_and_nothing_else():
+    hand = Hand()
+    load(hand, 30)
+    hand.settle(50)
+    hand.sent.clear()
+    for node in hand.nodes.values():
+        node.exchange.hurry_all()
+    hand.run(20)
+    found = {type(msg) for _, _, msg in hand.sent} - {m.Ping, m.Pong}
+    assert found == {m.Roots, m.RootsAre}
+
+
+def test_a_difference_that_is_a_write_under_way_is_not_walked():
+    """A difference is confirmed before anything is compared key by key."""
+    hand = Hand(exchange_ms=100, replica_timeout_ms=10_000)
+    a, b, c = hand.owners()
+    hand.hold = lambda src, dst, message: dst == c and isinstance(message, m.Replicate)
+    for i in range(10):
+        hand.put(a, f"v{i}", mode=m.BLIND, ms=35)
+        if i % 3 == 2:
+            hand.flying += hand.held
+            hand.held = []
+    assert not [msg for _, _, msg in hand.sent if isinstance(msg, m.Keys) and msg.rows]
+    hand.run(800)
+    assert [msg for _, _, msg in hand.sent if isinstance(msg, m.Keys) and msg.rows], (
+        "it stayed: walked"
+    )
+    assert roots_agree(hand)
+
+
+def test_two_wiped_owners_do_not_vouch_for_each_other():
+    """X1: their roots are equal, and so is what they do not know."""
+    hand = Hand(r=1, w=3)
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    for name in (a, b, c):
+        hand.kill(name)
+    for name in (a, b):
+        hand.wipe(name)
+        hand.start(name)
+    hand.run(1500)
+    assert not hand.nodes[a].ready
+    assert not hand.nodes[b].ready
+    assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
+    exchange = hand.nodes[a].exchange
+    assert exchange.missed([hand.arc()]) == {c: 1}, "people are told whom it takes"
+    hand.start(c)
+    hand.run(2500)
+    assert exchange.missed(range(hand.config.partitions)) == {}
+    assert hand.nodes[a].ready
+    assert hand.read(a, r=1) == ["v1"]
+
+
+def test_an_owner_that_finds_rot_while_it_is_compared_with_is_no_witness():
+    """X1: two of three copies rot. The first owner to notice walks with the other one, which sets
+    its own row aside on the way, and was taken for evidence."""
+    hand = Hand(r=1, w=3)
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    for name in (a, b):
+        hand.stores[name].put(OBJECTS, hand.skey(), hand.record(name)[:-1] + b"?")
+        hand.stores[name].commit()
+    hand.lose = lambda src, dst, message: c in (src, dst) or isinstance(message, m.Fetch)
+    assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
+    hand.run(1500)
+    assert [hand.nodes[name].stats["records_corrupt"] for name in (a, b)] == [1, 1]
+    assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
+    hand.settle(2500)
+    assert hand.read(a, r=1) == ["v1"]
+
+
+# --- owners change ------------------------------------------------------------------------------
+
+
+def move(hand: Hand, *owners: str) -> None:
+    """Have the arc of "k" owned by others, as `moves` does it."""
+    goal = Goal(1 << ring.BALLOT_BITS, tie_of(owners, ()), owners)
+    hand.run(ABSTAIN_MS)
+    next(iter(hand.nodes.values())).cluster.change(f"g/{hand.arc()}", goal)
+    hand.run(300)
+    assert hand.owners() == owners
+
+
+def test_a_node_that_has_let_go_of_an_arc_does_not_pull_it_back():
+    """It had kept asking those it once owned the arc with, found a difference, and walked it."""
+    hand = Hand(nodes=5, exchange_ms=200)
+    a, b, c = hand.owners()
+    new = next(name for name in hand.names if name not in (a, b, c))
+    hand.put(a, "v")
+    move(hand, new, b, c)
+    hand.sent.clear()
+    for node in hand.nodes.values():
+        node.exchange.hurry_all()
+    hand.run(1500)
+    assert not hand.values(a)
+    arc = hand.arc()
+    asked = {
+        name
+        for src, dst, msg in hand.sent
+        if isinstance(msg, m.Roots) and arc in [row[0] for row in msg.roots]
+        for name in (src, dst)
+    }
+    assert asked == {new, b, c}
+    assert hand.nodes[new].replica.synced(arc)
+    assert not hand.nodes[a].replica.synced(arc)
+
+
+def test_a_new_owner_is_repaired_like_any_other():
+    hand = Hand(nodes=5, exchange_ms=200)
+    a, b, c = hand.owners()
+    new = next(name for name in hand.names if name not in (a, b, c))
+    move(hand, new, b, c)
+    hand.lose = lambda src, dst, message: dst == new and isinstance(message, m.Replicate)
+    hand.put(b, "v", w=2)
+    hand.heal()
+    hand.run(1200)
+    assert hand.values(new) == ["v"]
+
+
+def test_an_unsynced_owner_counts_nobody_that_holds_another_register():
+    """V7: first one of the two is taught, then they compare."""
+    hand = Hand(nodes=4)
+    a, b, c = hand.owners()
+    arc = hand.arc()
+    hand.put(a, "v")
+    hand.run(ABSTAIN_MS)
+    hand.kill(a)
+    hand.wipe(a)
+    # Nobody but the owners' comparison may tell.
+    told = (m.Items, m.Buckets, m.Gossip)
+    other = next(name for name in hand.names if name not in (a, b, c))
+    coming = ring.proposal(3, ring.COPYING, (a, b, c), (other, b, c))
+    hand.start(a)
+    hand.run(3)
+    hand.lose = lambda src, dst, message: type(message) in (*told, m.Registered, m.Register)
+    for name in (b, c):
+        hand.nodes[name].cluster.adopt(arc, coming)
+    hand.kill(other)
+    hand.nodes[a].replica.set_synced(arc, False)
+    hand.nodes[a].exchange.watch(arc)
+    hand.nodes[a].exchange.hurry_all()
+    hand.run(1500)
+    assert not hand.nodes[a].replica.synced(arc)
+    hand.lose = lambda src, dst, message: type(message) in told
+    hand.run(1500)
+    assert hand.nodes[a].table.registers[arc] == coming
+    assert hand.nodes[a].replica.synced(arc)
+
+
+def test_what_an_owner_knows_as_superseded_counts_where_its_rows_have_come():
+    """D5: with the ids alone a new owner would hide what was replaced, and not have what did it."""
+    hand = Hand(nodes=4)
+    a, b, c = hand.owners()
+    hand.put(a, "w1", put_id="w1")
+    hand.put(a, "w2", put_id="w2")
+    hand.kill(c)
+    hand.wipe(c)
+    hand.lose = lambda src, dst, message: isinstance(message, m.Keys) and src == c
+    hand.start(c)
+    hand.run(300)
+    w1 = next(iter(hand.nodes[a].replica.dead))
+    told = [msg for _, dst, msg in hand.sent if dst == c and isinstance(msg, m.RootsAre)]
+    assert any(w1 in ids for msg in told for _, ids in msg.dead), "c has heard of it"
+    assert w1 not in hand.nodes[c].replica.dead
+    hand.heal()
+    hand.settle(1_500)
+    assert w1 in hand.nodes[c].replica.dead
+    assert hand.values(c) == ["w2"]
+
+
+# --- trees ----------------------------------------------------------------------------------------
+
+COMPARING = (m.State, m.StateIs, m.Roots, m.RootsAre, m.Parents, m.Leaves, m.Keys, m.KeysAre)
+
+
+def exchanged(hand: Hand, a: str, b: str) -> tuple[int, int]:
+    """Bytes that two nodes sent each other to compare, and those of objects."""
+    compared = objects = 0
+    for src, dst, msg in hand.sent:
+        if {src, dst} == {a, b}:
+            size = len(msgspec.msgpack.encode(msg))
+            objs = sum(len(obj) for _, obj in msg.objs) if isinstance(msg, m.KeysAre) else 0
+            objs = size if isinstance(msg, m.Replicate) else objs
+            objects += objs
+            compared += size - objs if type(msg) in COMPARING else 0
+    return compared, objects
+
+
+def leaves_of(keys: list[str], hand: Hand) -> int:
+    return len({hand.skey(key)[:4] for key in keys})
+
+
+@pytest.mark.parametrize("count", [0, 1, 7, 60])
+def test_what_it_takes_to_compare_grows_with_what_differs(count):
+    """With writes paused at most 2 x (1 kB + 0.6 kB per differing leaf), beside the objects."""
+    hand = Hand(partitions=1, replica_timeout_ms=100_000, exchange_ms=2_500)
+    a, b, c = hand.owners()
+    for i in range(300):
+        hand.put(a, f"v{i}", key=f"key{i}", ms=2)
+    hand.run(20)
+    assert roots_agree(hand)
+    changed = [f"key{i}" for i in range(count)]
+    hand.lose = lambda src, dst, msg: dst == c and type(msg) in (m.Replicate, *COMPARING)
+    for key in changed:
+        hand.put(a, "new", key=key, context=hand.context(a, key), ms=4)
+    hand.run(20)
+    hand.heal()
+    hand.sent.clear()
+    hand.run(8_000)
+    assert roots_agree(hand)
+    for pair in ((a, c), (b, c), (a, b)):
+        compared, objects = exchanged(hand, *pair)
+        assert compared <= 2 * (1_000 + 600 * leaves_of(changed, hand)), pair
+        assert objects <= 2 * 300 * count
+    pulled = sum(node.stats["exchange_pulled"] for node in hand.nodes.values())
+    assert pulled <= 3 * count, "an object does not travel again and again"
+
+
+def test_each_owner_is_asked_once_what_it_knows_as_superseded():
+    """To look through its ids for each question would cost it too much."""
+    hand = Hand(partitions=1, exchange_ms=60)
+    a, b, c = hand.owners()
+    hand.put(a, "v")
+    hand.kill(c)
+    hand.wipe(c)
+    hand.start(c)
+    hand.sent.clear()
+    hand.lose = lambda src, dst, msg: src == c and isinstance(msg, m.Keys)  # it stays unsynced
+    hand.run(1_000)
+    for name in (a, b):
+        questions = [msg for src, dst, msg in hand.sent if (src, dst) == (c, name)]
+        asked = [row[2] for msg in questions if isinstance(msg, m.Roots) for row in msg.roots]
+        assert len(asked) > 2
+        assert asked == [1] + [0] * (len(asked) - 1)
+
+
+def test_answers_to_the_latest_questions_count_in_any_order_and_older_ones_do_not():
+    asked = Asked()
+    for req in range(QUESTIONS_KEPT + 1):
+        asked.note("n2", req, [1, 2], sure=req > 3)
+    asked.note("n3", 0, [1], sure=True)
+    assert len(asked) == QUESTIONS_KEPT + 1, "each peer has its own"
+    assert asked.answered("n2", 0) is None
+    asked.forget(1)
+    assert asked.answered("n2", QUESTIONS_KEPT) == ([2], True)
+    assert asked.answered("n2", 2) == ([2], False)
+    assert asked.answered("n2", 2) is None, "an answer that comes twice"
+    assert asked.answered("n3", 0) == ([], True)
+    assert asked.answered("n4", 1) is None
+
+
+def test_at_rest_one_hash_is_all_that_is_said():
+    hand = Hand(exchange_ms=500)
+    load(hand, 30)
+    hand.settle(3_000)
+    hand.sent.clear()
+    hand.run(1_100)
+    assert {type(msg) for _, _, msg in hand.sent} & {*COMPARING} == {m.State, m.StateIs}
+
+
+def test_what_an_owner_has_nothing_of_is_streamed():
+    """A wiped node is filled page by page, and nobody lists keys for it."""
+    hand = Hand(partitions=1, exchange_rows=8)
+    load(hand, 60)
+    keys = [f"key{i}" for i in range(60)]
+    hand.kill("n2")
+    hand.wipe("n2")
+    hand.start("n2")
+    hand.sent.clear()
+    hand.run(2_000)
+    assert all(hand.values("n2", key) for key in keys)
+    asked = [msg for src, _, msg in hand.sent if src == "n2" and isinstance(msg, m.Keys)]
+    assert not asked[0].rows, "nothing to list"
+    answers = [msg for _, dst, msg in hand.sent if dst == "n2" and isinstance(msg, m.KeysAre)]
+    assert sum(len(msg.objs) for msg in answers) == len(keys), "each row once, though two have it"
+
+
+def test_a_leaf_that_keeps_changing_is_left_out_and_the_others_are_not():
+    hand = Hand(partitions=1, exchange_ms=100, replica_timeout_ms=100_000)
+    a, b, c = hand.owners()
+    hand.lose = lambda src, dst, msg: dst == c and isinstance(msg, m.Replicate)
+    hand.put(a, "missed", key="quiet")
+    hand.hold = lambda src, dst, msg: dst == c and isinstance(msg, m.KeysAre)
+    for i in range(30):
+        hand.put(a, f"v{i}", key="busy", mode=m.BLIND, ms=20)
+    spans = [msg.spans for src, _, msg in hand.sent if isinstance(msg, m.Keys) and src != c]
+    busy = hand.skey("busy")
+    assert spans
+    assert not any(low <= busy < high for some in spans[:3] for low, high in some)
+
+
+def test_the_arc_that_was_not_found_equal_for_the_longest_time_goes_first():
+    hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
+    exchange = hand.nodes["n1"].exchange
+    peer = exchange._peers["n2"]
+    ages = {arc: (arc * 5) % 8 for arc in peer.arcs}
+    peer.arcs.update(ages)
+    peer.differing.update(dict.fromkeys(ages, True))
+    exchange.stir()
+    hand.sent.clear()
+    hand.run(60)
+    asked = [msg.arc for src, dst, msg in hand.sent if (src, dst) == ("n1", "n2")
+             and isinstance(msg, (m.Keys, m.Parents))]  # fmt: skip
+    assert asked == sorted(ages, key=ages.__getitem__)
+
+
+def test_an_arc_without_evidence_goes_before_those_that_merely_differ():
+    hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
+    exchange = hand.nodes["n1"].exchange
+    peer = exchange._peers["n2"]
+    peer.arcs.update({arc: arc for arc in peer.arcs})
+    peer.differing.update(dict.fromkeys(peer.arcs, True))
+    last = max(peer.arcs)
+    exchange.sync_status.doubt(last)
+    exchange.stir()
+    hand.sent.clear()
+    hand.run(20)
+    asked = [msg.arc for src, dst, msg in hand.sent if (src, dst) == ("n1", "n2")
+             and isinstance(msg, (m.Keys, m.Parents))]  # fmt: skip
+    assert asked[0] == last
+
+
+def test_between_two_rounds_only_what_is_not_synced_is_asked_about():
+    """All arcs were, of all peers in one step, and clients waited for it."""
+    hand = Hand(exchange_ms=5_000)
+    hand.run(6_000)
+    exchange = hand.nodes["n1"].exchange
+    hand.lose = lambda src, dst, message: isinstance(message, m.RootsAre)
+    hand.nodes["n1"].replica.set_synced(3, False)
+    exchange.watch(3)
+    exchange.hurry_all()
+    hand.run(4)
+    hand.sent.clear()
+    hand.run(2_000)
+    asked = [[row[0] for row in message.roots] for src, _, message in hand.sent
+             if src == "n1" and isinstance(message, m.Roots)]  # fmt: skip
+    assert asked == [[3]] * 8, "both peers, every half second"
+    hand.heal()
+    hand.run(1_000)
+    assert hand.nodes["n1"].ready
+
+
+def test_one_walk_is_enough_where_the_others_hold_the_same():
+    """Questions about roots show it, many arcs at a time."""
+    hand = Hand(replica_timeout_ms=100_000, partitions=32, exchange_bytes_per_s=100_000)
+    load(hand, 120, missing_at="n3")
+    for name in ("n1", "n2"):
+        hand.nodes[name].exchange.pace.paused = True
+    hand.kill("n3")
+    hand.stores["n3"].unclean = True
+    hand.start("n3")
+    hand.sent.clear()
+    hand.run(6_000)
+    assert hand.nodes["n3"].ready
+    asked = [
+        msg for src, _, msg in hand.sent if src == "n3" and isinstance(msg, (m.Parents, m.Keys))
+    ]
+    assert len(asked) < 40, "twice as many as there are arcs, when each was walked with both"
+    assert roots_agree(hand)
+
+
+def test_questions_leave_one_by_one_while_clients_wait():
+    """Of a node that was back 16 left at once, and all answers were handled in one step."""
+    hand = Hand(exchange_ms=1_000_000, exchange_bytes_per_s=1 << 20)
+    exchange = hand.nodes["n1"].exchange
+    for peer in exchange._peers.values():
+        peer.differing.update(dict.fromkeys(peer.arcs, True))
+    for _ in range(200):
+        exchange.pace.feel(20, hand.now)
+    exchange.pace.take(0, 1 << 14, hand.now)  # nothing is left of calmer times
+    exchange.stir()
+    steps = []
+    for _ in range(2_000):
+        hand.sent.clear()
+        hand.run(1)
+        steps.append(sum(src == "n1" and isinstance(message, (m.Parents, m.Keys))
+                         for src, _, message in hand.sent))  # fmt: skip
+    assert sum(steps) > 8
+    assert max(steps) == 1
+
+
+def test_repair_can_be_paused_and_an_owner_without_evidence_is_not():
+    hand = Hand(replica_timeout_ms=100_000, exchange_ms=200)
+    for node in hand.nodes.values():
+        node.exchange.pace.paused = True
+    load(hand, 30, missing_at="n3")
+    hand.settle(3_000)
+    assert not roots_agree(hand)
+    hand.nodes["n3"].exchange.pace.paused = False
+    hand.run(5_000)
+    assert roots_agree(hand)
+    hand.nodes["n3"].exchange.pace.paused = True
+    hand.kill("n3")
+    hand.wipe("n3")
+    hand.start("n3").exchange.pace.paused = True
+    hand.run(3_000)
+    assert hand.nodes["n3"].ready
+
+
+def test_repair_keeps_to_its_rate_and_slows_down_when_clients_wait():
+    pace = Pace(1_000_000, 0)
+    sent, now = 0, 0
+    while now < 10_000:
+        now = max(now + 1, pace.free_ms(now))
+        pace.take(0, 50_000, now)
+        sent += 50_000
+    assert 9_000_000 <= sent <= 11_000_000
+    for _ in range(200):
+        pace.feel(20, 0)
+    assert 9 < pace.slowed <= 10
+    start = sent
+    while now < 20_000:
+        now = max(now + 1, pace.free_ms(now))
+        pace.take(0, 50_000, now)
+        sent += 50_000
+    assert 900_000 <= sent - start <= 1_200_000
+    for _ in range(200):
+        pace.feel(10_000, 0)
+    assert pace.slowed == 16, "a ring that is always busy has to come together, too"
+    pace.paused = True
+    assert pace.free_ms(now) > 1 << 60
+
+
+def ask_people(hand: Hand, name: str, kind: type[m.Message], what: str, **body) -> dict:
+    """The answer to a STATUS or CHANGE."""
+    more = [msgspec.json.encode(body)] if kind is m.Change else []
+    hand.replies.clear()
+    hand.flying.append(("client", name, kind(1, 1_000, what, *more)))
+    hand.run(2)
+    return msgspec.json.decode(hand.replies[-1].body)
+
+
+def test_people_see_how_old_each_comparison_is_and_change_the_pace():
+    hand = Hand(partitions=2, exchange_ms=1_000_000, replica_timeout_ms=100_000)
+    load(hand, 30, missing_at="n3")
+    hand.run(500)
+    seen = ask_people(hand, "n1", m.Status, "repair")
+    assert [pair[:2] for pair in seen["pairs"]] == [[0, "n2"], [1, "n2"], [0, "n3"], [1, "n3"]]
+    assert seen["oldest_ms"] >= 500
+    assert ask_people(hand, "n1", m.Change, "repair", do="compare", arcs=[1])["paused"] is False
+    hand.run(300)
+    ages = {
+        tuple(pair[:2]): pair[2:] for pair in ask_people(hand, "n1", m.Status, "repair")["pairs"]
+    }
+    assert ages[1, "n2"][0] < 400 < ages[0, "n2"][0]
+    changed = ask_people(hand, "n1", m.Change, "repair", do="rate", bytes_per_s=5_000)
+    assert changed["rate_bytes_per_s"] == 5_000
+    assert ask_people(hand, "n1", m.Change, "repair", do="pause")["paused"] is True
+    for wrong in ({"do": "rate", "bytes_per_s": 0}, {"do": "compare", "arcs": [2]}, {"do": "fly"}):
+        assert "error" in ask_people(hand, "n1", m.Change, "repair", **wrong)
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrong"),
+    [
+        (m.StateIs, {"unsynced": [[0]]}),
+        (m.StateIs, {"req": 0}),
+        (m.KeysAre, {"want": [[]]}),
+        (m.KeysAre, {"objs": [7]}),
+        (m.KeysAre, {"objs": [[b"short"]]}),
+        (m.Roots, {"roots": [{}]}),
+    ],
+)
+def test_a_node_that_answers_nonsense_breaks_nobody(kind, wrong):
+    """Each of these ended the node that heard it."""
+    hand = Hand(exchange_ms=60)
+    load(hand, 20, missing_at="n3")
+    heard = []
+    for _ in range(400):
+        for at, (src, dst, message) in enumerate(hand.flying):
+            if type(message) is kind:
+                hand.flying[at] = (src, dst, msgspec.structs.replace(message, **wrong))
+                heard.append(dst)
+        hand.run(1)
+    assert heard
+    hand.settle()
+    assert roots_agree(hand)

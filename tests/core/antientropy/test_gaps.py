@@ -1,0 +1,350 @@
+"""Rows that a damaged disk has lost are no evidence, and come back, or are named as gone."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dynamo.cli.common import exits
+from dynamo.core.antientropy.gaps import KEY
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import FADING, HINTS, IDS, META, OBJECTS, QUARANTINE, TREES
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.ring import SWITCHED
+from dynamo.core.values import convergent as cv
+from dynamo.embedded.ring import local
+from dynamo.server.config import load
+from dynamo.storage import open_store
+from tests.support.commands import run_json, run_text
+from tests.support.hand import Hand, never
+from tests.support.moving_ring import Ring
+
+ALL = (b"", None)
+
+
+def filled(count: int = 40, nodes: int = 3, **config) -> tuple[Hand, list[str]]:
+    hand = Hand(nodes=nodes, **config)
+    keys = [f"key{i}" for i in range(count)]
+    for key in keys:
+        hand.put(hand.owners(key)[0], f"v-{key}", key=key, put_id=key, ms=4)
+    hand.run(40)
+    return hand, keys
+
+
+def arc_of(hand: Hand, key: str) -> tuple[bytes, bytes]:
+    return ring.arc_range(hand.arc(key))
+
+
+def gaps(hand: Hand, name: str) -> dict:
+    return hand.nodes[name].inspection.status()["gaps"]
+
+
+def events(hand: Hand, name: str, kind: str) -> list[str]:
+    return [str(event[1]) for event in hand.nodes[name].events if event[0] == kind]
+
+
+def settled(hand: Hand, ms: int = 1_500) -> None:
+    hand.run(ms)
+    hand.settle()
+    for node in hand.nodes.values():
+        assert node.ready
+        node.replica.expiry_index.check()
+
+
+@pytest.mark.parametrize("met_by", ["read", "commit"])
+def test_a_lost_range_is_brought_back_by_the_other_owners(met_by):
+    hand, keys = filled()
+    before = {key: hand.record("n2", key) for key in keys}
+    arc = hand.arc(keys[0])
+    lost = [key for key in keys if hand.arc(key) == arc]
+    hand.stores["n2"].damage(OBJECTS, *arc_of(hand, keys[0]))
+    if met_by == "commit":
+        hand.stores["n2"].compact()
+        hand.run(1)
+    else:
+        assert hand.read("n2", keys[0], ms=60) == [f"v-{keys[0]}"]
+    assert gaps(hand, "n2")["healing"]["arcs"] == [arc]
+    settled(hand)
+    assert {key: hand.record("n2", key) for key in keys} == before
+    assert gaps(hand, "n2") == {
+        "healing": {"keys": 0, "counted": True, "arcs": []},
+        "gone": {"keys": 0, "counted": True, "arcs": []},
+    }
+    assert events(hand, "n2", "rows lost") == [f"keys in arcs {arc}"]
+    assert events(hand, "n2", "rows back") == [f"arcs {arc}"]
+    assert len(lost) > 1
+
+
+def test_an_owner_that_has_lost_rows_does_not_count_until_it_has_compared_them():
+    hand, keys = filled()
+    key = keys[0]
+    a, b, c = hand.owners(key)
+    hand.isolate(b)
+    hand.run(400)
+    hand.stores[b].damage(OBJECTS, *arc_of(hand, key))
+    answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
+    assert isinstance(answer, m.Failed), "nothing was said of a key that the others have"
+    assert not hand.nodes[b].replica.counts(hand.arc(key))
+    hand.heal()
+    settled(hand)
+    assert hand.read(b, key=key, r=1) == [f"v-{key}"]
+
+
+@pytest.mark.parametrize("config", [{"nodes": 1}, {"nodes": 3, "n": 1, "r": 1, "w": 1}])
+def test_keys_that_nobody_else_has_are_gone_and_counted(config):
+    hand, keys = filled(**config)
+    key = keys[0]
+    (owner,) = hand.owners(key)
+    lost = [other for other in keys if hand.arc(other) == hand.arc(key)]
+    hand.stores[owner].damage(OBJECTS, *arc_of(hand, key))
+    assert hand.read(owner, key, ms=2) == []
+    assert isinstance(hand.put(owner, "new", key=key), m.PutOk)
+    assert hand.read(owner, key, ms=2) == ["new"]
+    hand.run(60)
+    gone = {"keys": len(lost), "counted": True, "arcs": [hand.arc(key)]}
+    assert gaps(hand, owner)["gone"] == gone
+    assert events(hand, owner, "rows gone") == [f"{len(lost)} keys of arcs {hand.arc(key)}"]
+    hand.kill(owner)
+    hand.start(owner)
+    assert gaps(hand, owner)["gone"] == gone
+    hand.run(60)
+    body = msgspec.json.encode({"do": "accept"})
+    assert hand._ask(owner, m.Change(9_999, 1000, "repair", body), 4).done
+    hand.kill(owner)
+    hand.start(owner)
+    assert gaps(hand, owner)["gone"]["arcs"] == []
+    settled(hand)
+
+
+def test_whoever_dies_before_it_has_written_down_the_loss_hears_of_it_again():
+    hand, keys = filled()
+    store = hand.stores["n2"]
+    store.damage(OBJECTS, *arc_of(hand, keys[0]))
+    store.compact()
+    assert hand.nodes["n2"].replica.torn
+    hand.kill("n2")
+    node = hand.start("n2")
+    assert not node.replica.synced(hand.arc(keys[0]))
+    assert gaps(hand, "n2")["healing"]["counted"] is False, "the trees are gone with the process"
+    settled(hand)
+    assert hand.values("n2", keys[0]) == [f"v-{keys[0]}"]
+    assert gaps(hand, "n2")["healing"]["arcs"] == []
+
+
+def test_damage_found_while_a_node_is_stopped_is_counted_from_its_trees():
+    hand, keys = filled(nodes=1)
+    hand.nodes["n1"].close()
+    store = hand.stores["n1"]
+    store.close()
+    store.crash()
+    store.damage(OBJECTS, *arc_of(hand, keys[0]))
+    store.compact()
+    hand.start("n1")
+    hand.run(60)
+    lost = sum(hand.arc(key) == hand.arc(keys[0]) for key in keys)
+    assert gaps(hand, "n1")["gone"]["keys"] == lost
+    settled(hand)
+
+
+def test_a_tree_that_is_being_added_up_when_rows_are_lost_begins_anew():
+    """The slice that meets the damage must not go on in a tree that has the rows before it."""
+    hand, keys = filled(800, nodes=1, partitions=1)
+    trees = hand.nodes["n1"].replica.trees
+    skeys = [skey for skey, _ in hand.stores["n1"].scan(OBJECTS)]
+    trees.recount(0)
+    hand.nodes["n1"].exchange.stir()
+    while trees.growing[0].at <= skeys[0]:
+        hand.run(1)
+    assert skeys[100] < trees.growing[0].at < skeys[500]
+    hand.stores["n1"].damage(OBJECTS, skeys[100], skeys[500])
+    settled(hand)
+    left = {skey for skey, _ in hand.stores["n1"].scan(OBJECTS)}
+    assert trees.tree(0).rows == len(left)
+    assert gaps(hand, "n1")["gone"]["keys"] == len(keys) - len(left) == 400
+
+
+def test_a_whole_table_may_be_lost():
+    hand, keys = filled(partitions=64)
+    before = {key: hand.record("n3", key) for key in keys}
+    hand.stores["n3"].damage(OBJECTS, *ALL)
+    hand.read("n3", keys[0], ms=100)
+    settled(hand, 3_000)
+    assert {key: hand.record("n3", key) for key in keys} == before
+
+
+def test_writes_go_on_under_new_names_and_nothing_is_lost():
+    hand, keys = filled()
+    key = keys[0]
+    a = hand.owners(key)[0]
+    hand.isolate(a)
+    hand.run(400)
+    hand.stores[a].damage(OBJECTS, *arc_of(hand, key))
+    assert isinstance(hand.put(a, "beside", key=key, mode=m.BLIND, w=1, ms=60), m.PutOk)
+    hand.heal()
+    settled(hand)
+    for name in hand.owners(key):
+        assert hand.values(name, key) == ["beside", f"v-{key}"]
+
+
+@pytest.mark.parametrize("found_by", ["delivery", "commit", "start"])
+def test_what_a_lost_hint_was_for_comes_from_the_owners(found_by):
+    hand = Hand(nodes=4)
+    a, b, c = hand.owners()
+    (spare,) = [name for name in hand.names if name not in (a, b, c)]
+    hand.kill(c)
+    hand.run(400)
+    hand.put(a, "v")
+    assert hand.hints(spare) == 1
+    hand.stores[spare].damage(HINTS, *ALL)
+    if found_by != "delivery":
+        hand.stores[spare].compact()
+    if found_by == "start":
+        hand.kill(spare)
+        hand.start(spare)
+    hand.run(40)
+    hand.start(c)
+    settled(hand)
+    assert hand.hints(spare) == 0
+    assert hand.nodes[spare].hints.owed == {}
+    assert hand.values(c) == ["v"]
+
+
+def test_deleted_keys_are_collected_though_the_notes_on_them_are_lost():
+    hand, keys = filled(10, timeout_ms_max=200, background_timeout_ms=100)
+    for key in keys[:5]:
+        hand.delete(hand.owners(key)[0], f"gone-{key}", key=key)
+    for name in hand.names:
+        hand.stores[name].damage(FADING, *ALL)
+        hand.stores[name].compact()
+    hand.run(100)
+    for node in hand.nodes.values():
+        assert node.replica.expiry_index.rows() == 5
+        assert not node.replica.expiry_index.blank
+    settled(hand, 4_000)
+    for name in hand.names:
+        assert len(list(hand.stores[name].scan(OBJECTS))) == 5
+
+
+def test_notes_that_were_not_written_anew_before_the_end_are_at_the_start():
+    hand, keys = filled(10, nodes=1)
+    hand.delete("n1", "gone", key=keys[0])
+    store = hand.stores["n1"]
+    store.damage(FADING, *ALL)
+    store.compact()
+    hand.nodes["n1"].gaps.run()
+    store.commit()
+    hand.kill("n1")
+    assert hand.start("n1").replica.expiry_index.rows() == 1
+
+
+def test_a_retry_is_not_taken_for_new_where_ids_are_lost():
+    hand, keys = filled(5)
+    hand.put("n1", "first", put_id="p1")
+    hand.put("n1", "second", put_id="p2")
+    hand.stores["n1"].damage(IDS, *ALL)
+    hand.stores["n1"].compact()
+    hand.run(2)
+    hand.kill("n1")
+    node = hand.start("n1")
+    assert not node.replica.knows_ids(hand.arc(), hand.now - 1)
+    hand.run(400)
+    assert isinstance(hand.put("n1", "first", put_id="p1", attempt=1, ms=60), m.PutOk)
+    settled(hand)
+    assert hand.read("n1") == ["second"]
+
+
+def test_a_damaged_key_stays_one_though_its_record_is_lost():
+    hand, keys = filled(5, nodes=1)
+    store, skey = hand.stores["n1"], hand.skey(keys[0])
+    store.put(OBJECTS, skey, b"rot" + store.get(OBJECTS, skey))
+    assert isinstance(hand.get("n1", key=keys[0], timeout_ms=50, ms=60), m.Failed)
+    store.damage(QUARANTINE, *ALL)
+    store.compact()
+    hand.run(2)
+    hand.kill("n1")
+    hand.start("n1")
+    assert isinstance(hand.get("n1", key=keys[0], timeout_ms=50, ms=60), m.Failed)
+
+
+def test_trees_that_are_lost_are_added_up_from_the_rows():
+    hand, keys = filled()
+    hand.nodes["n1"].close()
+    store = hand.stores["n1"]
+    store.close()
+    store.crash()
+    store.damage(TREES, *arc_of(hand, keys[0]))
+    hand.start("n1")
+    settled(hand)
+    assert hand.nodes["n1"].replica.trees.rows == len(keys)
+
+
+def test_an_increment_is_not_made_again_by_who_has_lost_its_row():
+    """A copy of it comes late, to an owner that has later ones: they hold it already."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    increment = [[], cv.INCREMENT, 1]
+    hand.hold = lambda src, dst, message: (src, dst, type(message)) == (a, b, m.Replicate)
+    hand.update(a, cv.COUNTER, increment, put_id="p1", ms=4)
+    hand.update(a, cv.COUNTER, increment, put_id="p2", ms=4)
+    first, *_ = hand.held
+    hand.hold = never
+    hand.update(a, cv.COUNTER, increment, put_id="p3", ms=4)
+    hand.stores[a].damage(OBJECTS, *ALL)
+    hand.stores[a].compact()
+    hand.flying.append(first)
+    hand.held.clear()
+    settled(hand)
+    assert [hand.merged(name) for name in (a, b, c)] == [3, 3, 3]
+
+
+# --- what people see ------------------------------------------------------------------------------
+
+
+@pytest.mark.net
+def test_people_are_told_of_keys_that_are_gone_until_they_accept_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with local(nodes=1, path=tmp_path / "ring", partitions=16) as ring:
+        monkeypatch.setenv("DYNAMO_URL", ring.url)
+        ring.stop("n1")
+        made = load(ring.path / "n1" / "node.toml", {})
+        store = open_store(made.data_dir, made.durability, made.label, made.name)
+        store.put(META, KEY, msgspec.msgpack.encode({3: [12, True], 5: [1, True]}))
+        store.close()
+        ring.start("n1")
+        what = "13 keys of arcs 3 and 5"
+        for command in ("status", "health", "doctor", "repair", "repair status"):
+            code = exits.OK if command == "status" else exits.UNHEALTHY
+            shown = " ".join(run_text(capsys, *command.split(), code=code)[0].split())
+            assert what in shown, command
+            assert "dynamo repair accept" in shown, command
+        assert 'dynamo_lost_keys{state="gone"} 13' in run_text(capsys, "metrics", "n1")[0]
+        assert what in run_text(capsys, "repair", "accept")[0]
+        ring.stop("n1")
+        ring.start("n1")
+        assert run_json(capsys, "health")["healthy"]
+        assert run_json(capsys, "repair", "accept") == {"accepted": {}, "missing": []}
+
+
+# --- while arcs move ------------------------------------------------------------------------------
+
+
+def test_a_copy_that_has_lost_rows_is_compared_anew_before_it_counts():
+    """They are lost when the last of them has come, and nobody has said yet that it is whole."""
+    hand = Ring(partitions=1, exchange_rows=2)
+    new = hand.spare[0]
+    goal = (new, hand.b, hand.c)
+
+    def rows(name: str) -> int:
+        return len(list(hand.stores[name].scan(OBJECTS)))
+
+    hand.go(*goal, via=new)
+    hand.until(lambda: rows(new) == rows(hand.b))
+    hand.stores[new].damage(OBJECTS, *ALL)
+    hand.stores[new].compact()
+    hand.until(lambda: hand.register(new).phase == SWITCHED)
+    assert rows(new) == rows(hand.b)
+    hand.until_done(*goal)
+    hand.check_data()

@@ -1,0 +1,105 @@
+"""Anti-entropy with large values, corrupt rows, slow links and lost replicas."""
+
+from __future__ import annotations
+
+from dynamo.core.antientropy.exchange_replies import read_page
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import FORCED, REMOVED, Wish
+from tests.support.hand import Hand
+from tests.support.moving_ring import Ring
+
+
+def test_a_page_of_large_values_is_bounded_in_bytes():
+    """The size counted after 64 rows: an empty owner of large values was never filled."""
+    hand = Hand(partitions=1)
+    for i in range(12):
+        hand.put("n1", "v" * 300_000, key=f"k{i}", put_id=f"k{i}", ms=6)
+    hand.kill("n3")
+    hand.wipe("n3")
+    hand.start("n3")
+    hand.sent.clear()
+    hand.settle(2_000)
+    sizes = [
+        sum(len(obj) for _, obj in msg.objs)
+        for _, _, msg in hand.sent
+        if isinstance(msg, m.KeysAre)
+    ]
+    assert hand.nodes["n3"].replica.keys == 12
+    assert max(sizes) <= (1 << 20) + 300_000 + 1_000
+
+
+def test_an_owner_that_compares_anew_does_not_wait_for_one_that_was_given_up():
+    """X1: one dead for good, one without evidence, and the arc could have no other owner."""
+    hand = Ring()
+    x = hand.spare[0]
+    hand.kill(hand.a)
+    hand.run(400)
+    hand.nodes[hand.b].replica.set_synced(hand.arc(), False)
+    hand.nodes[hand.b].exchange.sync_status.doubt(hand.arc())
+    hand.go(x, hand.b, hand.c)
+    hand.run(3_000)
+    assert not hand.is_done(x, hand.b, hand.c)
+    hand.nodes[x].cluster.change(f"w/{hand.a}", Wish(5, REMOVED, 1, FORCED))
+    hand.until_done(x, hand.b, hand.c)
+    assert hand.values(x) == ["v"]
+
+
+def test_a_comparison_from_before_a_doubt_is_none():
+    """V7: an owner was sure again without having learnt what the others had promised."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    node = hand.nodes[a]
+    hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
+    node.exchange.compare([hand.arc()], hand.now)
+    hand.run(5)
+    assert hand.held
+    node.replica.set_synced(hand.arc(), False)
+    node.exchange.watch(hand.arc())
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))
+    hand.release()
+    hand.run(5)
+    assert not node.replica.synced(hand.arc())
+    hand.settle()
+    assert node.replica.synced(hand.arc())
+
+
+def test_a_page_with_a_rotten_row_is_no_end_of_the_arc():
+    """What was left of the page's bytes bounded the second try: the rest passed for compared."""
+    hand = Hand(partitions=1)
+    for i in range(6):
+        hand.put("n1", "v" * 200_000, key=f"k{i}", put_id=f"k{i}", ms=6)
+    skeys = sorted(hand.skey(f"k{i}") for i in range(6))
+    record = hand.stores["n1"].get(OBJECTS, skeys[3])
+    assert record is not None
+    hand.stores["n1"].put(OBJECTS, skeys[3], record[:-1] + b"?")
+    low, high = ring.arc_range(0)
+    found, upto = read_page(hand.nodes["n1"].replica, low, high, [[low, high]], 1_000)
+    assert [skey for skey, _ in found] == [skey for skey in skeys if skey != skeys[3]]
+    assert upto > skeys[5]
+
+
+def test_an_owner_is_filled_over_a_link_on_which_a_page_takes_five_seconds():
+    hand = Hand(partitions=1)
+    for i in range(4):
+        hand.put("n1", f"v{i}", key=f"k{i}", put_id=f"k{i}", ms=6)
+    hand.kill("n3")
+    hand.wipe("n3")
+    hand.start("n3")
+    slow: list[tuple[int, tuple[str, str, m.Message]]] = []
+    real = hand._send
+
+    def send(src, dst, message) -> None:
+        if isinstance(message, m.KeysAre):
+            slow.append((hand.now + 5_000, (src, dst, message)))
+        elif not isinstance(message, m.Replicate):  # what is pushed would come in another way
+            real(src, dst, message)
+
+    hand._send = send
+    for _ in range(30_000):
+        hand.run(1)
+        hand.flying += [entry for at, entry in slow if at == hand.now]
+        if hand.nodes["n3"].replica.keys == 4:
+            break
+    assert hand.nodes["n3"].replica.keys == 4

@@ -1,0 +1,346 @@
+"""Properties of buckets: how they are set, known to all, and what they do to requests."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Any
+
+import pytest
+
+import dynamo
+import dynamo.sim
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
+from dynamo.core.cluster.buckets import BUCKETS_MAX, change_bucket, listed
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import Member
+from dynamo.core.cluster.verbs import Refusal
+from dynamo.core.values import dvv, newest
+from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, State, encode
+from dynamo.storage.memory import MemoryStore
+from dynamo.testing import FakeClient
+from tests.support.hand import Hand
+
+DEFAULT = b"default".hex()
+ME = Member("n1", "10.0.0.1", 7001, 7101)
+
+
+def cluster() -> ClusterState:
+    return ClusterState(Config(partitions=8), ME, [ME], MemoryStore(), [], Counter())
+
+
+def change(ring: Any, bucket: str = "61", **wanted: Any) -> dict[str, Any]:
+    return change_bucket(ring, 3, {"bucket": bucket, "set": wanted})
+
+
+# --- the item -------------------------------------------------------------------------------------
+
+
+def test_a_change_keeps_the_other_properties_and_none_is_the_default():
+    ring = cluster()
+    change(ring, conflicts="newest", r="all")
+    told = change(ring, ttl_ms=5000, w=2)
+    assert told == {
+        "bucket": "61", "conflicts": "newest", "type": None, "r": "all", "w": 2, "ttl_ms": 5000,
+    }  # fmt: skip
+    assert listed(ring.properties) == [told]
+    before = ring.hash
+    change(ring, ttl_ms=5000)
+    assert ring.hash == before, "nothing to tell anybody"
+    change(ring, conflicts=None, r=None, ttl_ms=None, w=None)
+    assert listed(ring.properties) == []
+    assert ring.properties["61"].ver == 3, "what was said before must not come back"
+
+
+@pytest.mark.parametrize(
+    ("wanted", "sentence"),
+    [
+        ({"r": 4}, "r=4 can never be met: this ring keeps 3 replicas"),
+        ({"w": 0}, "w is a count from 1 to 3, 'quorum' or 'all', not 0"),
+        ({"r": True}, "not True"),
+        ({"conflicts": "latest"}, "one of siblings, newest, not 'latest'"),
+        ({"type": "list"}, "one of counter, set, register, flag, map"),
+        ({"ttl_ms": 0}, "a time above 0"),
+        ({"n": 2}, "'n' is no property of a bucket: there are conflicts, type, r, w, ttl_ms"),
+        ({"type": "counter", "conflicts": "newest"}, "all changes of a counter count"),
+        ({"type": "counter", "ttl_ms": 5}, "a counter does not expire"),
+    ],
+)
+def test_what_cannot_be_is_refused_when_it_is_set(wanted, sentence):
+    ring = cluster()
+    before = ring.hash
+    with pytest.raises(Refusal, match=sentence):
+        change(ring, **wanted)
+    assert ring.hash == before
+
+
+@pytest.mark.parametrize("name", ["", "6", "zz", None, "61" * 129])
+def test_a_bucket_has_a_name_of_bytes(name):
+    with pytest.raises(Refusal, match="1 to 128 bytes"):
+        change_bucket(cluster(), 3, {"bucket": name, "set": {}})
+
+
+def test_the_number_of_buckets_with_properties_is_bounded():
+    ring = cluster()
+    for number in range(BUCKETS_MAX):
+        change(ring, f"{number:08x}", r=1)
+    with pytest.raises(Refusal, match="1,000 buckets have properties"):
+        change(ring, "ffff", r=1)
+    change(ring, "00000000", r=2)
+
+
+# --- a ring whose nodes know them -----------------------------------------------------------------
+
+
+def with_properties(nodes: int = 3, **wanted: Any) -> Hand:
+    hand = Hand(nodes)
+    give(hand, **wanted)
+    return hand
+
+
+def give(hand: Hand, **wanted: Any) -> None:
+    """Tell one node; by the end all know it."""
+    body = json.dumps({"bucket": DEFAULT, "set": wanted}).encode()
+    hand._req += 1
+    answer = hand._ask(hand.names[0], m.Change(hand._req, 1000, "bucket", body), 220)
+    assert answer.done == 1, answer
+    assert len({str(node.cluster.properties) for node in hand.nodes.values()}) == 1
+
+
+def payloads(answer: m.Message) -> list[bytes]:
+    return [value[1] for value in answer.values]
+
+
+def test_the_levels_of_a_bucket_count_where_a_request_names_none():
+    hand = with_properties(r="all", w=1)
+    a, b, c = hand.owners()
+    assert len(hand.put(a, "v1").acked) == 1
+    assert len(hand.get(a).acked) == 3
+    assert len(hand.get(a, r=1).acked) == 1
+    assert len(hand.put(a, "v2", w=3).acked) == 3
+
+
+def test_a_node_that_was_started_again_knows_them():
+    """The items must not lie where a node keeps its promises, or it cannot start."""
+    hand = with_properties(r="all")
+    a = hand.owners()[0]
+    hand.kill(a)
+    hand.start(a)
+    hand.run(100)
+    assert len(hand.get(a).acked) == 3
+
+
+def test_a_ring_of_fewer_nodes_than_replicas_asks_those_that_there_are():
+    hand = with_properties(nodes=2, r=3, w=3)
+    assert len(hand.put("n1", "v").acked) == 2
+    assert hand.read("n2") == ["v"]
+
+
+def test_values_expire_when_their_bucket_says_and_their_put_does_not():
+    hand = with_properties(ttl_ms=100)
+    a = hand.owners()[0]
+    hand.put(a, "short")
+    hand.put(a, "long", key="other", ttl_ms=10_000)
+    hand.delete(a, "d", key="third")
+    hand.update(a, COUNTER, [[], INCREMENT, 1], put_id="u", key="hits")
+    assert hand.read(a) == ["short"]
+    hand.run(110)
+    assert hand.read(a) == []
+    assert hand.read(a, key="other") == ["long"]
+    assert hand.merged(a, key="hits") == 1
+
+
+def test_a_bucket_with_a_type_takes_nothing_else_and_refuses_before_anything_is_done():
+    hand = with_properties(type="counter")
+    a, b, c = hand.owners()
+    for answer, what in (
+        (hand.put(a, "v"), "a plain value"),
+        (hand.put(b, "w", mode=m.BLIND), "a plain value"),
+        (hand.update(a, SET, [[], ADD, b"x"], put_id="s"), "a set"),
+    ):
+        assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.WRONG_TYPE, 0)
+        assert answer.text == f"every key of the bucket is a counter, and this is {what}"
+    assert hand.row(a) == hand.row(b) == []
+    assert isinstance(hand.update(a, COUNTER, [[], INCREMENT, 2], put_id="u"), m.PutOk)
+    assert hand.merged(b) == 2
+    assert isinstance(hand.delete(b, "d", mode=m.CAUSAL, context=hand.context(b)), m.PutOk)
+
+
+@pytest.mark.parametrize("payload", [b"", b"\x92\x91\x01\x90", b"\x91" * 100_000], ids=range(3))
+def test_what_is_no_value_at_all_stops_no_node_where_a_bucket_has_a_type(payload):
+    hand = with_properties(type="counter")
+    for flags, tag in ((m.UPDATE, b""), (0, b"\x05")):
+        hand._req += 1
+        message = m.Put(
+            hand._req, 1000, hand.full(), 1, 0, m.CAUSAL, b"", bytes(16), 0, 0, 0, flags, 0, tag +
+            payload,
+        )  # fmt: skip
+        assert hand._ask(hand.owners()[0], message, 12).code == m.INVALID
+
+
+# --- the last write holds -------------------------------------------------------------------------
+
+
+def split_writes(hand: Hand) -> tuple[str, str, str]:
+    """`here` is written on one side of a split, `there` a little later on the other."""
+    a, b, c = hand.owners()
+    hand.put(a, "first")
+    hand.isolate(a)
+    hand.put(a, "here", w=1)
+    hand.put(b, "there")
+    hand.settle()
+    return a, b, c
+
+
+def test_a_put_that_has_seen_nothing_replaces_what_there_is():
+    hand = with_properties(conflicts="newest")
+    a, b, c = hand.owners()
+    for number in range(5):
+        answer = hand.put((a, b, c)[number % 3], f"v{number}", again=False)
+        assert (type(answer), answer.values) == (m.PutOk, [])
+    assert hand.values(a) == ["v4"], "and nothing stands beside it"
+    hand.put(b, "blind", mode=m.BLIND)
+    hand.put(b, "old context", mode=m.CAUSAL)
+    assert hand.values(a) == ["old context"]
+
+
+def test_of_two_sides_of_a_split_a_reader_sees_the_last_write_and_replicas_keep_both():
+    hand = with_properties(conflicts="newest")
+    a, b, c = split_writes(hand)
+    assert [hand.read(name) for name in (a, b, c)] == [["there"]] * 3
+    assert hand.values(a) == hand.values(b) == ["here", "there"]
+    give(hand, conflicts=None)
+    assert hand.read(a) == ["here", "there"]
+    give(hand, conflicts="newest")
+    assert hand.put(a, "next", mode=m.CAUSAL, context=hand.context(c)).values == []
+    assert hand.values(b) == ["next"]
+
+
+def test_a_delete_is_a_write_and_what_was_older_does_not_come_back():
+    hand = with_properties(conflicts="newest")
+    a, b, c = hand.owners()
+    hand.put(a, "first")
+    hand.isolate(a)
+    hand.put(a, "here", w=1)
+    hand.delete(b, "gone")
+    hand.settle()
+    assert hand.values(b) == ["", "here"]
+    assert [hand.read(name) for name in (a, b, c)] == [[], [], []]
+    assert isinstance(hand.put(c, "anew"), m.PutOk)
+    assert hand.values(a) == ["anew"]
+
+
+def test_a_clock_that_is_ahead_wins_against_nobody_who_has_heard_of_it():
+    clock: dvv.Clock = []
+    for put_id, wall_ms in ((b"1" * 16, 9_000_000), (b"2" * 16, 1_000)):
+        put = newest.Latest({}, first=True)
+        context = put.over(clock)
+        value = put.made((put_id, 0, wall_ms, 0, b"v"), b"a" * 12, 1)
+        clock, _ = dvv.put(clock, context, b"a" * 12, value)
+    assert [value[:3] for value in dvv.values_of(clock)] == [(b"2" * 16, 0, 9_000_001)]
+
+
+def test_a_stand_in_takes_the_last_write_too():
+    hand = Hand(nodes=5)
+    give(hand, conflicts="newest")
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    hand.lose = lambda src, dst, message: (src in owners) != (dst in owners)
+    hand.run(500)
+    assert isinstance(hand.put(spare, "v1"), m.PutOk)
+    assert isinstance(hand.put(spare, "v2", again=False), m.PutOk)
+    hand.settle()
+    assert hand.values(owners[0]) == ["v2"]
+
+
+def test_a_second_dot_of_what_was_replaced_is_gone_once_replicas_meet():
+    """D5. A further attempt covers nothing that its client has not seen."""
+    hand = with_properties(conflicts="newest")
+    a, b, c = hand.owners()
+    hand.isolate(a)
+    hand.put(a, "v1", w=1, ms=3)
+    hand.put(b, "v1", attempt=1)
+    hand.put(b, "v2")
+    hand.settle()
+    assert [hand.read(name) for name in (a, b, c)] == [["v2"]] * 3
+
+
+def test_many_blind_writers_are_never_refused():
+    hand = Hand(siblings_max=2)
+    give(hand, conflicts="newest")
+    a = hand.owners()[0]
+    for number in range(4):
+        assert isinstance(hand.put(a, f"v{number}", mode=m.BLIND), m.PutOk)
+
+
+def test_counters_in_such_a_bucket_lose_nothing():
+    hand = with_properties(conflicts="newest")
+    a, b, c = hand.owners()
+    hand.isolate(a)
+    hand.update(a, COUNTER, [[], INCREMENT, 1], put_id="p1", w=1)
+    hand.update(b, COUNTER, [[], INCREMENT, 2], put_id="p2")
+    hand.settle()
+    assert hand.merged(c) == 3
+    assert hand.put(a, "v").code == m.WRONG_TYPE
+
+
+def test_where_a_counter_is_the_last_write_plain_values_are_not_shown():
+    count = encode(State(COUNTER))
+    values = [(b"1" * 16, 0, 5, 0, b"plain"), (b"2" * 16, dvv.MERGES, 9, 0, count)]
+    clock: dvv.Clock = [(bytes([i]) * 12, 1, [value]) for i, value in enumerate(values)]
+    assert newest.shown(clock, 10) == [values[1]]
+    expired = (b"3" * 16, 0, 10, 11, b"short")
+    clock.append((b"\x03" * 12, 1, [expired]))
+    assert newest.shown(clock, 10) == [expired]
+    assert newest.shown(clock, 11) == [], "nothing comes back when the last write expires"
+
+
+# --- clients --------------------------------------------------------------------------------------
+
+
+def use(kv: Any) -> None:
+    """What a client may rely on, of a ring as of a fake one."""
+    sessions = kv.bucket("sessions")
+    assert sessions.properties() == dynamo.Properties()
+    made = sessions.set_properties(conflicts="newest", ttl=60, r="all")
+    assert made == sessions.properties() == dynamo.Properties("newest", None, "all", None, 60)
+    for number in range(4):
+        assert not sessions.put("ada", number, context=None).siblings
+    assert sessions["ada"] == 3
+    hits = kv.bucket("hits")
+    hits.set_properties(type="counter")
+    with pytest.raises(dynamo.WrongType, match="every key of the bucket is a counter"):
+        hits["home"] = 1
+    hits.counter("home").increment()
+    assert hits["home"] == 1
+    assert sessions.set_properties(conflicts=None, ttl=None, r=None) == dynamo.Properties()
+    for wrong in ({"r": 4}, {"n": 2}, {"ttl": 0}, {"conflicts": "oldest"}):
+        with pytest.raises(dynamo.ConfigurationError):
+            sessions.set_properties(**wrong)
+
+
+def test_a_client_sets_properties_and_may_rely_on_them_in_the_next_line():
+    with dynamo.sim.Ring(nodes=5) as ring:
+        use(ring.client())
+    use(FakeClient())
+
+
+def test_a_node_that_is_away_does_not_keep_a_client_waiting_and_hears_of_it_later():
+    with dynamo.sim.Ring(nodes=5) as ring:
+        kv = ring.client()
+        kv.ping()
+        ring.kill("n3")
+        assert kv.set_properties(r=1).r == 1
+        ring.start("n3")
+        ring.advance(2)
+        assert ring.client(via="n3").properties().r == 1
+
+
+def test_the_same_awaited():
+    async def change(kv: Any) -> Any:
+        await kv.set_properties(w="all")
+        return await kv.properties()
+
+    with dynamo.sim.Ring() as ring:
+        assert ring.run_async(change) == [dynamo.Properties(w="all")]

@@ -1,0 +1,690 @@
+"""Gossip: what one node knows of the ring, all come to know, and nobody believes nonsense."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from dataclasses import replace
+from typing import get_origin
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import gossip as g
+from dynamo.core.cluster import items as it
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import Wish
+from dynamo.core.cluster.planner import tie_of
+from dynamo.core.cluster.releases import LEVEL
+from dynamo.core.cluster.ring import Member
+from dynamo.core.node import Node
+from dynamo.sim.campaigns import gossiping
+from dynamo.storage.memory import MemoryStore
+from tests.support.hand import CLUSTER, Hand
+
+SPOKEN = (m.Gossip, m.Buckets, m.Items)
+
+
+class Ring(Hand):
+    """A `Hand` in which frames go where the sender believes that a node is.
+
+    Nodes may join, by the address of another, and move to other addresses.
+    """
+
+    def __init__(self, nodes: int = 3, **config) -> None:
+        self.places: dict[str, int] = {}
+        self.founders: list[Member] = []
+        super().__init__(nodes, **config)
+
+    def start(self, name: str, founders=None, seeds=(), config=None, run: int = 0) -> Node:
+        if name not in self.places:
+            self.places[name] = 7001 + len(self.places)
+        if not self.founders:
+            self.founders = [self._member(name, 7001 + i) for i, name in enumerate(self.names)]
+        me = self._member(name, self.places[name])
+        store = self.stores.setdefault(name, MemoryStore())
+        rng = random.Random(f"{name} {len(self.sent)}")
+        self.nodes[name] = Node(
+            config or self.config, me, self.founders if founders is None else founders, CLUSTER,
+            store, rng, self.now, seeds=[f"10.0.0.1:{self.places[seed]}" for seed in seeds],
+        )  # fmt: skip
+        self.run(run)
+        return self.nodes[name]
+
+    def _member(self, name: str, port: int) -> Member:
+        return Member(name, "10.0.0.1", 6000, port)
+
+    def move(self, name: str) -> None:
+        """Let a node be elsewhere when it is started next."""
+        self.places[name] = max(self.places.values()) + 1
+
+    def _send(self, src: str, dst, message: m.Message) -> None:
+        if isinstance(dst, str):
+            if dst[0] == "@":
+                port = int(dst.rpartition(":")[2])
+            else:
+                found = self.nodes[src].cluster.member(dst)
+                port = found.peer_port if found else 0
+            dst = next((name for name, place in self.places.items() if place == port), "nobody")
+        super()._send(src, dst, message)
+
+    def tell(self, src: str, dst: str, message: m.Message, ms: int = 5) -> None:
+        self.flying.append((src, dst, message))
+        self.run(ms)
+
+    def spoken(self, src: str, dst: str = "", kind: int = 0) -> list[m.Message]:
+        return [
+            message
+            for a, b, message in self.sent
+            if a == src and dst in ("", b) and type(message) in ((kind,) if kind else SPOKEN)
+        ]
+
+    def cluster(self, name: str):
+        return self.nodes[name].cluster
+
+    def same(self, *names: str) -> bool:
+        return len({self.cluster(name).hash for name in names or self.nodes}) == 1
+
+
+def promise(some: Ring) -> list[int]:
+    return [some.config.n, 2, 2, some.config.partitions]
+
+
+def items_message(some: Ring, items, step: int = g.NEWS, heard: int = 0) -> m.Message:
+    return m.Items(promise(some), 1, heard, step, [list(x) for x in items], [], LEVEL)
+
+
+def wish(name: str, status: int = it.IN, ver: int = 2, flags: int = 0):
+    return ["w/" + name, [ver, status, 1, flags]]
+
+
+# --- how a ring begins ----------------------------------------------------------------------------
+
+
+def test_fresh_nodes_serve_after_one_round_trip():
+    """G5. Local rings and tests start many nodes, and expect them to serve at once."""
+    some = Ring(nodes=8)
+    for name in list(some.nodes):
+        some.kill(name)
+        some.wipe(name)
+    some.run(20)
+    for name in some.names:
+        some.start(name)
+    assert {node.cluster.closed[0] for node in some.nodes.values()} == {m.NOT_READY}
+    some.run(3)
+    assert {node.cluster.closed for node in some.nodes.values()} == {None}
+    some.run(30)
+    assert some.same()
+
+
+def test_a_node_that_nobody_answers_asks_again_and_ever_more_rarely():
+    some = Ring(gossip_ms=1000)
+    some.kill("n1")
+    some.wipe("n1")
+    some.isolate("n1")
+    some.sent.clear()
+    some.start("n1", run=10_000)
+    asked = len(some.spoken("n1", "n2", m.Buckets))
+    assert 10 <= asked <= 16
+    assert some.cluster("n1").closed[0] == m.NOT_READY
+    some.heal()
+    some.run(1200)
+    assert some.cluster("n1").closed is None
+
+
+def test_a_peer_that_comes_up_is_asked_at_once():
+    some = Ring(gossip_ms=60_000)
+    some.isolate("n1")
+    some.run(500)
+    some.cluster("n2").take(*wish("n9"))
+    some.heal()
+    some.run(150)
+    assert some.same()
+
+
+def test_an_answer_of_an_earlier_life_confirms_nothing():
+    """G5: it was under way while its receiver lost its disk."""
+    some = Ring()
+    some.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.Items)
+    some.nodes["n1"].gossip.hurry(["n2"])
+    some.run(300)
+    late = [entry for entry in some.held if entry[2].step == g.LAST]
+    assert late
+    some.kill("n1")
+    some.wipe("n1")
+    some.isolate("n1")
+    some.start("n1")
+    for src, _, message in late:
+        some.tell(src, "n1", message)
+    assert some.cluster("n1").closed[0] == m.NOT_READY
+
+
+def test_news_of_others_confirm_nothing():
+    """G5: half of what is known is not enough to serve."""
+    some = Ring()
+    some.kill("n1")
+    some.wipe("n1")
+    some.isolate("n1")
+    some.start("n1")
+    some.tell("n2", "n1", items_message(some, [wish("n4")]))
+    assert some.cluster("n1").belongs("n4")
+    assert not some.cluster("n1").confirmed
+
+
+def test_two_joiners_do_not_confirm_each_other():
+    """G5: neither is a member, and neither knows of a ring."""
+    some = Ring()
+    some.lose = lambda src, dst, message: {src, dst} != {"n8", "n9"}
+    some.start("n8", founders=())
+    some.start("n9", founders=(), seeds=["n8"], run=500)
+    assert some.same("n8", "n9")
+    assert not some.cluster("n8").confirmed
+    assert not some.cluster("n9").confirmed
+
+
+# --- joining --------------------------------------------------------------------------------------
+
+
+def test_a_joiner_learns_the_ring_from_a_seed_and_all_learn_of_it():
+    some = Ring(nodes=5)
+    some.start("n9", founders=(), seeds=["n3"], run=150)
+    code, text = some.cluster("n9").closed
+    assert code == m.NOT_A_MEMBER
+    assert "dynamo cluster join n9" in text
+    assert some.same()
+    assert some.cluster("n1").member("n9").peer_port == some.places["n9"]
+    some.cluster("n1").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.run(150)
+    assert some.cluster("n9").closed is None
+    assert some.nodes["n5"].detector.state("n9") == "up"
+    assert some.same()
+
+
+@pytest.mark.thorough
+def test_a_large_ring_is_told_in_bounded_messages_without_waiting_for_rounds():
+    some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
+    for arc in range(0, 4096, 3):
+        owners = ("n2", "n3", "n1")
+        some.cluster("n3").take(f"g/{arc}", (1, tie_of(owners, ()), owners))
+    some.cluster("n3").news.clear()
+    some.sent.clear()
+    some.start("n9", founders=(), seeds=["n3"], run=200)
+    assert some.same("n3", "n9")
+    sizes = [len(msgspec.msgpack.encode(x)) for x in some.spoken("n3", "n9", m.Items)]
+    bucket = 2 * it.BUCKET_ARCS * 60
+    assert len(sizes) > 8
+    assert max(sizes) < g.MESSAGE_BYTES + bucket
+    told = [x for x in some.spoken("n9", kind=m.Items) if len(x.items) > 1]
+    assert not told, "a newcomer has no news for those who know"
+
+
+@pytest.mark.thorough
+def test_who_is_far_behind_and_ahead_at_once_catches_up_both_ways():
+    """One side goes on at a time: else each exchange would beget two."""
+    some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
+    for name, arcs in (("n1", range(2048)), ("n2", range(2048, 4096))):
+        for arc in arcs:
+            register = ring.proposal(1, ring.STABLE, some.cluster(name).table.owners(arc), ())
+            some.cluster(name).adopt(arc, register)
+        some.cluster(name).news.clear()
+    some.sent.clear()
+    some.nodes["n1"].gossip.hurry(["n2"])
+    some.run(200)
+    assert some.same("n1", "n2")
+    words = [len(some.spoken(src, dst)) for src, dst in (("n1", "n2"), ("n2", "n1"))]
+    assert sum(words) < 60
+
+
+# --- news and rounds ------------------------------------------------------------------------------
+
+
+def test_news_are_everywhere_before_the_next_round():
+    some = Ring(nodes=8, gossip_ms=60_000, probe_ms=10_000)
+    some.run(200)
+    some.sent.clear()
+    some.cluster("n4").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.run(40)
+    told = [name for name in some.nodes if some.cluster(name).belongs("n9")]
+    assert len(told) >= 6
+    words = [message for name in some.nodes for message in some.spoken(name)]
+    assert len(words) <= 8 * g.NEWS_PEERS, "each passes them on once"
+
+
+def test_rounds_bring_what_no_news_brought():
+    some = Ring(nodes=8, gossip_ms=100)
+    some.cluster("n4").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n4").news.clear()
+    some.run(100 * 12)
+    assert some.same()
+
+
+def test_news_wait_for_somebody_to_be_heard():
+    some = Ring(gossip_ms=60_000)
+    some.isolate("n1")
+    some.run(500)
+    some.cluster("n1").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.run(300)
+    assert some.cluster("n1").news
+    some.heal()
+    some.run(300)
+    assert some.same()
+    assert not some.cluster("n1").news
+
+
+def test_a_flood_of_news_is_left_to_rounds():
+    some = Ring(partitions=1024, gossip_ms=500)
+    some.sent.clear()
+    for arc in range(g.NEWS_MAX + 1):
+        owners = some.cluster("n1").table.owners(arc)
+        some.cluster("n1").adopt(arc, ring.proposal(1, ring.STABLE, owners, ()))
+    some.run(60)
+    assert not [x for x in some.spoken("n1", kind=m.Items) if x.step == g.NEWS and x.items]
+    assert some.nodes["n1"].stats["gossip_news_left_to_rounds"] > g.NEWS_MAX
+    some.run(3000)
+    assert some.same()
+
+
+def test_the_report_says_with_whom_a_node_agrees():
+    some = Ring()
+    report = some.nodes["n1"].gossip.report()
+    assert report["hash"] == f"{some.cluster('n2').hash:016x}"
+    assert sorted(report["peers"]) == ["n2", "n3"]
+    assert all(peer["same"] for peer in report["peers"].values())
+    assert (report["items_taken"], report["items_refused"]) == (4, 0)
+
+
+# --- splits, addresses, lives ---------------------------------------------------------------------
+
+
+def test_a_split_ring_heals_whatever_both_sides_did():
+    some = Ring(nodes=6, gossip_ms=200)
+    some.isolate("n1", "n2", "n3")
+    some.run(400)
+    some.cluster("n1").change("w/n8", Wish(1, it.IN, 1, 0))
+    some.cluster("n2").change("w/n6", Wish(2, it.LEAVING, 1, 0))
+    some.cluster("n5").change("w/n1", Wish(2, it.IN, 7, 0))
+    some.cluster("n6").change("w/n8", Wish(1, it.IN, 2, 0))
+    some.cluster("n6").adopt(3, ring.proposal(2, ring.STABLE, ("n4", "n5"), ()))
+    some.run(600)
+    assert not some.same()
+    some.heal()
+    some.run(600)
+    assert some.same()
+    assert some.cluster("n1").wishes["n8"].weight == 2
+    assert some.cluster("n4").status("n6") == it.LEAVING
+    for node in some.nodes.values():
+        node.check_rows()
+
+
+def test_a_ring_whose_addresses_all_changed_finds_itself_by_its_seeds():
+    """Else every node would look for all others where they were."""
+    some = Ring(nodes=4, gossip_ms=100)
+    for name in some.names:
+        some.kill(name)
+        some.move(name)
+    for name in some.names:
+        some.start(name, seeds=["n2"])
+    some.run(2500)
+    assert some.same()
+    assert {node.detector.state("n4") for name, node in some.nodes.items() if name != "n4"} == {
+        "up"
+    }
+    assert some.cluster("n1").records["n3"].incarnation == 2
+
+
+def test_without_disk_and_at_another_address_a_node_passes_its_former_record():
+    """G4. Others know it under a higher incarnation, elsewhere, and answer it there."""
+    some = Ring(gossip_ms=100)
+    for _ in range(3):
+        some.kill("n1")
+        some.move("n1")
+        some.start("n1", seeds=["n2"], run=200)
+    assert some.same()
+    some.kill("n1")
+    some.wipe("n1")
+    some.move("n1")
+    some.start("n1", seeds=["n2"], run=400)
+    assert some.cluster("n1").closed is None
+    assert some.same()
+    assert some.cluster("n3").member("n1").peer_port == some.places["n1"]
+
+
+def test_a_node_among_the_seeds_does_not_speak_with_itself():
+    some = Ring()
+    some.tell("n1", "n1", items_message(some, [wish("n9")]))
+    assert not some.cluster("n1").belongs("n9")
+    assert some.nodes["n1"].stats["refused_own_name"] == 1
+    some.kill("n1")
+    some.sent.clear()
+    some.start("n1", seeds=["n1"], run=3000)
+    assert not some.spoken("n1", "n1")
+
+
+def test_a_node_with_many_seeds_finds_the_one_that_lives():
+    some = Ring(nodes=3)
+    nobody = [f"x{number}" for number in range(3 * g.FIRST_PEERS)]
+    for number, name in enumerate(nobody):
+        some.places[name] = 9_000 + number
+    some.start("n9", founders=(), seeds=[*nobody, "n2"], run=3000)
+    assert some.cluster("n9").confirmed
+
+
+# --- nodes that are gone --------------------------------------------------------------------------
+
+
+def removed(some: Ring, name: str = "n1") -> None:
+    """Remove a node that does not run."""
+    some.kill(name)
+    some.run(20)
+    some.cluster("n2").change("w/" + name, Wish(2, it.REMOVED, 1, 0))
+    some.run(100)
+
+
+@pytest.mark.parametrize("disk", ["kept", "lost", "lost, and joins"])
+def test_a_removed_node_that_comes_back_is_told_at_first_contact(disk):
+    """G2."""
+    some = Ring()
+    removed(some)
+    if disk != "kept":
+        some.wipe("n1")
+    some.start("n1", founders=() if "joins" in disk else None, seeds=["n3"], run=3)
+    assert some.cluster("n1").closed == (
+        m.NOT_A_MEMBER, "n1 was removed from the ring: ask another node",
+    )  # fmt: skip
+    some.run(500)
+    assert "n1" not in some.cluster("n1").table.members
+    assert all(some.cluster(name).gone("n1") for name in some.nodes)
+    some.kill("n1")
+    some.isolate("n1")
+    some.start("n1", run=50)
+    assert some.cluster("n1").closed is not None, "it knows, whomever it reaches"
+
+
+def test_a_removed_node_is_told_where_it_is_now():
+    some = Ring()
+    removed(some)
+    some.move("n1")
+    some.start("n1", seeds=["n2"], run=some.config.probe_timeout_ms + 10)
+    assert some.cluster("n1").closed[0] == m.NOT_A_MEMBER
+
+
+def test_what_a_removed_node_asks_for_is_refused_and_it_is_told_not_too_often():
+    some = Ring(gossip_ms=1000)
+    some.isolate("n1")
+    some.cluster("n2").change("w/n1", Wish(2, it.REMOVED, 1, 0))
+    some.run(30)
+    some.lose = lambda src, dst, message: dst == "n1"
+    some.sent.clear()
+    refused = some.nodes["n2"].stats["refused_of_strangers"]
+    for seq in range(50):
+        some.tell("n1", "n2", m.Fetch(seq, 100, some.full(), 1, 0, b""))
+    assert some.nodes["n2"].stats["refused_of_strangers"] == refused + 50
+    assert not [x for x in some.sent if x[0] == "n2" and isinstance(x[2], (m.Fetched, m.Refused))]
+    told = [x for x in some.spoken("n2", "n1", m.Items) if x.items == [wish("n1", it.REMOVED)]]
+    assert len(told) == 1
+
+
+def test_nothing_is_believed_of_a_node_that_is_gone_but_its_address():
+    some = Ring()
+    removed(some)
+    before = some.cluster("n2").hash
+    record = ["n/n1", [9, "10.0.0.7", 6000, 7009, ""]]
+    claims = [wish("n8"), wish("n3", it.REMOVED), wish("n2", it.IN, 9), record]
+    some.tell("n1", "n2", items_message(some, claims))
+    cluster = some.cluster("n2")
+    assert not cluster.belongs("n8")
+    assert cluster.belongs("n3")
+    assert cluster.wishes["n2"].ver == 1
+    assert cluster.hash != before
+    assert cluster.member("n1").peer_port == 7009
+
+
+def test_a_removed_node_hears_who_owns_what_it_has_to_hand_over():
+    """By the registers that it comes back with it is the owner itself."""
+    some = Ring()
+    removed(some)
+    cluster = some.cluster("n2")
+    for arc, register in enumerate(cluster.table.registers):
+        owners = tuple(name for name in register.cur if name != "n1")
+        cluster.adopt(arc, ring.proposal(1, ring.STABLE, owners, ()))
+    some.run(300)
+    some.start("n1", run=100)
+    assert some.cluster("n1").closed[0] == m.NOT_A_MEMBER
+    assert some.cluster("n1").table.registers == cluster.table.registers
+    assert some.cluster("n1").table.arcs_of("n1") == []
+
+
+def test_two_that_removed_each_other_both_learn_it():
+    """Else each would go on serving on its side of a split that has healed."""
+    some = Ring(nodes=4, gossip_ms=100)
+    some.isolate("n1", "n2")
+    some.cluster("n1").change("w/n3", Wish(2, it.REMOVED, 1, 0))
+    some.cluster("n3").change("w/n1", Wish(2, it.REMOVED, 1, 0))
+    some.run(400)
+    some.heal()
+    some.run(2000)
+    assert {name for name in some.nodes if some.cluster(name).closed} == {"n1", "n3"}
+    assert some.cluster("n2").hash == some.cluster("n4").hash
+
+
+# --- strangers, and other rings -------------------------------------------------------------------
+
+
+def test_a_stranger_may_ask_about_the_ring_and_for_nothing_else():
+    some = Ring()
+    for kind in m.FROM_PEER:
+        before = some.nodes["n2"].stats["refused_of_strangers"]
+        some.sent.clear()
+        types = [get_origin(field.type) or field.type for field in msgspec.structs.fields(kind)]
+        some.tell("n7", "n2", kind(*[made() for made in types]), ms=2)
+        refused = some.nodes["n2"].stats["refused_of_strangers"] - before
+        assert refused == (kind not in m.FROM_STRANGER), kind
+    some.tell("n7", "n2", m.Ping(5))
+    pongs = [(src, dst, x.seq) for src, dst, x in some.sent if isinstance(x, m.Pong)]
+    assert ("n2", "nobody", 5) in pongs
+
+
+def test_a_member_not_known_as_one_yet_is_asked_about_the_ring():
+    """Its requests come before the news that it has joined."""
+    some = Ring(gossip_ms=60_000)
+    some.start("n9", founders=(), seeds=["n1"], run=50)
+    some.lose = lambda src, dst, message: dst == "n3" and type(message) in SPOKEN
+    some.cluster("n1").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.run(150)
+    assert not some.cluster("n3").belongs("n9")
+    some.heal()
+    some.tell("n9", "n3", m.Fetch(1, 100, some.full(), 1, 0, b""), ms=120)
+    assert some.cluster("n3").belongs("n9")
+
+
+def test_a_node_with_other_promises_is_refused_and_named_once():
+    some = Ring(gossip_ms=100)
+    some.kill("n1")
+    some.start("n1", config=replace(some.config, w=3))
+    some.cluster("n1").change("w/n8", Wish(1, it.IN, 1, 0))
+    some.cluster("n2").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.run(1000)
+    assert not some.cluster("n2").belongs("n8")
+    assert not some.cluster("n1").belongs("n9")
+    events = [event for event in some.nodes["n2"].events if "settings" in event[0]]
+    assert events == [
+        ("another ring: settings differ", "n1", "there n=3, r=2, w=3, partitions=8",
+         "here n=3, r=2, w=2, partitions=8")
+    ]  # fmt: skip
+
+
+def test_a_joiner_with_other_promises_hears_why_nobody_tells_it_of_the_ring():
+    """People look into the log of the node that they have just started."""
+    some = Ring(gossip_ms=100)
+    some.start("n9", founders=(), seeds=["n1"], config=replace(some.config, n=2), run=2_000)
+    assert some.cluster("n9").closed[0] == m.NOT_READY
+    assert [event for event in some.nodes["n9"].events if "settings" in event[0]] == [
+        ("another ring: settings differ", "n1", "there n=3, r=2, w=2, partitions=8",
+         "here n=2, r=2, w=2, partitions=8")
+    ]  # fmt: skip
+    answers = some.spoken("n1", "n9")
+    assert {type(message) for message in answers} == {m.Gossip}
+    assert len(answers) <= len(some.spoken("n9", "n1", m.Items))
+
+
+def test_promises_are_what_they_come_to():
+    """r = 0 says a quorum, in other words."""
+    some = Ring()
+    some.kill("n1")
+    some.wipe("n1")
+    some.start("n1", config=replace(some.config, r=2, w=2), run=10)
+    assert some.cluster("n1").closed is None
+
+
+# --- nonsense -------------------------------------------------------------------------------------
+
+
+def test_a_bad_item_is_counted_and_not_passed_on_and_others_travel_on():
+    """G3."""
+    some = Ring(nodes=4)
+    bad = ["r/3", [1 << 60, 0, 5, ["n1"], []]]
+    some.sent.clear()
+    some.tell("n1", "n2", items_message(some, [bad, wish("n9"), ["w/n3", [1 << 40, 4, 1, 0]]]))
+    some.run(250)
+    assert some.nodes["n2"].stats["ring_items_refused"] == 2
+    assert {some.cluster(name).belongs("n9") for name in some.nodes} == {True}
+    assert {some.cluster(name).gone("n3") for name in some.nodes} == {False}
+    assert not [x for x in some.sent if isinstance(x[2], m.Items) and bad in x[2].items]
+    assert ("refused what a node tells of the ring", "n1", 2) in some.nodes["n2"].events
+
+
+PLAIN = st.recursive(
+    st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | st.text(max_size=5)
+    | st.binary(max_size=5),
+    lambda inner: st.lists(inner, max_size=5)
+    | st.dictionaries(st.text(max_size=3), inner, max_size=2),
+    max_leaves=10,
+)  # fmt: skip
+PAIRS = st.lists(
+    st.tuples(
+        st.sampled_from(["n/n1", "n/n9", "w/n2", "r/1", "g/7", "t/3", "s/n1"]) | PLAIN, PLAIN
+    ).map(list)
+    | PLAIN,
+    max_size=5,
+)
+BUCKETS = st.integers(-2, 2) | st.integers(it.OTHERS - 1, it.OTHERS + 17)
+HASHES = st.lists(st.lists(BUCKETS, min_size=2, max_size=2) | PLAIN, max_size=5)
+PROMISE = st.just([3, 2, 2, 8]) | st.lists(PLAIN, max_size=5)
+LIFE = st.integers(0, 9)
+MESSAGES = (
+    st.builds(m.Gossip, PROMISE, LIFE, LIFE, LIFE)
+    | st.builds(m.Buckets, PROMISE, LIFE, HASHES, LIFE)
+    | st.builds(m.Items, PROMISE, LIFE, LIFE, st.integers(-1, 5), PAIRS, HASHES, LIFE)
+)
+
+
+@pytest.fixture(scope="module")
+def standing() -> Ring:
+    """A ring that all garbage is thrown at."""
+    return Ring()
+
+
+@pytest.mark.thorough
+@given(st.lists(st.tuples(st.sampled_from(["n1", "n3", "n7"]), MESSAGES), max_size=6))
+@settings(max_examples=300)
+def test_garbage_never_makes_a_node_fall_and_is_never_forwarded(standing, sent):
+    """G3."""
+    node = standing.nodes["n2"]
+    standing.sent.clear()
+    standing.now += 1
+    inbox = [(sender, message, standing.now) for sender, message in sent]
+    for _, message in node.step(standing.now, inbox, standing.now):
+        if isinstance(message, m.Items):
+            for key, item in message.items:
+                assert it.KINDS[key[0]].parse(tuple(item)) == node.cluster.item(key)
+    node.cluster.check()
+
+
+@given(st.integers(0, 10_000), st.integers(1, 255), st.booleans())
+@settings(max_examples=300)
+def test_real_messages_with_a_flipped_byte_never_make_a_node_fall(at, flip, other):
+    """G3: frames have a checksum; what a bad memory flips comes before it."""
+    some = gossiping.Crowd(3, 1, 0, partitions=8)
+    one, two, *_ = some.talkers.values()
+    one.cluster.change("w/n1", Wish(2, it.LEAVING, 1, 0))
+    one.cluster.adopt(3, ring.proposal(1, ring.COPYING, one.cluster.table.owners(3), ("n0", "n1")))
+    one.gossip.run(0)
+    two.gossip.on_buckets("n0", m.Buckets([3, 2, 2, 8], 1, one.cluster.buckets(), LEVEL), 0)
+    words = [message for talker in (one, two) for _, message in talker.outbox]
+    raw = bytearray(msgspec.msgpack.encode(words[other * (len(words) - 1)]))
+    raw[at % len(raw)] ^= flip
+    try:
+        message = frames.unpack(bytes(raw), frozenset(SPOKEN))
+    except m.Malformed:
+        return
+    with suppress(m.Malformed):
+        two.hear("n0", message, 5)
+    two.cluster.table.check()
+    for bucket, _ in two.cluster.buckets():
+        for key in two.cluster.keys_in(bucket):
+            held = two.cluster.item(key)
+            assert it.KINDS[key[0]].parse(tuple(held)) == held
+
+
+@pytest.mark.thorough
+def test_a_bucket_that_cannot_be_agreed_upon_does_not_keep_the_others_waiting():
+    """A peer holds what is refused here; it fills messages again and again."""
+    some = Ring(nodes=2, partitions=2048, gossip_ms=50)
+    for arc in range(1024):
+        register = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
+        some.cluster("n1")._set(f"r/{arc}", register)
+    some.cluster("n1").news.clear()
+    for arc in range(1024, 2048):
+        some.cluster("n1").adopt(arc, ring.proposal(1, ring.STABLE, ("n2", "n1"), ()))
+    some.cluster("n1").news.clear()
+    some.run(50 * 40)
+    rounds = {register.round for register in some.cluster("n2").table.registers[1024:]}
+    assert rounds == {1}
+    assert some.cluster("n2").table.registers[5].round == 0
+
+
+# --- a crowd --------------------------------------------------------------------------------------
+
+
+def measured(nodes: int) -> gossiping.Figures:
+    found = gossiping.measure(nodes)
+    assert found.rounds <= 12
+    assert 60 <= found.idle_bytes_per_s <= 200, "a question, an answer: 60 to 100 bytes each"
+    assert found.frame_bytes_max <= g.MESSAGE_BYTES + 6_000
+    return found
+
+
+def test_a_hundred_nodes_hear_of_a_change_within_rounds():
+    assert measured(100).change_bytes_per_s < 3_000
+
+
+@pytest.mark.slow
+def test_a_thousand_nodes_hear_of_a_change_within_twelve_rounds():
+    assert measured(1000).change_bytes_per_s < 3_000
+
+
+def test_without_news_rounds_alone_are_enough():
+    crowd = gossiping.Crowd(100, 3)
+    crowd.run(2000)
+    crowd.commit("n7", "n8x")
+    crowd.talkers["n7"].cluster.news.clear()
+    assert crowd.run_until_same() <= 12
+
+
+def test_a_burst_of_register_changes_does_not_flood():
+    """500 in a second, four nodes hearing of each at once: news go in bundles."""
+    found = gossiping.burst()
+    told = 500 * 80
+    assert found.change_bytes_per_s < 3 * told
+    assert found.rounds <= 3
+    assert found.change_frames_per_s < 60
+
+
+def test_a_crowd_is_the_same_each_time():
+    """N2."""
+    assert gossiping.measure(20, seed=5) == gossiping.measure(20, seed=5)
+    assert gossiping.measure(20, seed=5) != gossiping.measure(20, seed=6)

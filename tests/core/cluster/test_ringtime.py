@@ -1,0 +1,119 @@
+"""Ring time: values expire, and the last of two writes is found, by the median of all clocks."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
+from dynamo.sim import Ring
+from tests.support.failure_detector import CONFIG, watching
+
+NOW_MS = 1_800_000_000_000
+HOUR_MS = 3_600_000
+
+
+def ring(*ahead_ms: int, mono_ms: int = 5_000) -> list[tuple[int, int | None]]:
+    """Ring time at each of these nodes, and by how much each thinks that its own clock is ahead."""
+    found = []
+    for me, own_ms in enumerate(ahead_ms):
+        clocks = RingTime()
+        for other, its_ms in enumerate(ahead_ms):
+            if other != me:
+                clocks.told(f"n{other}", NOW_MS + its_ms, mono_ms)
+        wall_ms = NOW_MS + own_ms + 700
+        now_ms = mono_ms + 700
+        found.append((clocks.at(now_ms, wall_ms) - NOW_MS - 700, clocks.ahead_ms(now_ms, wall_ms)))
+    return found
+
+
+@pytest.mark.parametrize("off_ms", [HOUR_MS, -HOUR_MS, 365 * 24 * HOUR_MS])
+def test_a_clock_that_is_wrong_is_corrected_and_moves_no_other(off_ms):
+    assert ring(0, 0, off_ms) == [(0, 0), (0, 0), (0, off_ms)]
+    assert ring(0, off_ms, 0, 2 * off_ms, 0)[1] == (0, off_ms)
+
+
+def test_clocks_that_are_about_right_count_as_they_are():
+    assert [at for at, _ in ring(0, 20, -30)] == [0, 20, -30]
+    assert [at for at, _ in ring(0, SLACK_MS + 1, 0)] == [0, 0, 0]
+
+
+def test_two_nodes_that_do_not_agree_both_follow_the_earlier_clock():
+    assert ring(0, HOUR_MS) == [(0, 0), (0, HOUR_MS)]
+    assert ring(0, HOUR_MS, 0, HOUR_MS) == [(0, 0), (0, HOUR_MS)] * 2
+
+
+def test_a_clock_that_was_never_set_does_not_count():
+    never = -NOW_MS + 60_000
+    assert ring(0, never) == [(0, None), (0, never)]
+    assert ring(0, never, HOUR_MS)[1] == (HOUR_MS, never - HOUR_MS)
+
+
+def test_all_nodes_have_one_time_whatever_their_clocks_show():
+    rng = random.Random(7)
+    for _ in range(500):
+        count = rng.randrange(1, 8)
+        off = [rng.choice((0, rng.randrange(-HOUR_MS, HOUR_MS))) for _ in range(count)]
+        middle = sorted(off)[(count - 1) // 2]
+        for at_ms, ahead_ms in ring(*off):
+            assert abs(at_ms - middle) <= SLACK_MS
+            assert count == 1 or ahead_ms is not None
+
+
+def test_a_clock_that_jumps_does_not_move_ring_time_and_silent_peers_keep_it():
+    clocks = RingTime()
+    assert clocks.at(10, NOW_MS + HOUR_MS) == NOW_MS + HOUR_MS, "nobody to ask"
+    assert clocks.ahead_ms(10, NOW_MS) is None
+    for peer in ("n2", "n3"):
+        clocks.told(peer, NOW_MS, 10)
+    for jump_ms in (0, HOUR_MS, -HOUR_MS, 0):
+        assert clocks.at(1_010, NOW_MS + 1_000 + jump_ms) == NOW_MS + 1_000
+    clocks.follow({"n3"})
+    assert clocks.at(2_010, NOW_MS + 2_000 + HOUR_MS) == NOW_MS + 2_000
+    clocks.follow(set())
+    assert clocks.at(2_010, NOW_MS + 2_000 + HOUR_MS) == NOW_MS + 2_000 + HOUR_MS
+
+
+def test_only_answers_that_are_in_time_tell_of_a_clock():
+    node = watching("n1", ["n2", "n3"])
+    node.run(0)
+    node.heard("n2", 5)
+    assert node.ring_time(5, NOW_MS) == NOW_MS
+    node.on_pong("n2", m.Pong(1, 0), 5)
+    node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), CONFIG.suspicion_ms + 1)
+    node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), -30_000)
+    assert node.clocks.ahead_ms(5, NOW_MS) is None, "one of before tells none; late; misdated"
+    late_ms = CONFIG.probe_timeout_ms + 1
+    node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), late_ms)
+    assert node.ring_time(late_ms, NOW_MS + 1) == NOW_MS - HOUR_MS, "better than none"
+    node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), 5)
+    assert node.ring_time(6, NOW_MS + 1) == NOW_MS + 1 - HOUR_MS
+    node.on_pong("n2", m.Pong(1, NOW_MS), late_ms)
+    assert node.ring_time(6, NOW_MS + 1) == NOW_MS + 1 - HOUR_MS
+
+
+def test_a_node_an_hour_ahead_takes_no_value_away_early_and_wins_no_write():
+    with Ring(nodes=3, seed=1) as ring:
+        for name, ahead_ms in (("n1", 0), ("n2", HOUR_MS), ("n3", 0)):
+            ring.world.hosts[name].wall_ms = ring.world.hosts["n1"].wall_ms + ahead_ms
+        ring.advance(1)
+        clients = {name: ring.client(via=name) for name in ("n1", "n2", "n3")}
+        for name, client in clients.items():
+            client.put(name, b"v", ttl=60)
+        ring.advance(50)
+        for client in clients.values():
+            assert [client.get(name, None, r=1) for name in clients] == [b"v"] * 3
+        ring.advance(15)
+        for client in clients.values():
+            assert [client.get(name, None, r=1) for name in clients] == [None] * 3
+        buckets = {name: client.bucket("b") for name, client in clients.items()}
+        buckets["n1"].set_properties(conflicts="newest")
+        ring.partition({"n2"}, {"n1", "n3"})
+        buckets["n2"].put("k", b"earlier", w=1)
+        ring.advance(1)
+        buckets["n1"].put("k", b"later", w=1)
+        ring.heal()
+        ring.wait_converged()
+        assert {bucket.get("k") for bucket in buckets.values()} == {b"later"}

@@ -1,0 +1,457 @@
+"""Puts and gets through a ring in the hand: who is asked, who counts, what the client hears."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from tests.support.hand import Hand
+
+
+def test_a_put_is_answered_at_w_and_reaches_every_owner():
+    hand = Hand()
+    a, b, c = hand.owners()
+    answer = hand.put(a, "v")
+    assert (type(answer), answer.values, answer.stand_ins) == (m.PutOk, [], [])
+    assert answer.acked in ([a, b], [a, c])
+    assert answer.context
+    assert [hand.values(name) for name in (a, b, c)] == [["v"]] * 3
+    assert hand.record(a) == hand.record(b) == hand.record(c)
+
+
+def test_a_get_asks_one_other_owner_with_the_digest_and_hears_same():
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v")
+    hand.sent.clear()
+    assert hand.read(a) == ["v"]
+    fetches = [(dst, msg) for _, dst, msg in hand.sent if isinstance(msg, m.Fetch)]
+    answers = [msg for _, _, msg in hand.sent if isinstance(msg, m.Fetched)]
+    assert len(fetches) == 1
+    assert (answers[0].status, answers[0].obj) == (m.SAME, b"")
+
+
+def test_an_absent_key_has_a_context_that_a_put_can_use():
+    hand = Hand()
+    a = hand.owners()[0]
+    answer = hand.get(a)
+    assert (type(answer), answer.values) == (m.GetOk, [])
+    assert isinstance(hand.put(a, "v", mode=m.CAUSAL, context=answer.context), m.PutOk)
+
+
+def test_a_delete_hides_the_value_and_a_put_over_it_shows_the_new_one():
+    hand = Hand()
+    a, b, c = hand.owners()
+    seen = hand.put(a, "v1").context
+    gone = hand.delete(a, "d", mode=m.CAUSAL, context=seen)
+    assert (type(gone), gone.values) == (m.PutOk, [])
+    assert hand.read(b) == []
+    assert hand.put(b, "v2").values == []
+    assert hand.read(c) == ["v2"]
+
+
+def test_a_blind_delete_removes_nothing():
+    hand = Hand()
+    a = hand.owners()[0]
+    hand.put(a, "v1")
+    answer = hand.delete(a, "d", mode=m.BLIND)
+    assert [payload for _, payload in answer.values] == [b"v1"]
+    assert hand.read(a) == ["v1"]
+
+
+def test_an_expired_value_is_hidden_and_still_in_the_clock():
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v1", ttl_ms=50)
+    assert hand.read(b) == ["v1"]
+    hand.run(60)
+    assert hand.read(b) == []
+    assert hand.values(b) == ["v1"]
+
+
+@pytest.mark.parametrize(("r", "counted"), [(1, 1), (m.QUORUM, 2), (m.ALL, 3), (m.DEFAULT, 2)])
+def test_levels_of_a_read(r, counted):
+    hand = Hand()
+    a = hand.owners()[0]
+    hand.put(a, "v")
+    answer = hand.get(a, r=r)
+    assert len(answer.acked) == counted
+
+
+@pytest.mark.parametrize("levels", [{"w": 4}, {"pw": 4}, {"w": -7}])
+def test_a_level_that_no_ring_like_this_can_meet_is_refused_with_nothing_done(levels):
+    hand = Hand()
+    a = hand.owners()[0]
+    answer = hand.put(a, "v", **levels)
+    assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.INVALID, 0)
+    assert hand.read(a) == []
+    assert hand.get(a, r=4).code == m.INVALID
+
+
+def test_a_slow_owner_is_hedged_and_its_late_answer_repairs_it():
+    hand = Hand()
+    a = hand.owners()[0]
+    b, c = hand.nodes[a].table.others(hand.arc(), a)
+    hand.put(a, "v1")
+    hand.lose = lambda src, dst, message: dst == b and isinstance(message, m.Replicate)
+    hand.put(a, "v2")
+    hand.heal()
+    hand.hold = lambda src, dst, message: isinstance(message, m.Fetched) and src == b
+    answer = hand.get(a, ms=80)
+    assert [payload for _, payload in answer.values] == [b"v2"]
+    assert answer.acked == [a, c]
+    assert hand.nodes[a].stats["hedged"] == 1
+    hand.release()
+    hand.run(5)
+    assert hand.values(b) == ["v2"], "a straggler is repaired"
+
+
+def test_read_repair_before_the_answer():
+    hand = Hand(exchange_ms=1_000_000)
+    a, b, c = hand.owners()
+    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
+    hand.put(a, "v1")
+    hand.heal()
+    hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
+    assert hand.get(a, r=3, flags=m.SLOPPY | m.REPAIR_FIRST) is None
+    assert hand.values(b) == ["v1"]
+    hand.release()
+    hand.run(3)
+    assert isinstance(hand.answer(), m.GetOk)
+
+
+def test_with_two_of_three_owners_down_a_sloppy_put_uses_stand_ins_and_a_strict_one_is_refused():
+    hand = Hand(nodes=5)
+    a, b, c = hand.owners()
+    hand.kill(b)
+    hand.kill(c)
+    hand.run(500)
+    answer = hand.put(a, "v1")
+    assert isinstance(answer, m.PutOk)
+    assert answer.stand_ins[0][0] in answer.acked
+    assert answer.stand_ins[0][1] in (b, c)
+    strict = hand.put(a, "v2", flags=0)
+    assert (strict.code, strict.received, strict.maybe_applied) == (m.UNAVAILABLE, 1, 0)
+    strict = hand.put(a, "v3", pw=2)
+    assert (strict.code, strict.maybe_applied) == (m.UNAVAILABLE, 0)
+    assert hand.read(a) == ["v1"], "a refusal did nothing"
+
+
+def test_a_sloppy_read_finds_the_hint_that_a_stand_in_holds():
+    hand = Hand(nodes=5)
+    a, b, c = hand.owners()
+    hand.kill(b)
+    hand.kill(c)
+    hand.run(500)
+    hand.put(a, "v1")
+    answer = hand.get(a, ms=100)
+    assert [payload for _, payload in answer.values] == [b"v1"]
+    assert any(name not in (a, b, c) for name in answer.acked)
+
+
+def test_a_node_that_is_no_owner_forwards_once():
+    hand = Hand(nodes=5)
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    assert isinstance(hand.put(spare, "v1"), m.PutOk)
+    assert hand.read(spare) == ["v1"]
+    assert hand.hints(spare) == 0
+    assert len([1 for src, _, msg in hand.sent if isinstance(msg, m.Forward)]) == 2
+
+
+def test_a_forward_that_meets_a_silent_owner_goes_to_the_next_as_a_further_attempt():
+    hand = Hand(nodes=5)
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    hand.lose = lambda src, dst, message: dst == owners[0]
+    answer = hand.put(spare, "v1", ms=400)
+    assert isinstance(answer, m.PutOk)
+    assert [put.attempt for _, _, put in hand.passed_on()] == [0, 1]
+    assert any(isinstance(msg, m.AskId) for _, _, msg in hand.sent)
+
+
+def test_the_other_owner_is_asked_before_a_hurried_read_is_over():
+    """I13: a hedge was due after the deadline, as it may be as late as p99."""
+    hand = Hand(hedge_ms_max=200)
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    for deaf in (b, c):
+        hand.lose = lambda src, dst, message, deaf=deaf: dst == deaf
+        assert isinstance(hand.get(a, timeout_ms=100, ms=100), m.GetOk)
+
+
+def test_an_owner_that_hears_nothing_leaves_time_for_the_next_when_the_client_is_in_a_hurry():
+    """I13: it still spoke, so it was UP, asked first, and waited for to the end."""
+    hand = Hand(nodes=5)
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    hand.put(owners[0], "v1")
+    hand.lose = lambda src, dst, message: dst == owners[0]
+    assert isinstance(hand.get(spare, timeout_ms=140, ms=140), m.GetOk)
+    assert isinstance(hand.put(spare, "v2", timeout_ms=140, ms=140), m.PutOk)
+
+
+def test_a_silent_owner_gets_a_stand_in_after_the_replica_timeout():
+    hand = Hand(nodes=5)
+    a, b, c = hand.owners()
+    hand.lose = lambda src, dst, message: dst == b
+    hand.put(a, "v1", ms=170)
+    held = [name for name in hand.names if hand.hints(name)]
+    assert len(held) == 1
+    assert held[0] not in (a, b, c)
+    assert not hand.nodes[a].requests.pending, "the operation is over once everybody is covered"
+
+
+def test_a_value_over_the_limit_and_a_key_over_the_limit_are_refused_with_the_numbers():
+    hand = Hand(value_bytes_max=100, key_bytes_max=10)
+    a = hand.owners()[0]
+    answer = hand.put(a, "x" * 101, put_id="x")
+    assert (answer.code, answer.text) == (m.TOO_LARGE, "the value has 101 bytes; at most 100 fit")
+    answer = hand.put(a, "v", key="12345678901")
+    assert (answer.code, answer.text) == (m.KEY_TOO_LONG, "the key has 11 bytes; at most 10 fit")
+
+
+def test_a_full_disk_refuses_puts_and_keeps_reads_and_deletes():
+    hand = Hand()
+    a = hand.owners()[0]
+    seen = hand.put(a, "v1").context
+    hand.stores[a].disk_full = True
+    answer = hand.put(a, "v2", mode=m.CAUSAL, context=seen)
+    assert (answer.code, answer.maybe_applied) == (m.DISK_FULL, 0)
+    assert hand.read(a) == ["v1"]
+    assert isinstance(hand.delete(a, "d", mode=m.CAUSAL, context=seen), m.PutOk)
+    hand.stores[a].disk_full = False
+    assert isinstance(hand.put(a, "v3"), m.PutOk)
+
+
+def test_a_synced_write_asked_of_a_node_without_a_disk_is_refused():
+    hand = Hand()
+    answer = hand.put(hand.owners()[0], "v", flags=m.SLOPPY | m.DURABLE)
+    assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
+
+
+def test_a_request_number_of_an_earlier_life_counts_nowhere():
+    """C1: late acknowledgements after a restart do not count toward another operation."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
+    hand.put(a, "v1", ms=5)
+    hand.kill(a)
+    hand.start(a)
+    hand.run(60)
+    late = [entry for entry in hand.held if entry[1] == a]
+    hand.held = []
+    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
+    hand.put(a, "v2", ms=3)
+    hand.flying += late
+    hand.run(3)
+    assert hand.answer() is None
+
+
+def test_a_message_of_the_wrong_side_is_counted_and_dropped():
+    hand = Hand()
+    node = hand.nodes["n1"]
+    hand.flying.append(("client", "n1", m.Ping(1)))
+    hand.flying.append(("n2", "n1", m.Ring(1, 1000, 0)))
+    hand.run(2)
+    assert node.stats["unexpected"] == 2
+
+
+def test_a_malformed_object_from_a_peer_changes_nothing():
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    for obj in (b"junk", b"\x91\x93\xc4\x01a\x01\x90", b"\xdf\xff\xff\xff\xff"):
+        hand.flying.append((b, a, m.Replicate(9, 500, hand.full(), 1, 0, "", 0, 0, b"", [], obj)))
+    hand.flying.append((b, a, m.Replicate(9, 500, hand.full(), 1, 0, "", 0, 0, b"", ["x"], b"")))
+    hand.flying.append((b, a, m.Forward(9, msgspec.Raw(b"\x92\x01\xa1x"), 1, 0)))
+    hand.flying.append((b, a, m.Keys(9, 500, 77, b"a", b"b", [], [])))
+    hand.flying.append((b, a, m.Roots(9, 500, [1, 2])))
+    hand.run(3)
+    assert hand.nodes[a].stats["malformed"] == 7
+    assert hand.read(a) == ["v1"]
+
+
+def test_an_acknowledgement_from_before_a_disk_was_lost_counts_nowhere():
+    """C1: start counters begin anew with the disk, numbers must not."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk) and dst == a
+    hand.put(a, "v1", ms=5)
+    hand.kill(a)
+    hand.wipe(a)
+    hand.start(a)
+    hand.run(200)
+    late = [entry for entry in hand.held if entry[1] == a]
+    hand.held = []
+    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
+    hand.put(a, "v2", mode=m.BLIND, ms=3)
+    hand.flying += late
+    hand.run(3)
+    assert hand.answer() is None
+
+
+def test_a_refusal_of_the_second_owner_does_not_speak_for_the_silent_first():
+    """C1: "nothing was done" was passed on of a put that was applied."""
+    hand = Hand(nodes=5)
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    hand.hold = lambda src, dst, message: src == owners[0] and isinstance(message, m.Forwarded)
+    hand.run(60)
+    hand.stores[owners[1]].disk_full = True
+    hand.put(spare, "v1", ms=200)
+    refusals = [
+        msg for src, _, msg in hand.sent if isinstance(msg, m.Forwarded) and src == owners[1]
+    ]
+    assert isinstance(frames.unpack(refusals[0].answer, m.TO_CLIENT), m.Failed)
+    assert hand.answer() is None
+    hand.release()
+    hand.run(3)
+    assert isinstance(hand.answer(), m.PutOk)
+
+
+def test_an_owner_that_is_not_synced_does_not_count_toward_pr_either():
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    hand.kill(a)
+    hand.wipe(a)
+    hand.start(a)
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(60)
+    assert hand.get(a, pr=3, timeout_ms=300, ms=400).code == m.TIMED_OUT
+    assert hand.read(a, pr=2) == ["v1"]
+
+
+def test_an_owner_whose_answer_did_not_count_is_asked_last_for_a_second():
+    hand = Hand()
+    a = hand.owners()[0]
+    b, c = hand.nodes[a].table.others(hand.arc(), a)
+    hand.put(a, "v1")
+    hand.kill(b)
+    hand.wipe(b)
+    hand.start(b)
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(60)
+
+    def asked() -> list[str]:
+        hand.sent.clear()
+        assert hand.read(a) == ["v1"]
+        return [dst for _, dst, message in hand.sent if isinstance(message, m.Fetch)]
+
+    assert asked() == [b, c], "one after the other, as the first does not count"
+    assert asked() == [c]
+    hand.run(1_000)
+    assert asked() == [b, c]
+
+
+def test_repairs_are_awaited_for_their_own_time_not_for_the_hedge_that_was_due():
+    """The hedge's wake gave repairs up a millisecond after they left."""
+    hand = Hand(exchange_ms=1_000_000, hedge_ms_max=6)
+    a = hand.owners()[0]
+    b, c = hand.nodes[a].table.others(hand.arc(), a)
+    hand.put(a, "1", mode=m.BLIND)
+    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
+    hand.put(a, "2", mode=m.BLIND)
+    hand.heal()
+    hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
+    assert hand.get(a, ms=40) is None, "several values, and b had only one: repaired first"
+    hand.release()
+    hand.run(3)
+    assert [payload for _, payload in hand.answer().values] == [b"2", b"1"]
+
+
+def test_a_read_of_all_owners_asks_again_where_a_frame_was_lost():
+    """One lost answer, and a read at r=3 waited for it to its deadline."""
+    hand = Hand()
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    hand.lose = lambda src, dst, message: isinstance(message, m.Fetched) and src == b
+    assert hand.get(a, r=3, ms=60) is None
+    hand.heal()
+    hand.run(200)
+    assert isinstance(hand.answer(), m.GetOk)
+    assert sorted(hand.answer().acked) == sorted([a, b, c])
+
+
+@pytest.mark.parametrize("via", [0, 1])
+def test_a_read_of_all_owners_asks_again_whose_answer_did_not_count_yet(via):
+    """An owner was synced 20 ms after it was asked, and nobody asked it again."""
+    hand = Hand()
+    owners = hand.owners()
+    back = owners[1]
+    hand.put(owners[0], "v1")
+    hand.kill(back)
+    hand.wipe(back)
+    hand.start(back)
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(60)
+    assert hand.get(owners[via], r=3, ms=20) is None
+    hand.heal()
+    hand.run(700)
+    assert isinstance(hand.answer(), m.GetOk)
+    assert sorted(hand.answer().acked) == sorted(owners)
+    assert [payload for _, payload in hand.answer().values] == [b"v1"]
+
+
+def test_a_read_that_the_owners_in_reach_cannot_answer_is_refused_before_its_deadline():
+    """The client heard nothing, though the owner and every stand-in had answered at once."""
+    hand = Hand(nodes=5)
+    a, b, c = hand.owners()
+    hand.put(a, "v1")
+    spare = next(name for name in hand.names if name not in (a, b, c))
+    hand.isolate(a, spare)
+    hand.run(600)  # until they are DOWN to each other
+    answer = hand.get(a, ms=20)
+    assert answer is not None, "nobody is left who could answer, and the client still waits"
+    assert (type(answer), answer.code, answer.received) == (m.Failed, m.UNAVAILABLE, 1)
+    assert hand.read(b) == ["v1"], "the side with two owners reads"
+
+
+def test_a_hint_alone_does_not_answer_a_strict_read():
+    """PR counts owners: the only one was cut off, and not DOWN yet."""
+    hand = Hand(nodes=3, n=1)
+    (owner,) = hand.owners()
+    spare = next(name for name in hand.names if name != owner)
+    hand.lose = lambda src, dst, message: owner in (src, dst)
+    hand.put(spare, "kept", ms=400)
+    assert hand.hints(spare) == 1
+    message = m.Get(77, 300, hand.full(), 1, 0, 1, 1, m.SLOPPY)
+    hand.flying.append(("client", spare, message))
+    hand.run(500)
+    assert not [reply for reply in hand.replies if isinstance(reply, m.GetOk) and reply.req == 77]
+
+
+# --- reads that their clients coordinate ----------------------------------------------------------
+
+
+def test_an_owner_answers_with_its_own_copy_and_says_how_many_are_needed():
+    hand = Hand(4)
+    a, b, c = hand.owners()
+    (spare,) = {*hand.names} - {a, b, c}
+    hand.put(a, "v")
+    hand.sent.clear()
+    flags = m.SLOPPY | m.DIRECT
+    whole, brief = hand.get(a, flags=flags), hand.get(b, flags=flags | m.BRIEF)
+    register = hand.nodes[a].table.registers[hand.arc()]
+    assert whole.part == brief.part == (register.ver << 2 | register.phase) << 8 | 2
+    assert whole.check == brief.check != b""
+    assert (bool(whole.context), brief.context) == (True, b"")
+    assert ([value[1] for value in whole.values], brief.values) == ([b"v"], [])
+    assert (whole.acked, brief.acked) == ([a], [b])
+    assert not [message for _, _, message in hand.sent if isinstance(message, m.Fetch)]
+    assert hand.get(a, r=m.ALL, flags=flags).part & 0xFF == 3
+    passed_on = hand.get(spare, flags=flags)
+    assert (passed_on.part, len(passed_on.acked)) == (0, 2), "no owner: one coordinates"
+
+
+def test_an_owner_whose_copy_is_no_evidence_coordinates_the_read():
+    hand = Hand()
+    a, *_ = hand.owners()
+    hand.put(a, "v")
+    hand.nodes[a].replica.set_synced(hand.arc(), False)
+    answer = hand.get(a, flags=m.SLOPPY | m.DIRECT | m.BRIEF)
+    assert (answer.part, [value[1] for value in answer.values]) == (0, [b"v"])
+    assert a not in answer.acked

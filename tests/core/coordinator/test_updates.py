@@ -1,0 +1,387 @@
+"""Updates of convergent values in a ring in the hand: merged at the mint, applied once (T4)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.rows.put_ids import FORGET_EVERY_MS, FORGOTTEN_MIN
+from dynamo.core.values import convergent, dvv
+from dynamo.core.values.convergent import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
+from tests.support.hand import Hand
+
+BY_ONE = [[], INCREMENT, 1]
+
+
+def at_work(nodes: int = 3, **config: Any) -> Hand:
+    """A ring whose nodes have been up for longer than any request lasts."""
+    hand = Hand(nodes, timeout_ms_max=1000, **config)
+    hand.run(1000)
+    return hand
+
+
+def count(hand: Hand, via: str, name: str, **options: Any) -> m.Message | None:
+    return hand.update(via, COUNTER, BY_ONE, put_id=name, **options)
+
+
+def lose_answers(src: str, dst: str, message: m.Message) -> bool:
+    return isinstance(message, m.ReplicateOk)
+
+
+def test_increments_at_any_owner_add_up_and_leave_one_value():
+    hand = at_work()
+    a, b, c = hand.owners()
+    for i, via in enumerate((a, b, c, a, b)):
+        answer = count(hand, via, f"p{i}")
+        assert (type(answer), answer.values) == (m.PutOk, [])
+    assert [hand.merged(via) for via in (a, b, c)] == [5, 5, 5]
+    assert len(dvv.values_of(hand.row(a))) == 1
+
+
+def test_increments_on_both_sides_of_a_split_are_merged_by_readers_and_by_the_next_one():
+    hand = at_work()
+    a, b, c = hand.owners()
+    count(hand, a, "p0")
+    hand.isolate(a)
+    count(hand, a, "p1", w=1)
+    count(hand, b, "p2")
+    hand.settle()
+    assert len(dvv.values_of(hand.row(c))) == 2
+    assert hand.merged(c) == 3
+    count(hand, c, "p3")
+    assert len(dvv.values_of(hand.row(c))) == 1
+    assert hand.merged(a) == 4
+
+
+def test_a_retry_at_the_same_node_is_applied_once_also_after_later_updates():
+    hand = at_work()
+    a = hand.owners()[0]
+    hand.lose = lose_answers
+    assert count(hand, a, "p1") is None
+    hand.heal()
+    assert isinstance(count(hand, a, "p1", attempt=1), m.PutOk)
+    count(hand, a, "p2")
+    assert isinstance(count(hand, a, "p1", attempt=2), m.PutOk)
+    assert hand.merged(a) == 2
+
+
+def test_a_first_attempt_that_comes_after_the_retry_is_not_applied_again():
+    hand = at_work()
+    a = hand.owners()[0]
+    assert isinstance(count(hand, a, "p1", attempt=1), m.PutOk)
+    count(hand, a, "p2")
+    assert isinstance(count(hand, a, "p1", attempt=0), m.PutOk)
+    assert hand.merged(a) == 2
+
+
+def test_a_retry_elsewhere_would_count_twice_which_is_why_clients_do_not():
+    """What (T4) rests on: the first attempt is on one disk, and nobody else has heard of it."""
+    hand = at_work()
+    a, b, _ = hand.owners()
+    hand.lose = lambda src, dst, message: src == a
+    count(hand, a, "p1")
+    count(hand, b, "p1", attempt=1)
+    hand.settle()
+    assert hand.merged(b) == 2
+
+
+def test_a_node_that_lost_its_disk_cannot_tell_and_says_so():
+    hand = at_work()
+    a, b, _ = hand.owners()
+    hand.lose = lose_answers
+    count(hand, a, "p1")
+    hand.heal()
+    hand.kill(a)
+    hand.wipe(a)
+    count(hand, b, "p2")  # and p1 is in no row any more
+    hand.start(a)
+    hand.run(300)
+    hand.nodes[a].replica.revive(b"p1".ljust(16, b"."))  # as if nobody had told it
+    answer = count(hand, a, "p1", attempt=1, timeout_ms=500)
+    assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.TIMED_OUT, 1)
+    assert hand.merged(b) == 2
+    hand.run(500)  # no update of before can come any more
+    assert isinstance(count(hand, a, "p3", attempt=1, timeout_ms=500), m.PutOk)
+    assert hand.merged(b) == 3
+
+
+def test_a_node_that_was_killed_knows_what_it_had_applied():
+    hand = at_work()
+    a, b, _ = hand.owners()
+    hand.lose = lambda src, dst, message: src == a
+    count(hand, a, "p1")
+    count(hand, a, "p2")
+    hand.kill(a)
+    hand.heal()
+    hand.start(a)
+    hand.run(300)
+    assert isinstance(count(hand, a, "p1", attempt=1), m.PutOk)
+    assert hand.merged(b) == 2
+
+
+def test_that_ids_were_forgotten_is_known_after_a_restart_for_as_long_as_it_matters():
+    hand = at_work(ids_max=1)
+    a, b, _ = hand.owners()
+    hand.lose = lose_answers
+    count(hand, a, "p1", timeout_ms=1000)
+    hand.heal()
+    count(hand, a, "p2")
+    count(hand, a, "p3")  # the ids of p1 and p2 are superseded, and one fits
+    hand.run(10)
+    hand.kill(a)
+    hand.start(a)
+    hand.run(300)
+    answer = count(hand, a, "p1", attempt=1, timeout_ms=500)
+    assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.TIMED_OUT, 1)
+    assert hand.merged(b) == 3
+    hand.run(3 * hand.config.id_memory_ms)
+    hand.kill(a)
+    hand.start(a)
+    hand.run(300)
+    assert isinstance(count(hand, a, "p4", attempt=1, timeout_ms=500), m.PutOk)
+
+
+def test_a_second_mint_after_amnesia_counts_once():
+    """The row holds the first mint, with the increment in it, under a dot that was used twice."""
+    hand = at_work()
+    a, b, c = hand.owners()
+    count(hand, a, "p1")
+    old = hand.record(a)
+    count(hand, a, "p2")
+    count(hand, a, "p3")
+    hand.forget_row(a, row=old)
+    assert isinstance(count(hand, a, "p4", w=3), m.PutOk)
+    assert hand.nodes[a].stats["amnesia"] == 1
+    assert [hand.merged(via) for via in (a, b, c)] == [4, 4, 4]
+    hand.settle()
+    assert hand.merged(a, r=3) == 4
+
+
+def test_two_updates_under_way_at_the_amnesia_are_both_counted_once():
+    hand = at_work()
+    a = hand.owners()[0]
+    count(hand, a, "p1")
+    old = hand.record(a)
+    for name in ("p2", "p3", "p4"):
+        count(hand, a, name)
+    hand.forget_row(a, row=old)
+    hand.hold = lambda src, dst, message: dst == a
+    count(hand, a, "p5", ms=2)
+    count(hand, a, "p6", ms=2)
+    hand.release()
+    hand.settle()
+    assert hand.merged(a, r=3) == 6
+
+
+def test_a_stand_in_applies_an_update_and_cannot_judge_a_retry():
+    hand = at_work(5)
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    count(hand, owners[0], "p0")
+    hand.isolate(*owners)
+    hand.run(900)  # until they are known to be down
+    assert isinstance(count(hand, spare, "p1"), m.PutOk)
+    hand.settle()
+    answer = count(hand, spare, "p1", attempt=1)
+    assert (answer.code, answer.maybe_applied) == (m.TIMED_OUT, 1)
+    assert hand.merged(owners[0]) == 2
+
+
+def test_no_second_owner_gets_an_update_from_a_node_that_is_none():
+    hand = at_work(5)
+    owners = hand.owners()
+    spare = next(name for name in hand.names if name not in owners)
+    hand.lose = lambda src, dst, message: isinstance(message, m.Forwarded)
+    answer = count(hand, spare, "p1", timeout_ms=200, ms=300)
+    assert (answer.code, answer.maybe_applied) == (m.TIMED_OUT, 1)
+    assert sum(isinstance(message, m.Forward) for _, _, message in hand.sent) == 1
+    hand.settle()
+    assert hand.merged(owners[0]) == 1
+
+
+def add(hand: Hand, via: str, element: bytes, **options: Any) -> m.Message | None:
+    return hand.update(via, SET, [[], ADD, element], **options)
+
+
+def test_an_add_whose_node_is_cut_off_with_it_is_made_by_the_next_and_is_one_element():
+    hand = at_work()
+    a, b, _ = hand.owners()
+    hand.lose = lambda src, dst, message: src == a
+    assert add(hand, a, b"tea", put_id="p1") is None
+    assert isinstance(add(hand, b, b"tea", put_id="p1", attempt=1), m.PutOk)
+    hand.settle()
+    assert hand.merged(a) == hand.merged(b) == {"tea"}
+
+
+def test_an_add_that_others_know_is_not_made_again_by_the_next_node():
+    hand = at_work()
+    a, b, c = hand.owners()
+    hand.lose = lambda src, dst, message: dst in ("client", a)
+    assert add(hand, a, b"tea", put_id="p1") is None
+    hand.heal()
+    dots, context = seen_of(hand, c, b"tea"), hand.get(c).context
+    out = hand.update(c, SET, [[], REMOVE, b"tea", dots], put_id="p2", context=context)
+    assert isinstance(out, m.PutOk)
+    assert isinstance(add(hand, b, b"tea", put_id="p1", attempt=1), m.PutOk)
+    assert hand.merged(b) == set(), "it was taken out, and comes back"
+
+
+def test_types_do_not_mix():
+    hand = at_work()
+    a, b, _ = hand.owners()
+    count(hand, a, "p1")
+    texts = []
+    for answer in (
+        hand.update(b, SET, [[], ADD, b"x"], put_id="p2"),
+        hand.put(b, "plain"),
+        hand.put(b, "blind", mode=m.BLIND),
+        hand.put(b, "seen", mode=m.CAUSAL, context=hand.context(a)),
+    ):
+        assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.WRONG_TYPE, 0)
+        texts.append(answer.text)
+    assert texts[:2] == [
+        "the key holds a counter, and not a set",
+        "the key holds a counter, which a plain value cannot replace: delete it first",
+    ]
+    assert hand.merged(a) == 1
+    hand.put(a, "plain", key="other")
+    answer = count(hand, b, "p3", key="other")
+    assert answer.text == "the key holds a plain value, and not a counter"
+
+
+def test_a_deleted_counter_begins_anew():
+    hand = at_work()
+    a, b, _ = hand.owners()
+    for i in range(3):
+        count(hand, a, f"p{i}")
+    hand.delete(b, "d", mode=m.CAUSAL, context=hand.context(b))
+    assert hand.merged(a) is None
+    count(hand, a, "p4")
+    hand.settle()
+    assert hand.merged(b, r=3) == 1
+
+
+def seen_of(hand: Hand, via: str, element: bytes) -> list[Any]:
+    """What a remove says of an element: the dots that its client has read."""
+    state = convergent.decode(hand.get(via, ms=100).values[0][1])
+    leaf = state.store.get(element, {}) if state.kind == SET else state.store
+    return [part for dot in leaf for part in dot]
+
+
+def test_a_remove_at_a_node_that_has_not_seen_the_add():
+    """Of two adds under one row dot one is taken out, and the other one is still to come."""
+    hand = at_work()
+    a, b, c = hand.owners()
+    hand.lose = lambda src, dst, message: (
+        dst == a or (src == a and not isinstance(message, m.ReplicateOk))
+    )
+    hand.update(b, SET, [[], ADD, b"x"], [[], ADD, b"y"], put_id="p1")
+    dots, context = seen_of(hand, b, b"x"), hand.get(b, ms=100).context
+    remove = [[], REMOVE, b"x", dots]
+    assert isinstance(hand.update(a, SET, remove, put_id="p2", w=1, context=context), m.PutOk)
+    hand.settle()
+    assert hand.merged(c, r=3) == {"y"}
+
+
+def test_an_add_at_the_same_time_wins_over_a_remove():
+    hand = at_work()
+    a, b, c = hand.owners()
+    hand.update(a, SET, [[], ADD, b"x"], put_id="p1")
+    remove, context = [[], REMOVE, b"x", seen_of(hand, a, b"x")], hand.context(a)
+    hand.update(b, SET, [[], ADD, b"x"], put_id="p2")
+    hand.update(b, SET, remove, put_id="p3", context=context)
+    assert hand.merged(c) == {"x"}
+
+
+def test_a_remove_of_what_nobody_has_seen_is_refused():
+    hand = at_work()
+    a = hand.owners()[0]
+    hand.update(a, FLAG, [[], ENABLE], put_id="p1")
+    actor, n, _ = seen_of(hand, a, b"")
+    answer = hand.update(a, FLAG, [[], REMOVE, b"", [actor, n + 1, 0]], put_id="p2")
+    assert answer.code == m.BAD_CONTEXT
+
+
+def test_values_that_merge_are_not_let_go_with_their_put():
+    """D5 is not for them. An owner hears that a put is superseded, and not yet what by."""
+    hand = at_work()
+    a, b, c = hand.owners()
+    count(hand, a, "p1")
+    hand.isolate(c)
+    count(hand, a, "p2")
+    count(hand, c, "p3", w=1)
+    node = hand.nodes[c]
+    node.replica.remember(b"p1".ljust(16, b"."), hand.arc())
+    node.replica.remember(b"p3".ljust(16, b"."), hand.arc())
+    count(hand, c, "p4", w=1)
+    hand.settle()
+    assert hand.merged(b, r=3) == 4
+
+
+NONE = [
+    b"", b"\xc1", b"\x01", b"\x92\x09\x90", b"\x92\x01\x91\x07", b"\x92\xc3\x90",
+    b"\x92\x91\x01\x90", b"\x91" * 100_000,
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("flags", [m.SLOPPY, m.SLOPPY | m.UPDATE])
+@pytest.mark.parametrize("payload", NONE, ids=range(len(NONE)))
+def test_what_is_no_update_and_no_convergent_value_is_refused(payload, flags):
+    """A type that cannot be looked up, or a list in lists without end, must not end the node."""
+    hand = Hand()
+    a = hand.owners()[0]
+    if not flags & m.UPDATE:
+        payload = convergent.CONVERGENT + payload
+    message = m.Put(
+        99, 1000, hand.full(), 1, 0, m.CAUSAL, b"", bytes(16), 0, 0, 0, flags, 0, payload,
+    )  # fmt: skip
+    answer = hand._ask(a, message, 12)
+    assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
+    assert hand.row(a) == []
+
+
+def test_a_value_that_would_grow_too_large_is_refused_and_the_old_one_stays():
+    hand = at_work(value_bytes_max=300)
+    a = hand.owners()[0]
+    answers = [
+        hand.update(a, SET, [[], ADD, b"%060d" % i], put_id=f"p{i}") for i in range(5)
+    ]  # fmt: skip
+    assert [type(answer) for answer in answers] == [m.PutOk] * 4 + [m.Failed]
+    assert answers[4].code == m.TOO_LARGE
+    assert len(hand.merged(a)) == 4
+
+
+def test_many_ids_are_forgotten_some_at_a_time_and_not_step_after_step():
+    """Whoever has heard of 40,000 ids at once has them due at once, and clients wait."""
+    hand = at_work()
+    node, term_ms = hand.nodes["n1"], hand.config.id_memory_ms
+    for number in range(1_000):
+        node.replica.remember(b"%016d" % number, 0)
+    hand.run(term_ms - 1)
+    assert len(node.replica.dead) == 1_000
+    left = [1_000]
+    while left[-1]:
+        hand.run(FORGET_EVERY_MS)
+        left.append(len(node.replica.dead))
+        share = max(FORGOTTEN_MIN, left[-2] * FORGET_EVERY_MS // term_ms)
+        assert left[-2] - left[-1] <= share
+    assert len(left) < 4 * term_ms // FORGET_EVERY_MS, "and not for ever"
+
+
+def test_an_update_that_waits_on_its_way_to_a_young_ring_is_applied():
+    """A ring that has just started knows no older ids, and before a first try there are none."""
+    hand = Hand()
+    hand.run(1000)
+    a = hand.owners()[0]
+    message = m.Put(
+        1, 3000, hand.full(), 1, 0, m.CAUSAL, b"", b"late".ljust(16), 0, 0, 0, m.UPDATE, 0,
+        msgspec.msgpack.encode([COUNTER, [BY_ONE]]),
+    )  # fmt: skip
+    hand.nodes[a].step(hand.now, [(b"client", message, hand.now - 300)], 1_000_000 + hand.now)
+    assert hand.merged(a) == 1
+    again = msgspec.structs.replace(message, attempt=1)
+    hand.nodes[a].step(hand.now, [(b"client", again, hand.now)], 1_000_000 + hand.now)
+    assert hand.merged(a) == 1

@@ -1,0 +1,78 @@
+"""Joining and leaving under load, with a full disk or with a partial cluster state."""
+
+from __future__ import annotations
+
+from dynamo.core.base import messages as m
+from dynamo.core.quorum.levels import quorum
+from dynamo.core.safety.paxos import ABSTAIN_MS
+from tests.support.hand import Hand
+from tests.support.moving_ring import Ring
+
+
+def test_a_node_that_is_told_its_ring_in_parts_takes_up_its_arcs(monkeypatch):
+    """G5: it looked at its arcs while it was told, and not when it had been told all."""
+    monkeypatch.setattr("dynamo.core.cluster.gossip.MESSAGE_BYTES", 200)
+    hand = Ring(partitions=64)
+    new = hand.spare[0]
+    hand.isolate(new)
+    hand.run(400)
+    hand.go(new, hand.b, hand.c)
+    hand.kill(new)
+    hand.wipe(new)
+    hand.start(new)
+    hand.heal()
+    hand.until_done(new, hand.b, hand.c)
+
+
+class Wide(Ring):
+    """Five copies of everything, and nothing but moves brings rows about."""
+
+    def __init__(self) -> None:
+        Hand.__init__(self, 5, n=5, partitions=4, gossip_ms=50, exchange_ms=1_000_000)
+        self.run(ABSTAIN_MS)
+        self.tasks = 0
+
+
+def test_a_list_that_shrinks_waits_until_those_that_stay_have_what_it_pushes():
+    """V8 without somebody new: a row that was sent is not stored yet."""
+    hand = Wide()
+    a, b, c, d, e = hand.owners()
+    hand.lose = lambda src, dst, message: (
+        isinstance(message, (m.Replicate, m.Offer)) and dst in (d, e)
+    )
+    answer = hand.put(a, "acked", w=3)
+    assert answer is not None
+    assert isinstance(answer, m.PutOk)
+    hand.go(c, d, e)
+    hand.run(4_000)
+    cur = hand.register(c).cur
+    holders = [name for name in cur if hand.values(name) == ["acked"]]
+    assert len(holders) > len(cur) - quorum(len(cur)), "every read meets one of them"
+    hand.heal()
+    hand.until_done(c, d, e)
+    assert [hand.values(name) for name in (c, d, e)] == [["acked"]] * 3
+
+
+def test_a_leaving_node_leaves_under_writes_to_one_key_in_every_turn():
+    """What was pushed once has to arrive; what is written meanwhile need not be waited for."""
+    hand = Wide()
+    a, b, c, d, e = hand.owners()
+    hand.put(a, "v0")
+    hand.go(c, d, e)
+    for i in range(1_000):
+        hand.put(c, f"v{i + 1}", ms=2)
+        if hand.is_done(c, d, e):
+            break
+    assert hand.is_done(c, d, e)
+
+
+def test_a_node_with_a_full_disk_may_leave():
+    """Who stays pushed what the other one lacked, and waited until it had it."""
+    hand = Ring(nodes=2, n=2)
+    a, b = hand.owners()
+    hand.stores[a].disk_full = True
+    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == a
+    hand.put(b, "v" * 2_000, key="k", put_id="large", w=1)
+    hand.heal()
+    hand.go(b)
+    hand.until_done(b)

@@ -1,0 +1,955 @@
+"""Arcs move from the owners they have to the owners they shall have, whatever happens meanwhile."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, Goal, Wish
+from dynamo.core.cluster.planner import tie_of
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
+from dynamo.core.rebalancing import moves
+from dynamo.core.rows import recount
+from dynamo.core.safety import paxos
+from dynamo.core.values.convergent import COUNTER, INCREMENT
+from dynamo.storage.memory import MemoryStore
+from tests.support.hand import Hand
+from tests.support.moving_ring import STAGES, Ring
+
+pytestmark = pytest.mark.thorough
+
+
+def lost(*kinds: type[m.Message]) -> Callable[[str, str, m.Message], bool]:
+    return lambda src, dst, msg: type(msg) in kinds
+
+
+# --- in calm weather ------------------------------------------------------------------------------
+
+
+def test_an_arc_moves_in_eight_delays_and_nobody_waits_for_a_timer():
+    hand = Ring()
+    goal = (hand.a, hand.spare[0], hand.c)
+    hand.go(*goal, via=hand.spare[0])
+    took = hand.until(lambda: hand.register(hand.spare[0]).phase == SWITCHED)
+    assert took <= 1 + 8 + 4, "four are for rows that differ"
+    assert hand.until_done(*goal) <= 6, "two more, and news of it for all others"
+    hand.check_data()
+    assert not hand.values(hand.b), "the loser has dropped it"
+    assert not hand.nodes[hand.b].replica.synced(hand.arc())
+
+
+def test_an_empty_arc_moves_in_eight_delays():
+    hand = Hand(nodes=5)
+    hand.run(paxos.ABSTAIN_MS)
+    a, b, c = hand.owners()
+    new = next(name for name in hand.names if name not in (a, b, c))
+    goal = Goal(1 << ring.BALLOT_BITS, tie_of((new, b, c), ()), (new, b, c))
+    hand.nodes[new].cluster.change(f"g/{hand.arc()}", goal)
+    hand.run(1 + 8)
+    assert hand.nodes[new].table.registers[hand.arc()].phase == SWITCHED
+
+
+def test_a_newcomer_that_died_while_it_copied_counts_its_rows_before_it_compares(monkeypatch):
+    """M3: what it had was counted while the first answer was under way, and taken for all."""
+    hand = Ring(partitions=1, exchange_rows=2)
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c, via=new)
+    hand.until(lambda: 2 <= len(list(hand.stores[new].scan(OBJECTS))) < 10)
+    hand.kill(new)
+    monkeypatch.setattr(recount, "SLICE_ROWS", 0)
+    node = hand.start(new)
+    assert node.replica.trees.unknown
+    hand.hold = lambda src, dst, msg: dst == new and isinstance(msg, m.RootsAre)
+    hand.until(lambda: any(at[0] == new and isinstance(at[2], m.Roots) for at in hand.sent[-200:]))
+    hand.run(20)
+    monkeypatch.undo()
+    hand.run(20)
+    hand.release()
+    hand.until_done(new, hand.b, hand.c)
+    assert len(list(hand.stores[new].scan(OBJECTS))) == 13
+
+
+def test_every_owner_is_replaced_one_after_the_other():
+    hand = Ring(nodes=6)
+    seen = []
+    node = hand.nodes[hand.a]
+    hand.go(*hand.spare)
+    while not hand.is_done(*hand.spare):
+        hand.run(1)
+        seen.append(node.table.registers[hand.arc()])
+        assert hand.now < 10_000
+    for register in seen:
+        assert len({*register.next} - {*register.cur}) <= 1
+    assert len({register.ver for register in seen}) == 4
+    assert hand.now - paxos.ABSTAIN_MS < 400, "each step begins as the one before ends"
+    hand.check_data()
+
+
+def test_lists_grow_and_shrink():
+    hand = Ring(nodes=4, n=3)
+    hand.go(hand.a, hand.b)
+    hand.until_done(hand.a, hand.b)
+    hand.check_data()
+    hand.go(hand.a, hand.b, hand.spare[0])
+    hand.until_done(hand.a, hand.b, hand.spare[0])
+    hand.check_data()
+
+
+def test_writes_go_on_while_an_arc_moves_and_reads_see_them():
+    hand = Ring(nodes=6, transfer_bytes_per_s=4_000)
+    payload = "x" * 3_000
+    for i in range(8):
+        hand.put(hand.a, payload, key=f"big{i}", put_id=f"big{i}")
+    hand.go(hand.a, hand.spare[0], hand.spare[1])
+    for i in range(60):
+        via = hand.names[i % 6]
+        assert isinstance(hand.put(via, f"w{i}", flags=0, ms=40), m.PutOk)
+        assert hand.read(hand.names[(i + 1) % 6], flags=0, ms=40) == [f"w{i}"]
+    hand.until_done(hand.a, hand.spare[0], hand.spare[1])
+    assert hand.read(hand.a) == ["w59"]
+    hand.check_data()
+
+
+def test_a_goal_that_is_reached_and_an_arc_without_one_make_no_work():
+    hand = Ring()
+    hand.go(hand.c, hand.a, hand.b)
+    hand.run(300)
+    kinds = {type(msg) for _, _, msg in hand.sent}
+    assert not kinds & {m.Promise, m.Register, m.Vote}
+    assert all(not node.moves.view() for node in hand.nodes.values())
+
+
+def test_so_many_arcs_at_once_and_no_more():
+    hand = Ring(nodes=4, partitions=32, transfer_arcs=3)
+    new = "n4"
+    node = hand.nodes[new]
+    for arc, register in enumerate(node.table.registers):
+        if new not in register.cur:
+            hand.go(new, *register.cur[1:], via=new, arc=arc)
+    most = 0
+    while any(new not in register.cur for register in node.table.registers):
+        hand.run(1)
+        moving = sum(register.phase == COPYING for register in node.table.registers)
+        most = max(most, moving)
+        assert hand.now < 10_000
+    assert most == 3
+    hand.settle()
+
+
+def test_a_change_of_many_arcs_takes_a_moment_and_one_message_per_peer_asks_for_roots():
+    hand = Ring(nodes=5, partitions=256)
+    members = dict.fromkeys(hand.names[:4], ("", 1))
+    table = hand.nodes["n1"].table
+    from dynamo.core.cluster import planner
+
+    goals = planner.plan([register.cur for register in table.registers], members, 3)
+    for arc, goal in enumerate(goals):
+        if sorted(goal) != sorted(table.registers[arc].cur):
+            hand.go(*goal, arc=arc)
+    count = hand.tasks
+    hand.sent.clear()
+    hand.until(lambda: [sorted(r.cur) for r in table.registers] == [sorted(g) for g in goals], 1500)
+    asked = [msg for _, _, msg in hand.sent if isinstance(msg, m.Roots)]
+    assert len(asked) < 2 * count
+
+
+# --- somebody dies --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+@pytest.mark.parametrize("stage", STAGES)
+def test_the_gaining_node_dies_and_comes_back(stage, arrives):
+    """The phase lives in the register; how far the rest got is found out again."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent(stage)
+    hand.kill(new)
+    if not arrives:
+        hand.flying = [entry for entry in hand.flying if entry[0] != new]
+    hand.run(700)
+    hand.put(hand.b, "later", mode=m.BLIND)
+    hand.start(new)
+    hand.until_done(new, hand.b, hand.c)
+    hand.check_data()
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_the_gaining_node_loses_its_disk_in_the_middle(stage):
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent(stage)
+    hand.run(1)
+    hand.kill(new)
+    hand.wipe(new)
+    hand.start(new)
+    hand.until_done(new, hand.b, hand.c)
+    hand.check_data()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize("role", ["loser", "owner"])
+def test_one_of_the_owners_dies_and_a_fence_is_left(role, stage):
+    hand = Ring()
+    new, victim = hand.spare[0], hand.a if role == "loser" else hand.b
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent(stage)
+    hand.kill(victim)
+    hand.until_done(new, hand.b, hand.c)
+    hand.start(victim)
+    hand.run(1500)
+    hand.check_data()
+
+
+@pytest.mark.parametrize("stage", ["propose", "confirm", "vote", "switch"])
+def test_without_a_fence_the_arc_waits_and_says_for_whom(stage):
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent(stage)
+    for name in (hand.b, hand.c):
+        hand.kill(name)
+    hand.flying = [entry for entry in hand.flying if entry[1] == new]
+    hand.run(3000)
+    assert not hand.is_done(new, hand.b, hand.c)
+    (line,) = hand.nodes[new].moves.view()
+    first, second = sorted((hand.b, hand.c), key=(hand.a, hand.b, hand.c).index)
+    assert line["why"] == (
+        f"{first} and {second} are down, 2 of 3 owners are needed to know of the move"
+    ), line
+    assert (line["to"], line["arc"], line["from"]) == (new, hand.arc(), [hand.a])
+    for name in (hand.b, hand.c):
+        hand.start(name)
+    hand.until_done(new, hand.b, hand.c)
+    hand.check_data()
+
+
+def test_phase_2_is_ended_by_another_owner_when_its_driver_is_silent():
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("switch")
+    hand.run(1)
+    hand.kill(new)
+    assert hand.register(hand.b).phase == SWITCHED
+    hand.run(hand.config.suspicion_ms - 50)
+    assert hand.register(hand.b).phase == SWITCHED, "patience"
+    hand.until_done(new, hand.b, hand.c)
+    hand.start(new)
+    hand.check_data()
+
+
+def test_a_driver_that_died_with_the_votes_in_its_hands_is_followed():
+    """V4: the goal changes, and still what was voted for comes first."""
+    hand = Ring()
+    new, other = hand.spare
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("vote")
+    hand.run(1)
+    hand.kill(new)
+    hand.go(other, hand.b, hand.c)
+    hand.until_done(other, hand.b, hand.c)
+    assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1
+    hand.start(new)
+    hand.run(3000)
+    hand.check_data()
+    assert not hand.values(new)
+
+
+def test_a_copy_under_way_is_superseded_when_nobody_has_voted():
+    hand = Ring()
+    new, other = hand.spare
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("copy")
+    hand.kill(new)
+    version = hand.register(hand.b).ver
+    hand.go(other, hand.b, hand.c)
+    hand.until_done(other, hand.b, hand.c)
+    assert not sum(node.stats["moves_rolled_on"] for node in hand.nodes.values())
+    hand.start(new)
+    hand.run(3000)
+    assert hand.register(new).ver > version
+    hand.check_data()
+
+
+@pytest.mark.parametrize("stage", ["confirm", "copy", "vote", "switch", "done"])
+def test_another_goal_at_any_stage_is_reached_as_well(stage):
+    hand = Ring()
+    new, other = hand.spare
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent(stage)
+    hand.go(hand.a, other, hand.c, via=other)
+    hand.until_done(hand.a, other, hand.c)
+    hand.check_data()
+
+
+@pytest.mark.parametrize("stage", ["confirm", "copy", "vote", "switch"])
+def test_a_change_that_is_taken_back_leaves_the_owners_that_were(stage):
+    """In phase 1 it is aborted; from phase 2 on it is finished, and moved back."""
+    hand = Ring()
+    new = hand.spare[0]
+    before = (hand.a, hand.b, hand.c)
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent(stage)
+    early = stage in ("confirm", "copy")
+    hand.lose = lambda src, dst, msg: early and isinstance(msg, m.Keys)  # or it is whole before
+    hand.go(*before, via=hand.b)
+    hand.until(lambda: all(sorted(hand.register(n).cur) == sorted(before)
+                           and not hand.register(n).next for n in hand.names))  # fmt: skip
+    phases = {hand.register(name).phase for name in hand.names}
+    assert phases == ({STABLE} if early else {DONE})
+    hand.check_data()
+    assert not hand.values(new), "and what was copied is dropped"
+
+
+def test_who_is_out_again_belongs_to_the_ring_until_it_owns_nothing():
+    """A join was taken back when an arc had switched. The node was refused everywhere, and its arc
+    could neither be read nor moved back."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_done(new, hand.b, hand.c)
+    wish = hand.nodes[new].cluster.wishes[new]
+    hand.nodes[hand.b].cluster.change(f"w/{new}", wish._replace(ver=wish.ver + 1, status=OUT))
+    hand.run(200)
+    rosters = [node.cluster for node in hand.nodes.values()]
+    assert all(cluster.belongs(new) and new in cluster.table.members for cluster in rosters)
+    assert hand.nodes[new].cluster.closed is None
+    assert hand.read(hand.a, r=3) == ["v"]
+    for arc in range(4):
+        owners = hand.nodes[hand.a].table.registers[arc].cur
+        other = next(name for name in hand.names if name not in (*owners, new))
+        hand.go(*(other if name == new else name for name in owners), arc=arc)
+    hand.until(lambda: not any(cluster.belongs(new) for cluster in rosters))
+    assert "does not belong" in hand.nodes[new].cluster.closed[1]
+    assert all(new not in cluster.table.members for cluster in rosters)
+    for cluster in rosters:
+        cluster.check()
+
+
+def test_a_promise_that_nobody_carries_on_does_not_stop_a_move():
+    """V6: of a fence one owner is gone, and the other may not vote for this version any more. The
+    driver asks for promises again."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("copy")
+    version = hand.register(new).ver
+    hand.kill(hand.a)
+    ballot = (99 << ring.BALLOT_BITS) + version % (1 << ring.BALLOT_BITS)
+    code, *_ = hand.nodes[hand.b].elector.ballots.promise(hand.arc(), ballot, version, COPYING)
+    assert code == paxos.YES
+    hand.until(lambda: hand.register(hand.b).phase == DONE)
+    assert hand.register(hand.b).cur == (new, hand.b, hand.c)
+    assert hand.nodes[hand.b].elector.ballots.held(hand.arc()).ballot > ballot
+    assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1, "V4"
+    hand.start(hand.a)
+    hand.check_data()
+
+
+def test_owners_that_are_given_up_while_others_are_waited_for_are_waited_for_no_more():
+    """How many owners a stage needs was looked at when one of them answered, and there was nobody
+    left to answer."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.kill(hand.a)
+    hand.lose = lambda src, dst, msg: isinstance(msg, (m.Keys, m.RootsAre)) and dst != hand.b
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("confirm")
+    hand.run(3_000)
+    assert hand.register(new).phase == COPYING
+    hand.kill(hand.c)
+    hand.heal()
+    hand.run(3_000)
+    line = hand.nodes[new].moves.view()[0]
+    assert hand.register(new).phase == COPYING
+    assert hand.c in line["why"]
+    for name in (hand.a, hand.c):
+        hand.nodes[hand.b].cluster.change(f"w/{name}", Wish(5, REMOVED, 1, FORCED))
+    hand.until(lambda: hand.register(hand.b).phase == DONE and new in hand.register(hand.b).cur)
+    assert hand.values(new) == ["v"]
+
+
+def test_an_arc_that_comes_back_does_not_look_like_a_loss():
+    """Each row of it knows more of this node's old entries than the node, which let them go."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_done(new, hand.b, hand.c)
+    hand.settle()
+    assert not hand.values(hand.a)
+    hand.go(hand.a, hand.b, hand.c)
+    hand.until_done(hand.a, hand.b, hand.c)
+    hand.put(hand.a, "again")
+    hand.check_data()
+    assert sum(node.stats["amnesia"] for node in hand.nodes.values()) == 0
+
+
+def at_work() -> Ring:
+    """A ring whose nodes have been up for longer than any request lasts."""
+    hand = Ring(timeout_ms_max=1000)
+    hand.run(1000)
+    return hand
+
+
+def increment(hand: Hand, via: str, name: str, attempt: int = 0) -> m.Message | None:
+    """Count "hits" up; a further attempt has little of the time left that the first one had."""
+    return hand.update(
+        via, COUNTER, [[], INCREMENT, 1], put_id=name, key="hits", attempt=attempt,
+        timeout_ms=100 if attempt else 1000,
+    )  # fmt: skip
+
+
+def copying(hand: Ring, name: str, *owners: str) -> None:
+    """Begin to move "hits" to these owners, and let `name` wait for its rows."""
+    arc = hand.arc("hits")
+    hand.lose = lost(m.Keys)
+    hand.go(*owners, arc=arc)
+    hand.until(lambda: hand.nodes[name].table.registers[arc].phase == COPYING)
+
+
+def test_an_update_that_was_passed_on_is_not_applied_here_when_the_arc_has_come():
+    hand = at_work()
+    owners = hand.owners("hits")
+    new = next(name for name in hand.names if name not in owners)
+    hand.lose = lost(m.Forwarded)  # it is applied, and nobody hears of it
+    increment(hand, new, "p1")
+    copying(hand, new, new, *owners[1:])
+    answer = increment(hand, new, "p1", attempt=1)
+    assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.TIMED_OUT, 1)
+    hand.settle()
+    assert hand.merged(new, "hits") == 1
+
+
+def test_an_update_is_not_applied_again_when_the_arc_went_and_came_back():
+    hand = at_work()
+    owners = hand.owners("hits")
+    new = next(name for name in hand.names if name not in owners)
+    increment(hand, owners[0], "p1")
+    hand.go(new, *owners[1:], arc=hand.arc("hits"))
+    hand.until(lambda: not hand.row(owners[0], "hits"))
+    copying(hand, owners[0], *owners)
+    answer = increment(hand, owners[0], "p1", attempt=1)
+    assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.TIMED_OUT, 1)
+    hand.settle()
+    assert hand.merged(owners[0], "hits") == 1
+
+
+def test_what_a_move_is_for_travels_with_it():
+    """Gossip may take seconds for a commit of many goals, and owners that had not heard of it undid
+    what the others began, again and again."""
+    hand = Ring()
+    new, other = hand.spare
+    hand.go(new, hand.b, hand.c)
+    hand.until_done(new, hand.b, hand.c)
+    hand.settle()
+    hand.lose = lost(m.Gossip, m.Buckets, m.Items)
+    hand.go(new, other, hand.c, via=other)
+    hand.until(lambda: hand.register(new).cur == (new, other, hand.c), 50)
+    assert sum(node.stats["moves_begun"] for node in hand.nodes.values()) == 2
+    assert hand.nodes[new].cluster.goals[hand.arc()].owners == (new, other, hand.c)
+
+
+def test_two_that_know_of_different_goals_do_not_undo_each_other_at_full_speed():
+    """Without gossip between them, and where frames take no time, nothing else ever happened."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(hand.a, hand.b, hand.c, via=hand.a)
+    hand.run(500)
+    hand.lose = lost(m.Gossip, m.Buckets, m.Items, m.Goal)
+    hand.go(new, hand.b, hand.c, via=new)
+    hand.run(3_000)
+    begun = sum(node.stats["moves_begun"] for node in hand.nodes.values())
+    assert 2 < begun < 30, "and not hundreds"
+    hand.heal()
+    hand.until_done(new, hand.b, hand.c)
+    hand.check_data()
+
+
+def test_two_that_bring_an_arc_to_different_goals_do_not_do_so_at_full_speed():
+    """The same where each gets through to the end."""
+    hand = Ring()
+    new, other = hand.spare
+    hand.lose = lost(m.Gossip, m.Buckets, m.Items, m.Goal)
+    hand.go(new, hand.b, hand.c, via=new)
+    hand.run(500)
+    hand.go(other, hand.b, hand.c, via=other)
+    hand.run(3_000)
+    begun = sum(node.stats["moves_begun"] for node in hand.nodes.values())
+    assert 2 < begun < 30, "and not hundreds"
+    hand.heal()
+    hand.until_done(other, hand.b, hand.c)
+    hand.check_data()
+
+
+# --- splits ---------------------------------------------------------------------------------------
+
+
+def split(hand: Hand, *names: str) -> None:
+    hand.isolate(*names)
+
+
+def test_a_minority_moves_nothing_and_the_majority_goes_on():
+    hand = Ring()
+    new, other = hand.spare
+    split(hand, hand.a, new)
+    hand.run(500)
+    hand.go(new, hand.b, hand.c, via=new)
+    hand.run(3000)
+    assert hand.register(new).phase == STABLE
+    hand.go(hand.a, hand.b, other, via=other)
+    hand.until(lambda: hand.register(other).cur == (hand.a, hand.b, other))
+    hand.settle(500)
+    hand.go(new, hand.b, other)
+    hand.until_done(new, hand.b, other)
+    hand.check_data()
+
+
+def test_two_goals_from_both_sides_of_a_split_end_in_the_higher_one():
+    hand = Ring(nodes=6)
+    x, y, z = hand.spare
+    split(hand, hand.a, hand.b, x)
+    hand.run(500)
+    hand.go(hand.a, hand.b, x, via=x)
+    hand.go(hand.a, y, hand.c, via=y)
+    hand.run(4000)
+    assert hand.register(x).cur == (hand.a, hand.b, x), "a fence was on its side"
+    assert hand.register(y).phase == STABLE
+    hand.settle(3000)
+    hand.until(lambda: {*hand.register(z).cur} == {hand.a, y, hand.c})
+    hand.until(lambda: all(not hand.register(n).next for n in hand.names))
+    hand.check_data()
+
+
+def test_the_split_brain_history_of_a_register_that_is_superseded(monkeypatch):
+    """V1: one side reaches phase 3 and a loser drops its rows; the other, which still
+    sees phase 1, wants the old owners back. Without promises it would bring back an empty one."""
+
+    def play(hand: Ring) -> tuple[str, Register]:
+        new = hand.spare[0]
+        before = (hand.a, hand.b, hand.c)
+        hand.go(new, hand.b, hand.c)
+        hand.until_sent("copy")
+        # `c` alone hears nothing any more, beyond phase 1; the others go through to the end.
+        split(hand, hand.c, hand.spare[1])
+        hand.until(lambda: hand.register(new).phase == DONE)
+        hand.go(*before, via=hand.c)
+        hand.run(4_000)
+        there = hand.register(hand.c)
+        hand.heal()
+        return new, there
+
+    hand = Ring()
+    new, there = play(hand)
+    assert there.phase == COPYING, "c knows that it cannot know"
+    hand.run(200)
+    assert max(hand.register(name)[:3] for name in hand.names)[1] != STABLE
+    hand.until(lambda: {*hand.register(new).cur} == {hand.a, hand.b, hand.c}
+               and not hand.register(new).next)  # fmt: skip
+    hand.check_data()
+
+    # The same with proposers that ask nobody.
+    monkeypatch.setattr(paxos, "move_quorum", lambda config, cur, forced: 1)
+    hand = Ring()
+    new, there = play(hand)
+    assert there.phase == STABLE, "an owner list of the past, above everything"
+    hand.until(lambda: hand.register(new)[:3] == there[:3])
+    assert not hand.nodes[hand.a].replica.synced(hand.arc()), "it might have dropped its rows"
+
+
+# --- disks ----------------------------------------------------------------------------------------
+
+
+def test_an_owner_that_lost_its_disk_abstains_until_it_has_learnt_what_was_promised():
+    """V7."""
+    hand = Ring()
+    new, other = hand.spare
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("vote")
+    hand.run(1)
+    hand.kill(new)
+    held = {name: hand.nodes[name].elector.ballots.held(hand.arc()) for name in (hand.a, hand.b)}
+    assert {vote.about for vote in held.values()} == {hand.register(hand.a).ver}
+    hand.kill(hand.a)
+    hand.wipe(hand.a)
+    hand.lose = lambda src, dst, msg: dst == hand.a and isinstance(msg, m.RootsAre)
+    hand.start(hand.a)
+    hand.run(paxos.ABSTAIN_MS + 200)
+    mine = hand.nodes[hand.a].elector.ballots
+    assert mine.abstains(hand.arc()), "it has compared with nobody"
+    assert mine.promise(hand.arc(), 99 << 16, *hand.register(hand.a)[:2])[0] == paxos.UNSYNCED
+    hand.heal()
+    hand.until(lambda: not mine.abstains(hand.arc()))
+    assert mine.held(hand.arc()) == held[hand.b]
+
+
+def test_after_a_lost_disk_an_owner_has_no_say_for_as_long_as_promises_are_used():
+    """V7: it is synced at once, and still might have promised something that is under way."""
+    hand = Ring()
+    hand.kill(hand.a)
+    hand.wipe(hand.a)
+    hand.start(hand.a)
+    began = hand.now
+    node = hand.nodes[hand.a]
+    hand.until(lambda: node.replica.synced(hand.arc()))
+    assert node.elector.ballots.abstains(hand.arc())
+    hand.until(lambda: not node.elector.ballots.abstains(hand.arc()))
+    assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
+
+
+def test_promises_that_come_too_late_are_not_used():
+    """V7."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.hold = lambda src, dst, msg: isinstance(msg, m.Promised)
+    hand.go(new, hand.b, hand.c)
+    hand.run(paxos.ATTEMPT_MS + 20)
+    assert hand.held
+    for _, _, msg in hand.held:
+        hand.flying.append((hand.a, new, msg))
+    hand.held.clear()
+    hand.run(2)
+    assert hand.register(new).phase == STABLE
+    hand.release()
+    hand.until_done(new, hand.b, hand.c)
+
+
+def test_answers_leave_after_a_synced_commit():
+    """V2."""
+    hand = Ring()
+    synced: list[tuple[str, bool]] = []
+    for name, store in hand.stores.items():
+
+        def commit(sync: bool = False, real=store.commit, name=name) -> None:
+            synced.append((name, sync))
+            real(sync)
+
+        store.commit = commit
+    hand.go(hand.spare[0], hand.b, hand.c)
+    steps: dict[tuple[str, int], bool] = {}
+    for _ in range(30):
+        synced.clear()
+        before = len(hand.sent)
+        hand.run(1)
+        steps = dict(synced)
+        for src, _, msg in hand.sent[before:]:
+            if isinstance(msg, (m.Promised, m.Voted, m.Registered)) or (
+                isinstance(msg, (m.Register, m.Vote)) and msg.arc == hand.arc()
+            ):
+                assert steps[src], msg
+    assert hand.is_done(hand.spare[0], hand.b, hand.c)
+
+
+# --- people give up copies ------------------------------------------------------------------------
+
+
+def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
+    hand = Ring()
+    x, y = hand.spare
+    for name in (hand.b, hand.c):
+        hand.kill(name)
+    hand.go(hand.a, x, y)
+    hand.run(2000)
+    assert hand.register(x).phase == STABLE
+    for name in (hand.b, hand.c):
+        hand.nodes[x].cluster.change(f"w/{name}", Wish(5, REMOVED, 1, FORCED))
+    hand.until_done(hand.a, x, y)
+    assert hand.values(x) == hand.values(y) == ["v"]
+
+
+def test_where_all_owners_were_given_up_the_arc_begins_empty():
+    hand = Ring(nodes=6)
+    x, y, z = hand.spare
+    for name in (hand.a, hand.b, hand.c):
+        hand.kill(name)
+        for other in hand.nodes.values():
+            other.cluster.change(f"w/{name}", Wish(5, REMOVED, 1, FORCED))
+    hand.go(x, y, z)
+    hand.until_done(x, y, z)
+    assert isinstance(hand.put(x, "new", mode=m.BLIND), m.PutOk)
+    assert hand.read(y) == ["new"]
+
+
+def test_a_node_that_is_no_member_any_more_drives_nothing():
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("copy")
+    hand.nodes[new].cluster.change(f"w/{new}", Wish(5, REMOVED, 1, 0))
+    hand.run(2)
+    assert not hand.nodes[new].moves.view()
+    hand.go(hand.a, hand.b, hand.c, via=hand.b)
+    hand.until_done(hand.a, hand.b, hand.c)
+
+
+def test_a_goal_that_comes_before_its_owner_is_a_member_is_reached_once_it_is_one():
+    """News of the two travel apart, and nothing about the arc changes with the second."""
+    hand = Ring(partitions=1)
+    new = hand.spare[0]
+    hand.nodes[hand.a].cluster.change(f"w/{new}", Wish(5, OUT, 1, 0))
+    hand.run(200)
+    hand.go(new, hand.b, hand.c)
+    hand.run(1_000)
+    assert hand.owners() == (hand.a, hand.b, hand.c), "nobody drives it"
+    hand.nodes[hand.a].cluster.change(f"w/{new}", Wish(6, IN, 1, 0))
+    hand.until_done(new, hand.b, hand.c)
+
+
+def test_a_move_that_waits_for_owners_looks_stalled_after_some_tries_and_not_before():
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("propose")
+    for name in (hand.b, hand.c):
+        hand.kill(name)
+    hand.run(20)
+    assert [line["stalled"] for line in hand.nodes[new].moves.view()] == [False]
+    hand.until(lambda: hand.nodes[new].moves.view()[0]["stalled"], 60_000)
+    for _ in range(3_000):  # also in the first moment of each new try
+        hand.run(1)
+        assert hand.nodes[new].moves.view()[0]["stalled"]
+
+
+def test_a_move_that_copies_or_waits_for_its_turn_never_looks_stalled(monkeypatch):
+    monkeypatch.setattr(moves, "STALLED_TRY_MS", -1)  # any other stage would look so at once
+    hand = Ring(exchange_rows=4, transfer_arcs=1, transfer_bytes_per_s=5_000)
+    for i in range(40):
+        hand.put(hand.a, "x" * 1_000, key=f"row{i}", put_id=f"row{i}", ms=3)
+    hand.run(20)
+    new = hand.spare[0]
+    for arc in range(4):
+        owners = hand.nodes[hand.a].table.registers[arc].cur
+        if new not in owners:
+            hand.go(new, *owners[1:], arc=arc)
+    hand.until_sent("copy")
+    hand.run(1_000)
+    copying, *waiting = hand.nodes[new].moves.view()
+    assert copying["why"].startswith("copying from")
+    assert {line["why"] for line in waiting} == {"1 other arc first"}
+    assert not any(line["stalled"] for line in (copying, *waiting))
+    hand.isolate(new)
+    hand.run(200)  # its source is suspected, and not down yet
+    assert hand.nodes[new].moves.view()[0]["stalled"]
+
+
+# --- copies ---------------------------------------------------------------------------------------
+
+
+def loaded(rows: int, **config) -> Ring:
+    hand = Ring(partitions=1, exchange_rows=4, **config)
+    for i in range(rows):
+        hand.put(hand.a, "x" * 1_000, key=f"row{i}", put_id=f"row{i}", ms=3)
+    hand.run(20)
+    hand.sent.clear()
+    return hand
+
+
+def test_a_copy_keeps_to_its_rate_and_a_repair_does_not():
+    hand = loaded(40, transfer_bytes_per_s=20_000)
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    took = hand.until_done(new, hand.b, hand.c)
+    assert 1_400 < took < 3_000, "40 kB at 20 kB/s, less a quarter of a second in advance"
+    copied = hand.nodes[new].stats["exchange_pulled"]
+    assert copied < 60, "a copy travels once"
+    hand.kill(hand.c)
+    hand.wipe(hand.c)
+    hand.start(hand.c)
+    assert hand.until(lambda: hand.nodes[hand.c].ready) < 300
+    hand.check_data()
+
+
+def test_a_copy_that_was_broken_off_goes_on_where_it_was():
+    hand = loaded(40, transfer_bytes_per_s=20_000)
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until(lambda: hand.nodes[new].stats["exchange_pulled"] >= 24)
+    had = hand.nodes[new].replica.keys
+    hand.kill(new)
+    hand.start(new)
+    hand.until_done(new, hand.b, hand.c)
+    assert hand.nodes[new].stats["exchange_pulled"] <= 53 - had + 20
+    hand.check_data()
+
+
+def test_the_source_of_a_copy_dies_and_another_one_is_copied_from():
+    hand = loaded(40, transfer_bytes_per_s=20_000)
+    new = hand.spare[0]
+    hand.go(hand.a, hand.b, new)
+    hand.until(lambda: hand.nodes[new].stats["exchange_pulled"] >= 16)
+    (line,) = hand.nodes[new].moves.view()
+    source = line["why"].removeprefix("copying from ")
+    assert source in hand.owners()
+    assert line["rows"] >= 16
+    assert line["bytes"] > 10_000
+    hand.kill(source)
+    hand.until_done(hand.a, hand.b, new)
+    hand.start(source)
+    hand.check_data()
+
+
+@pytest.mark.parametrize("absent", [0, 1, 2])
+def test_a_write_that_two_owners_hold_reaches_the_new_one_from_whichever_copies(absent):
+    """V8: of max(R, N - W + 1) owners one has it, of a single one that cannot be said."""
+    hand = Ring(exchange_ms=1_000_000)
+    cast = (hand.a, hand.b, hand.c)
+    hand.lose = lambda src, dst, msg: dst == cast[absent] and isinstance(msg, m.Replicate)
+    via = cast[absent - 1]
+    assert isinstance(hand.put(via, "w", mode=m.BLIND, flags=0), m.PutOk)
+    hand.run(1200)
+    hand.heal()
+    assert hand.values(cast[absent]) == ["v"]
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_sent("vote")
+    assert hand.values(new) == ["v", "w"]
+
+
+def test_an_owner_that_did_not_confirm_is_not_compared_with():
+    """V8: it may go on to acknowledge writes under the old register."""
+    hand = Ring()
+    new = hand.spare[0]
+    hand.lose = lambda src, dst, msg: src == hand.a and isinstance(msg, m.Registered)
+    hand.go(new, hand.b, hand.c)
+    hand.until_done(new, hand.b, hand.c)
+    asked = [
+        dst for src, dst, msg in hand.sent if src == new and isinstance(msg, (m.Roots, m.Keys))
+    ]
+    first = asked[: asked.index(hand.c) + 2]
+    assert hand.a not in first
+    assert {hand.b, hand.c} <= {*first}
+
+
+def test_owners_that_are_all_new_know_which_puts_are_superseded():
+    """D5: a late retry asks them, and would be minted again beside what replaced it."""
+    hand = Ring(nodes=6)
+    hand.put(hand.a, "w1")
+    hand.put(hand.a, "w2")
+    hand.go(*hand.spare)
+    hand.until_done(*hand.spare)
+    answer = hand.put(hand.spare[0], "w1", mode=m.BLIND, attempt=1)
+    assert isinstance(answer, m.PutOk)
+    assert hand.read(hand.spare[1]) == ["w2"]
+
+
+def test_an_unsynced_owner_is_no_source():
+    hand = Ring()
+    new = hand.spare[0]
+    hand.kill(hand.b)
+    hand.wipe(hand.b)
+    hand.lose = lambda src, dst, msg: dst == hand.b and isinstance(msg, (m.RootsAre, m.KeysAre))
+    hand.start(hand.b)
+    hand.run(50)
+    hand.go(new, hand.b, hand.c)
+    hand.until_done(new, hand.b, hand.c)
+    assert hand.values(new) == ["v"]
+    hand.heal()
+    hand.run(1000)
+    hand.check_data()
+
+
+def test_a_gaining_node_makes_no_owner_look_unready():
+    hand = loaded(10, transfer_bytes_per_s=1_000)
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    for _ in range(500):
+        hand.run(1)
+        assert all(node.ready for node in hand.nodes.values())
+    assert hand.register(new).phase == COPYING
+    assert not hand.nodes[new].replica.synced(0)
+
+
+def test_a_gaining_node_that_had_been_an_owner_before_begins_unsynced():
+    hand = Ring()
+    new = hand.spare[0]
+    hand.go(new, hand.b, hand.c)
+    hand.until_done(new, hand.b, hand.c)
+    hand.check_data()
+    hand.hold = lambda src, dst, msg: isinstance(msg, m.Roots)
+    hand.go(hand.a, hand.b, hand.c)
+    hand.until_sent("confirm")
+    hand.run(5)
+    assert not hand.nodes[hand.a].replica.synced(hand.arc())
+    hand.release()
+    hand.until_done(hand.a, hand.b, hand.c)
+    hand.check_data()
+
+
+# --- messages go astray ---------------------------------------------------------------------------
+
+KINDS = (m.Promise, m.Promised, m.Register, m.Registered, m.Vote, m.Voted, m.RootsAre)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_message_may_be_lost_once(kind):
+    hand = Ring()
+    count = itertools.count()
+    hand.lose = lambda src, dst, msg: type(msg) is kind and next(count) < 3
+    hand.go(hand.spare[0], hand.b, hand.c)
+    hand.until_done(hand.spare[0], hand.b, hand.c)
+    hand.check_data()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_message_may_come_twice_and_late(kind):
+    hand = Ring()
+    hand.hold = lambda src, dst, msg: False
+    hand.go(hand.spare[0], hand.b, hand.c)
+    again = []
+    for _ in range(60):
+        hand.run(1)
+        again += [entry for entry in hand.flying if type(entry[2]) is kind]
+        hand.flying += again[-8:-4]
+    hand.until_done(hand.spare[0], hand.b, hand.c)
+    hand.flying += again
+    hand.run(50)
+    assert hand.is_done(hand.spare[0], hand.b, hand.c)
+    hand.check_data()
+
+
+def test_strange_messages_are_counted_and_change_nothing():
+    hand = Ring()
+    arc, cur = hand.arc(), list(hand.owners())
+    register = hand.register(hand.a)
+    far = register.ver + (1 << 46)
+    for message in (
+        m.Register(1, arc, far, STABLE, tie_of(cur, ()), cur, []),
+        m.Register(1, arc, 1 << 17, STABLE, 3, cur, []),
+        m.Register(1, arc, 1 << 17, COPYING, tie_of(cur, ()), cur, []),
+        m.Register(1, 99, 1 << 17, STABLE, tie_of(cur, ()), cur, []),
+        m.Register(1, arc, 1 << 17, STABLE, 3, [7], []),
+        m.Promise(1, 99, 1 << 17, *register[:2]),
+        m.Promise(1, -1, 1 << 17, *register[:2]),
+        m.Promise(1, arc, far, *register[:2]),
+        m.Vote(1, arc, register.ver, far, 0),
+        m.Vote(1, arc, register.ver, -5, 0),
+        m.Registered(1, arc, far, STABLE, tie_of(cur, ()), cur, [], 0),
+    ):
+        hand.flying.append((hand.b, hand.a, message))
+    for message in (
+        m.Promised(1, arc, 1, 2, 3, 4),
+        m.Promised(1, -7, 1, 2, 3, 4),
+        m.Voted(1, arc, 1, 5),
+    ):
+        hand.flying.append((hand.b, hand.a, message))
+    hand.run(3)
+    assert hand.nodes[hand.a].stats["malformed"] == 11
+    assert hand.register(hand.a) == register
+    assert hand.nodes[hand.a].elector.ballots.held(arc) == paxos.NOTHING
+
+
+def test_a_fresh_node_with_an_empty_store_has_no_ring_to_move():
+    """A joiner that knows nothing drives nothing, and answers that it has no say."""
+    hand = Ring(nodes=4)
+    hand.stores["n4"] = MemoryStore()
+    hand.kill("n4")
+    hand.wipe("n4")
+    node = hand.start("n4")
+    assert not node.moves.view()

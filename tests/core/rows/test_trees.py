@@ -1,0 +1,334 @@
+"""Trees of a store: sums that forget in which order they came about, kept across its lives."""
+
+from __future__ import annotations
+
+import random
+import sys
+from array import array
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.cluster import ring
+from dynamo.core.node import Node
+from dynamo.core.rows import recount
+from dynamo.core.rows.trees import FAN, GROUP_BYTES, Tree, Trees
+from dynamo.core.values.records import counted, seal_record
+from dynamo.storage.memory import MemoryStore
+from tests.support.hand import CLUSTER, Hand
+
+ARCS = 4
+KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), ARCS) for i in range(24)]
+
+
+def summed(rows: dict[bytes, int]) -> Trees:
+    trees = Trees()
+    for skey, check in rows.items():
+        trees.change(skey, check, 1)
+    return trees
+
+
+def follow(trees: Trees, rows: dict[bytes, int], skey: bytes, check: int) -> None:
+    """Write, overwrite or erase (`check` 0) a row, in the store and in its tree."""
+    old = rows.pop(skey, 0)
+    if check:
+        rows[skey] = check
+    if old or check:
+        trees.change(skey, old ^ check, bool(check) - bool(old))
+
+
+CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size=60)
+
+
+@given(CHANGES)
+def test_equal_rows_give_equal_trees_whatever_happened_before(changes):
+    """M1, riak_core#828: an emptied leaf is a leaf that never was."""
+    trees, rows = Trees(), {}
+    for skey, check in changes:
+        follow(trees, rows, skey, check)
+    fresh = summed(rows)
+    assert trees.pack() == fresh.pack()
+    assert trees.roots() == fresh.roots()
+    assert trees.rows == len(rows)
+    for arc in range(ARCS):
+        assert trees.tree(arc).parents() == fresh.tree(arc).parents()
+        assert trees.root(arc) == fresh.root(arc)
+
+
+@given(CHANGES, CHANGES, st.integers(1, 5), st.booleans())
+@settings(max_examples=60)
+def test_a_tree_grows_while_its_rows_change(before, meanwhile, slice_rows, wrong):
+    """What lies below the place that the scan has reached follows each change."""
+    trees, rows = Trees(), {}
+    for skey, check in before:
+        follow(trees, rows, skey, check)
+    for arc in range(ARCS):
+        (trees.forget if wrong else trees.recount)(arc)
+    left = iter(meanwhile)
+    while trees.growing:
+        arc, growth = next(iter(trees.growing.items()))
+        low, high = growth.at, ring.arc_range(arc)[1]
+        page = sorted(it for it in rows.items() if low <= it[0] < high)[:slice_rows]
+        assert trees.known(arc) != wrong
+        at = page[-1][0] + b"\0" if len(page) == slice_rows else b""
+        assert trees.grow(arc, page, at) in ((None,) if wrong or at else (True,))
+        for skey, check in [change for change, _ in zip(left, range(2), strict=False)]:
+            follow(trees, rows, skey, check)
+    assert not trees.unknown
+    assert trees.pack() == summed(rows).pack()
+
+
+def test_a_root_is_the_sum_of_its_parents_and_a_parent_of_its_leaves():
+    rng = random.Random(1)
+    trees = summed({skey: rng.getrandbits(64) for skey in KEYS})
+    tree = trees.tree(2)
+    parents = array("Q", tree.parents())
+    total = 0
+    for number, parent in enumerate(parents):
+        leaves = array("Q", tree.leaves(number))
+        assert len(leaves) == FAN
+        both = 0
+        for leaf in leaves:
+            both ^= leaf
+        assert both == parent
+        total ^= parent
+    assert total == trees.root(2) != 0
+
+
+def test_parents_follow_what_changes_after_somebody_asked():
+    rng = random.Random(2)
+    rows = {skey: rng.getrandbits(64) for skey in KEYS}
+    asked, fresh = summed(rows), summed(rows)
+    asked.tree(2).parents()
+    for trees in (asked, fresh):
+        for number, skey in enumerate([skey for skey in KEYS if skey[:2] == b"\0\2"]):
+            trees.change(skey, rows[skey] if number % 2 else 77, -1 if number % 2 else 0)
+    assert asked.tree(2).parents() == fresh.tree(2).parents()
+
+
+def test_a_wrong_tree_is_found_out_and_mended():
+    rows = {skey: 7 + i for i, skey in enumerate(KEYS)}
+    trees = summed(rows)
+    trees.change(KEYS[0], 1, 0)
+    arc = KEYS[0][0] << 8 | KEYS[0][1]
+    trees.recount(arc)
+    mine = [(skey, check) for skey, check in rows.items() if skey[:2] == KEYS[0][:2]]
+    assert trees.grow(arc, mine, b"") is False
+    assert trees.pack() == summed(rows).pack()
+
+
+def test_an_arc_takes_at_most_forty_kilobytes():
+    tree = Tree()
+    for leaf in range(FAN * FAN):
+        tree.change(b"\0\0" + leaf.to_bytes(2, "big"), leaf + 1, 1)
+    groups = [group for group in tree.groups if group is not None]
+    size = sys.getsizeof(tree) + sys.getsizeof(tree.groups) + sum(map(sys.getsizeof, groups))
+    assert len(groups) == FAN
+    assert size <= 40_000
+    sparse = Tree()
+    sparse.change(b"\0\0\0\0", 1, 1)
+    assert sum(group is not None for group in sparse.groups) == 1, "leaves come with their rows"
+    assert len(tree.pack()) <= 40_000
+    assert len(sparse.pack()) < 2 * GROUP_BYTES
+
+
+# --- across the lives of a store ------------------------------------------------------------------
+
+
+def filled(rows: int = 300) -> Hand:
+    hand = Hand(nodes=1, partitions=ARCS)
+    for i in range(rows):
+        hand.put("n1", f"v{i}", key=f"key{i}", ms=1)
+    hand.run(10)
+    return hand
+
+
+def packed(node: Node) -> dict[int, bytes]:
+    return node.replica.trees.pack()
+
+
+def again(hand: Hand) -> Node:
+    """Another life over the same store."""
+    return Node(
+        hand.config, hand.members[0], hand.members, CLUSTER, hand.stores["n1"], random.Random(9),
+        hand.now,
+    )  # fmt: skip
+
+
+def count_scans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Which spaces are scanned from now on."""
+    scanned: list[int] = []
+    real = MemoryStore.scan
+
+    def scan(self, space, *rest, **more):
+        scanned.append(space)
+        return real(self, space, *rest, **more)
+
+    monkeypatch.setattr(MemoryStore, "scan", scan)
+    return scanned
+
+
+def test_a_clean_end_leaves_the_trees_and_they_are_used_once(monkeypatch):
+    hand = filled()
+    before = packed(hand.nodes["n1"])
+    hand.nodes["n1"].close()
+    scanned = count_scans(monkeypatch)
+    second = again(hand)
+    assert packed(second) == before
+    assert OBJECTS not in scanned
+    assert list(hand.stores["n1"].scan(TREES)) == []
+    hand.stores["n1"].crash()
+    scanned.clear()
+    assert packed(again(hand)) == before
+    assert OBJECTS in scanned, "nobody wrote them down at the end of the second life"
+
+
+def test_a_tree_of_an_earlier_life_is_not_believed():
+    """M2, riak_kv#473: it would hide for ever what was written since."""
+    hand = filled(20)
+    hand.nodes["n1"].close()
+    store = hand.stores["n1"]
+    old = list(store.scan(TREES))
+    hand.start("n1")
+    hand.put("n1", "later", key="key3")
+    for name, row in old:
+        store.put(TREES, name, row)  # as if the batch that erased them had been lost
+    store.commit()
+    store.crash()
+    third = again(hand)
+    third.check_rows()
+    hand.nodes["n1"].recount.save()
+
+
+def test_a_tree_that_rotted_on_the_disk_is_not_believed():
+    hand = filled(20)
+    before = packed(hand.nodes["n1"])
+    hand.nodes["n1"].close()
+    store = hand.stores["n1"]
+    name, row = next(iter(store.scan(TREES)))
+    store.put(TREES, name, row[:-1] + bytes([row[-1] ^ 1]))
+    store.commit()
+    assert packed(again(hand)) == before
+
+
+def test_trees_grow_slice_by_slice_while_the_node_serves(monkeypatch):
+    """M3: until then an arc is neither equal nor different."""
+    hand = filled()
+    before = packed(hand.nodes["n1"])
+    hand.kill("n1")
+    monkeypatch.setattr(recount, "SLICE_ROWS", 40)
+    node = hand.start("n1")
+    trees = node.replica.trees
+    assert trees.unknown
+    assert hand.read("n1", "key7") == ["v7"]
+    answer = node.inspection.roots()
+    assert answer["unknown"] == sorted(trees.unknown)
+    assert not set(answer["roots"]) & set(map(str, trees.unknown))
+    node.check_rows()
+    hand.run(200)
+    assert not trees.unknown
+    assert packed(node) == before
+
+
+def test_trees_grow_as_slowly_as_people_want_repair_to_be(monkeypatch):
+    """riak_kv#689: rebuilt trees took a third of what a ring could do, and nobody could stop it."""
+    hand = filled()
+    hand.kill("n1")
+    monkeypatch.setattr(recount, "SLICE_ROWS", 1)
+    node = hand.start("n1")
+    trees = node.replica.trees
+
+    def grown(ms: int) -> int:
+        before = trees.rows
+        hand.run(ms)
+        return trees.rows - before
+
+    def set_rate(bytes_per_s: int) -> None:
+        node.changes.verbs["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
+
+    usual = grown(100)
+    set_rate(node.pace.rate // 100)
+    assert grown(500) <= 1
+    set_rate(node.pace.rate * 100)
+    assert usual >= 5
+    assert grown(100) >= usual - 1  # at once, and not when the long pause is over
+
+
+def test_trees_grow_quickly_where_no_owner_counts_in_reads_before(monkeypatch):
+    """All owners were in doubt, and slow because clients asked them."""
+    grown = []
+    for others_too in (False, True):
+        hand = Hand(partitions=2)
+        for i in range(40):
+            hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
+        hand.kill("n1")
+        monkeypatch.setattr(recount, "SLICE_ROWS", 1)
+        node = hand.start("n1")
+        hand.isolate("n1")  # it cannot be compared
+        for arc in range(node.config.partitions):
+            node.replica.set_synced(arc, False)
+            node.exchange.watch(arc)
+        if others_too:
+            node.pace.set_rate(node.pace.rate // 100)
+            node.exchange.peer_progress.peers["n2"].unsynced[0] = None
+        before = node.replica.trees.rows
+        for _ in range(10):
+            node.pace.feel(0, hand.now)
+            hand.run(20)
+        grown.append(node.replica.trees.rows - before)
+    assert 3 * grown[0] <= grown[1] >= 15
+
+
+def test_equal_or_different_is_said_of_known_arcs_only(monkeypatch):
+    """M3: an owner whose tree is not known yet does not become synced by it, nor does its peer."""
+    hand = Hand(partitions=1)
+    for i in range(30):
+        hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
+    monkeypatch.setattr(recount, "SLICE_ROWS", 1)
+    monkeypatch.setattr(recount, "SLICE_MS", 100_000)
+    for name in hand.names:
+        hand.kill(name)
+        hand.start(name)
+    node = hand.nodes["n1"]
+    assert node.replica.trees.unknown
+    node.replica.set_synced(0, False)
+    node.exchange.watch(0)
+    hand.run(3_000)
+    assert not node.replica.synced(0)
+    monkeypatch.undo()
+    for each in hand.nodes.values():
+        each.recount._pause_ms = 0
+    hand.run(3_000)
+    assert node.replica.synced(0)
+
+
+def test_what_was_not_asked_about_is_not_found_equal(monkeypatch):
+    """M3: an arc whose tree came to be known while the answer about others was under way."""
+    hand = Hand(partitions=1)
+    hand.put("n1", "here")
+    hand.isolate("n1")
+    hand.put("n2", "not at n1", key="other", ms=900)
+    hand.kill("n1")
+    monkeypatch.setattr(recount, "SLICE_ROWS", 0)
+    node = hand.start("n1")
+    node.replica.set_synced(0, False)
+    node.exchange.watch(0)
+    let = (m.Ping, m.Pong, m.Gossip, m.Buckets, m.Items, m.Roots, m.RootsAre)
+    hand.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
+    hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
+    hand.run(700)
+    assert node.replica.trees.unknown
+    monkeypatch.undo()
+    hand.run(20)
+    assert not node.replica.trees.unknown
+    hand.release()
+    hand.run(2)
+    assert not node.replica.synced(0)
+
+
+def test_a_record_adds_its_check():
+    record = seal_record(KEYS[0], b"obj")
+    assert counted(record) == int.from_bytes(record[:8], "big")

@@ -1,0 +1,367 @@
+"""Two processes with the name of one node: the one that the ring works with goes on."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.items import REMOVED, Wish
+from dynamo.core.cluster.ring import Member
+from dynamo.core.node import Node
+from dynamo.core.safety import duplicates as d
+from dynamo.storage.memory import MemoryStore
+from tests.support.hand import CLUSTER, Hand
+
+
+class Twins(Hand):
+    """A `Hand` in which several processes may have one name, each at an address of its own.
+
+    `nodes` has them by handle; frames go where their sender believes that a node is.
+    """
+
+    def __init__(self, nodes: int = 3, **config) -> None:
+        self.places = {f"n{i + 1}": 7001 + i for i in range(nodes)}
+        self.names_of = {name: name for name in self.places}
+        super().__init__(nodes, gossip_ms=20, **config)
+
+    def start(self, handle: str) -> Node:
+        members = [Member(name, "10.0.0.1", self.places[name] - 1000, self.places[name])
+                   for name in self.names]  # fmt: skip
+        name, port = self.names_of[handle], self.places[handle]
+        self.nodes[handle] = Node(
+            self.config, Member(name, "10.0.0.1", port - 1000, port), members, CLUSTER,
+            self.stores[handle], random.Random(f"{handle} {len(self.sent)}"), self.now,
+        )  # fmt: skip
+        return self.nodes[handle]
+
+    def clone(self, name: str, handle: str) -> None:
+        """Copy a disk as it is, for a process with another address."""
+        self.stores[handle] = store = MemoryStore()
+        store.restore(self.stores[name].snapshot())
+        store.unclean = False  # as a volume's snapshot, which no store can tell
+        self.names_of[handle] = name
+        self.places[handle] = max(self.places.values()) + 1
+
+    def copy_alone(self) -> Node:
+        """A copy of n3 that reaches nobody, and has had time to begin to serve."""
+        self.clone("n3", "copy")
+        self.isolate("copy")
+        copy = self.start("copy")
+        self.run(1200)
+        return copy
+
+    def _send(self, src: str, dst, message: m.Message) -> None:
+        if isinstance(dst, str):
+            port = int(dst.rpartition(":")[2]) if dst[0] == "@" else 0
+            if not port and (found := self.nodes[src].cluster.member(dst)):
+                port = found.peer_port
+            dst = next((handle for handle, at in self.places.items() if at == port), "nobody")
+        super()._send(src, dst, message)
+        if not isinstance(dst, bytes) and self.names_of[src] != src:
+            for entries in (self.flying, self.held):
+                if entries and entries[-1][:2] == (src, dst):
+                    entries[-1] = (self.names_of[src], dst, entries[-1][2])
+
+    def of_ghosts(self, src: str, dst: str, message: m.Message) -> bool:
+        """For `lose`: what a server drops, as the ring knows a later life of the sender."""
+        if src not in self.nodes or dst not in self.nodes or type(message) in m.FROM_GHOST:
+            return False
+        return self.nodes[dst].cluster.outlived(self.names_of[src], self.nodes[src].boot)
+
+    def serving(self, name: str) -> list[str]:
+        """The processes that serve as this node."""
+        return [x for x, node in self.nodes.items()
+                if self.names_of[x] == name and node.cluster.closed is None]  # fmt: skip
+
+
+def test_a_copy_that_is_started_beside_its_original_changes_nothing():
+    ring = Twins()
+    ring.put("n1", "v")
+    ring.clone("n3", "copy")
+    known = ring.nodes["n1"].cluster.records["n3"]
+    life = ring.nodes["n1"].cluster.lives["n3"].ident
+    incarnation = ring.stores["n3"].get(3, b"incarnation")
+    copy = ring.start("copy")
+    ring.run(30)
+    assert ring.serving("n3") == ["n3"]
+    assert copy.duplicates.given_up
+    assert copy.cluster.closed[0] == m.NOT_A_MEMBER
+    assert "10.0.0.1:6003" in copy.cluster.closed[1]
+    assert "10.0.0.1:6004" in copy.cluster.closed[1]
+    ring.run(200)
+    assert ring.nodes["n1"].cluster.records["n3"] == known
+    assert ring.nodes["n1"].cluster.lives["n3"].ident == life
+    assert ring.stores["n3"].get(3, b"incarnation") == incarnation
+    assert ring.nodes["n3"].ready
+    for name in ("n1", "n2", "n3"):
+        told = ring.nodes[name].inspection.status()
+        assert told["duplicates"] == {"n3": ["10.0.0.1:6004"]}
+        assert told["duplicate_of"] == ""
+    assert copy.inspection.status()["duplicate_of"] == "10.0.0.1:6003"
+
+
+def test_what_a_copy_is_asked_it_refuses_and_nothing_is_stored():
+    ring = Twins()
+    ring.clone("n3", "copy")
+    ring.start("copy")
+    ring.run(30)
+    answer = ring.put("copy", "v", w=1)
+    assert isinstance(answer, m.Failed)
+    assert answer.code == m.NOT_A_MEMBER
+    assert ring.row("copy") == []
+
+
+def test_a_copy_takes_the_place_of_a_node_that_is_down_and_keeps_it():
+    ring = Twins()
+    ring.put("n1", "v")
+    ring.clone("n3", "copy")
+    ring.kill("n3")
+    ring.start("copy")
+    ring.run(100)
+    assert ring.serving("n3") == ["copy"]
+    original = ring.start("n3")
+    ring.run(100)
+    assert ring.serving("n3") == ["copy"]
+    assert original.duplicates.given_up
+    assert ring.nodes["n1"].cluster.member("n3").peer_port == ring.places["copy"]
+    ring.kill("copy")
+    ring.kill("n3")
+    ring.start("n3")
+    ring.run(400)
+    assert ring.serving("n3") == ["n3"], "the other one is gone, and it was started again"
+    ring.settle()
+    assert ring.read("n3") == ["v"]
+
+
+def test_of_two_that_served_on_two_sides_of_a_cut_the_one_that_was_there_first_goes_on():
+    ring = Twins()
+    ring.put("n1", "v0", key="old")
+    copy = ring.copy_alone()
+    assert sorted(ring.serving("n3")) == ["copy", "n3"], "nobody can tell"
+    assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
+    ring.run(400)
+    # What it has taken alone would else be in the ring before it hears of the other one.
+    ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
+    ring.run(200)
+    ring.heal()
+    ring.run(400)
+    assert ring.serving("n3") == ["n3"]
+    assert copy.inspection.status()["taken_alone"] == 1
+    (row,) = copy.aside.page("")["rows"]
+    assert bytes.fromhex(row["key"]) == ring.full("k1")
+    ring.settle()
+    assert ring.read("n1", "k1") == []
+    assert ring.read("n3", "old") == ["v0"]
+    ring.put("n2", "v1", key="new", w=3)
+    assert "v1" in ring.values("n3", "new")
+
+
+def test_what_a_copy_took_before_it_was_told_to_begin_anew_is_listed_as_well():
+    ring = Twins()
+    ring.put("n1", "v0", key="old")
+    copy = ring.copy_alone()
+    assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
+    ring.run(400)
+    told = (m.Gossip, m.Buckets, m.Items)
+    ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, told)
+    ring.run(400)
+    assert copy.stats["rolled_back"] == 1
+    ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
+    ring.run(400)
+    assert ring.serving("n3") == ["n3"]
+    (row,) = copy.aside.page("")["rows"]
+    assert bytes.fromhex(row["key"]) == ring.full("k1")
+
+
+def test_of_two_that_are_equally_old_one_serves():
+    ring = Twins()
+    for handle in ("one", "two"):
+        ring.clone("n3", handle)
+    ring.kill("n3")
+    ring.run(400)
+    ring.start("one")
+    ring.start("two")
+    ring.run(300)
+    assert len(ring.serving("n3")) == 1
+
+
+def test_a_node_that_has_moved_serves_when_nobody_answers_at_its_old_address():
+    ring = Twins()
+    ring.put("n1", "v")
+    ring.kill("n3")
+    ring.places["n3"] = 7050
+    node = ring.start("n3")
+    ring.run(5)
+    assert node.cluster.closed[0] == m.NOT_READY
+    ring.run(ring.config.probe_timeout_ms + 10)
+    assert node.cluster.closed is None
+    ring.settle()
+    assert ring.nodes["n1"].cluster.member("n3").peer_port == 7050
+    assert ring.nodes["n1"].inspection.status()["duplicates"] == {}
+
+
+def test_originals_that_hear_each_other_come_back_after_their_copies_have_ended():
+    """The ring knows later lives of both, elsewhere, so it answers neither where it is."""
+    ring = Twins(5)
+    for name, handle in (("n4", "copy4"), ("n5", "copy5")):
+        ring.clone(name, handle)
+        ring.kill(name)
+        ring.start(handle)
+    ring.run(200)
+    for number in range(9):
+        ring.put("n1", "v", key=f"k{number}")
+    ring.run(300)
+    assert (ring.serving("n4"), ring.serving("n5")) == (["copy4"], ["copy5"])
+    for handle in ("copy4", "copy5"):
+        ring.kill(handle)
+    ring.isolate("n4", "n5")
+    for name in ("n4", "n5"):
+        ring.start(name)
+    ring.run(1_500)
+    assert ring.serving("n4") == ["n4"], "they are on their own"
+    ring.lose = ring.of_ghosts
+    ring.run(1_500)
+    members = ring.nodes["n1"].cluster
+    assert [members.member(name).peer_port for name in ("n4", "n5")] == [7004, 7005]
+    assert set(ring.nodes["n4"].detector.states().values()) == {"up"}
+
+
+def test_a_node_that_has_moved_is_not_taken_back_by_one_that_was_away():
+    ring = Twins(5)
+    ring.kill("n2")
+    ring.kill("n3")
+    ring.places["n3"] = 7050
+    ring.start("n3")
+    ring.run(300)
+    before = ring.stores["n3"].get(3, b"incarnation")
+    ring.start("n2")
+    ring.run(600)
+    assert ring.nodes["n2"].cluster.member("n3").peer_port == 7050
+    assert ring.stores["n3"].get(3, b"incarnation") == before
+
+
+def claim(ring: Twins, rank: int, answers: int = 0, port: int = 7090) -> m.Message:
+    return m.Claim("n3", rank, 5, answers, 1 << 20, 9, "10.0.0.1", port - 1000, port)
+
+
+def test_nobody_gives_up_for_a_process_that_may_be_gone():
+    """Its claim had been held up, and it has not answered since."""
+    ring = Twins()
+    node = ring.nodes["n3"]
+    for _ in range(5):
+        ring.flying.append(("n1", "n3", claim(ring, rank=0)))
+        ring.run(60)
+    assert ring.serving("n3") == ["n3"]
+    ring.flying.append(("n1", "n3", claim(ring, rank=0, answers=node.duplicates._ident)))
+    ring.run(5)
+    assert ring.serving("n3") == []
+
+
+def test_a_node_that_was_removed_makes_nobody_give_up():
+    ring = Twins(4)
+    ring.nodes["n1"].cluster.change("w/n4", Wish(2, REMOVED, 1, 0))
+    ring.run(60)
+    asks = claim(ring, rank=0, answers=ring.nodes["n3"].duplicates._ident)
+    ring.flying.append(("n4", "n3", asks))
+    ring.run(5)
+    assert ring.serving("n3") == ["n3"]
+    ring.flying.append(("n2", "n3", asks))
+    ring.run(5)
+    assert ring.serving("n3") == [], "members pass on what they have heard"
+
+
+@pytest.mark.parametrize(("number", "incarnation"), [(1 << 47, 2), (2, 1 << 47)])
+def test_a_counter_that_jumps_harms_nobody(number, incarnation):
+    ring = Twins()
+    yielded = m.Claim("n3", d.YIELDED, 5, 0, number, incarnation, "10.0.0.1", 6090, 7090)
+    ring.flying.append(("n1", "n3", yielded))
+    ring.run(50)
+    assert ring.nodes["n3"].stats["malformed"] == 1
+    assert ring.nodes["n3"].cluster.records["n3"].incarnation < 10
+    assert ring.nodes["n1"].detector.state("n3") == "up"
+
+
+def test_a_node_that_starts_again_beside_one_that_gave_up_keeps_what_it_has_compared():
+    ring = Twins()
+    ring.copy_alone()
+    ring.settle()
+    assert ring.nodes["copy"].duplicates.given_up
+    assert ring.nodes["n3"].ready
+    before = ring.stores["n3"].get(3, b"incarnation")
+    ring.kill("n3")
+    ring.start("n3")
+    ring.run(200)
+    assert ring.serving("n3") == ["n3"]
+    assert ring.stores["n3"].get(3, b"incarnation") == before
+
+
+def test_who_gave_up_may_start_over_when_the_other_one_is_silent_for_minutes():
+    ring = Twins()
+    ring.clone("n3", "copy")
+    copy = ring.start("copy")
+    ring.run(500)
+    assert not copy.duplicates.is_over(ring.now)
+    heard_ms = ring.now
+    ring.kill("n3")
+    ring.run(100)
+    assert not copy.duplicates.is_over(heard_ms + d.GONE_MS - 100)
+    assert copy.duplicates.is_over(heard_ms + d.GONE_MS + 1)
+
+
+def test_two_processes_do_not_keep_talking():
+    ring = Twins()
+    ring.clone("n3", "copy")
+    ring.start("copy")
+    ring.run(100)
+    ring.sent.clear()
+    rounds = 50
+    ring.run(rounds * ring.config.gossip_ms * d.REMIND_ROUNDS)
+    said = [entry for entry in ring.sent if isinstance(entry[2], m.Claim)]
+    assert rounds < len(said) < 20 * rounds
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        m.Claim("no name", 1, 2, 0, 3, 4, "10.0.0.1", 6001, 7001),
+        m.Claim("n3", -1, 2, 0, 3, 4, "10.0.0.1", 6001, 7001),
+        m.Claim("n3", 1, 2, 0, 1 << 60, 4, "10.0.0.1", 6001, 7001),
+        m.Claim("n3", 1, 2, 0, 3, 4, "10.0.0.1", 0, 7001),
+        m.Claim("n3", 1, 2, 0, 3, 4, "10.0.0.1", 6001, 1 << 20),
+    ],
+)
+def test_a_claim_that_cannot_be_is_counted_and_dropped(wrong):
+    ring = Twins()
+    ring.flying.append(("n2", "n1", wrong))
+    ring.run(3)
+    assert ring.nodes["n1"].stats["malformed"] == 1
+    assert ring.nodes["n1"].inspection.status()["duplicates"] == {}
+
+
+def test_claims_of_many_names_are_forgotten_one_by_one():
+    ring = Twins()
+    for number in range(d.NAMES_MAX + 20):
+        for port in range(7100, 7100 + d.PLACES_MAX + 3):
+            message = m.Claim(f"x{number}", 1, 2, 0, 3, 4, "10.0.0.1", port - 1000, port)
+            ring.flying.append(("n2", "n1", message))
+        ring.run(1)
+    ring.run(2)
+    heard = ring.nodes["n1"].duplicates._heard
+    assert len(heard) == d.NAMES_MAX
+    assert {len(places) for places in heard.values()} == {d.PLACES_MAX}
+
+
+def test_an_empty_disk_under_a_known_name_is_noticed():
+    ring = Twins()
+    ring.put("n1", "v")
+    ring.kill("n3")
+    ring.wipe("n3")
+    ring.stores["n3"].durability = "fsync"
+    node = ring.start("n3")
+    ring.run(50)
+    assert ("began empty", "n3") in node.events
+    assert node.inspection.status()["began_empty"]
+    assert not ring.nodes["n1"].inspection.status()["began_empty"]
+    assert not node.rollback.began_empty(ring.now + 3_600_000)

@@ -1,0 +1,26 @@
+"""Heartbeats for rollback detection are counted while a peer is down."""
+
+from __future__ import annotations
+
+from dynamo.core.safety.rollback import BEAT_ROUNDS
+from tests.support.hand import Hand
+
+
+def test_a_beat_is_counted_while_one_of_two_others_is_away():
+    """D6: an old disk that is put back then has to be known as one."""
+    hand = Hand(gossip_ms=20)
+    a, b, c = hand.owners()
+    hand.kill(c)
+    hand.kill(a)
+    hand.start(a)
+    hand.run(1_500)
+    copy = hand.stores[a].snapshot()
+    for i in range(4):
+        hand.put(a, f"v{i}", key=f"k{i}", put_id=f"k{i}", w=1)
+        hand.run(BEAT_ROUNDS * hand.config.gossip_ms + 50)
+    hand.kill(a)
+    hand.stores[a].restore(copy)
+    hand.stores[a].unclean = False
+    hand.start(a)
+    hand.run(1_500)
+    assert hand.nodes[a].stats["rolled_back"] == 1

@@ -1,0 +1,177 @@
+"""A node that comes back with an old disk, of which nobody tells it, is told by the others."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.items import CONTESTED, Life, joined
+from dynamo.core.rows.replica import Replica
+from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, Rollback
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECK_BYTES
+from tests.support.hand import Hand
+
+
+def old_copy(starts: int = 1) -> tuple[Hand, str]:
+    """a's disk is copied, a acknowledges v1 and v2, starts so many times, and the copy is put back.
+
+    Peers hold (a,3), and the copy goes on from (a,1). With `starts` 0 only the beat tells.
+    """
+    hand = Hand(gossip_ms=20)
+    a, b, c = hand.owners()
+    hand.put(a, "v0")
+    copy = hand.stores[a].snapshot()
+    hand.put(a, "v1", mode=m.CAUSAL, context=hand.context(a))
+    hand.put(a, "v2", mode=m.CAUSAL, context=hand.context(a))
+    hand.run(BEAT_ROUNDS * hand.config.gossip_ms + 50)
+    for _ in range(starts):
+        hand.kill(a)
+        hand.start(a)
+        hand.run(20)
+    hand.kill(a)
+    hand.stores[a].restore(copy)
+    hand.stores[a].unclean = False
+    return hand, a
+
+
+def written_after(hand: Hand, a: str) -> list[str]:
+    """What the others show when a blind write has gone through a; it may have covered nothing."""
+    answer = hand.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
+    for _ in range(5):
+        if answer is not None and isinstance(answer, m.PutOk):
+            break
+        answer = hand.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
+    assert isinstance(answer, m.PutOk)
+    hand.settle()
+    return hand.read(hand.owners()[1])
+
+
+@pytest.mark.parametrize("starts", [0, 1, 3])
+def test_an_old_copy_is_noticed_before_it_mints(starts):
+    """D3."""
+    hand, a = old_copy(starts)
+    before = hand.stores[a].get(3, b"incarnation")
+    node = hand.start(a)
+    assert node.cluster.closed[0] == m.NOT_READY
+    assert not node.replica.counts(hand.arc())
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(5)
+    assert node.cluster.closed is None, "it serves after a round trip"
+    assert node.stats["rolled_back"] == 1
+    assert node.replica.incarnation != before
+    assert not node.ready, "X1: it is no evidence before it has compared"
+    assert written_after(hand, a) == ["v2", "v3"]
+    assert node.ready
+    assert hand.nodes[a].rollback.remembered.number >= 2 + starts
+
+
+def test_without_the_counters_an_acknowledged_write_is_lost(monkeypatch):
+    """The hole that they close: the copy goes on from (a,1), and covers (a,2) and (a,3)."""
+    monkeypatch.setattr(Rollback, "run", lambda self, now_ms: self._begin_to_serve())
+    monkeypatch.setattr(Replica, "seen", lambda self, mine, theirs, actor: 0)
+    monkeypatch.setattr(Replica, "notice_amnesia", lambda self, arc, mine, theirs: False)
+    hand, a = old_copy()
+    hand.start(a)
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(5)
+    assert written_after(hand, a) != ["v2", "v3"]
+
+
+def test_a_plain_restart_keeps_its_actors_and_stays_evidence():
+    hand = Hand()
+    a = hand.owners()[0]
+    hand.put(a, "v1")
+    before = hand.nodes[a].replica.incarnation
+    hand.kill(a)
+    node = hand.start(a)
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    hand.run(5)
+    assert node.ready
+    assert (node.replica.incarnation, node.stats["rolled_back"]) == (before, 0)
+
+
+def test_a_wiped_disk_counts_on_from_the_one_before():
+    hand = Hand()
+    a = hand.owners()[0]
+    for _ in range(3):
+        hand.kill(a)
+        hand.start(a)
+        hand.run(10)
+    hand.run(60)
+    before = hand.nodes[a].replica.boot
+    hand.kill(a)
+    hand.wipe(a)
+    node = hand.start(a)
+    assert node.replica.boot == 1
+    hand.run(60)
+    assert node.replica.boot > before
+    assert node.stats["rolled_back"] == 0, "a new store has nothing to give up"
+
+
+def test_one_that_nobody_answers_serves_after_a_while_and_learns_it_later():
+    """Availability first; the heal tells it."""
+    hand, a = old_copy()
+    hand.isolate(a)
+    node = hand.start(a)
+    wait_ms = min(WAIT_MS, hand.config.suspicion_ms)
+    hand.run(wait_ms - 5)
+    assert node.cluster.closed[0] == m.NOT_READY
+    hand.run(10)
+    assert node.cluster.closed is None
+    assert node.stats["rolled_back"] == 0
+    hand.settle()
+    assert node.stats["rolled_back"] == 1
+    assert node.ready
+
+
+def test_an_old_copy_that_serves_alone_shares_no_dot_with_what_it_forgot():
+    """D1: its v3 was (a,2), as v1 had been, and one of the two was missing."""
+    hand, a = old_copy()
+    hand.isolate(a)
+    hand.start(a)
+    hand.run(min(WAIT_MS, hand.config.suspicion_ms) + 5)
+    hand.put(a, "v3", mode=m.BLIND, w=1)
+    clock = dvv.decode(hand.record(a)[CHECK_BYTES:])
+    assert [n for _, n, _ in clock] == [1, 1], "v0 and v3, each under an actor of its own"
+    hand.settle()
+    assert hand.read(a) == ["v2", "v3"]
+
+
+def test_lives_merge_in_any_order_and_two_of_one_number_are_a_third():
+    """G1; if the larger ident won, the owner of the other would never hear of it."""
+    lives = [Life(3, 7), Life(3, 9), Life(3, CONTESTED), Life(4, 1), Life(2, 8)]
+    for x in lives:
+        assert joined(x, x) == x
+        for y in lives:
+            assert joined(x, y) == joined(y, x)
+            for z in lives:
+                assert joined(joined(x, y), z) == joined(x, joined(y, z))
+    assert joined(lives[0], lives[1]) == Life(3, CONTESTED)
+
+
+def test_a_peer_that_lost_its_disk_learns_of_lives_from_the_others():
+    hand = Hand()
+    hand.kill("n2")
+    hand.wipe("n2")
+    node = hand.start("n2")
+    hand.run(60)
+    assert node.cluster.lives["n1"] == hand.nodes["n1"].cluster.lives["n1"]
+
+
+@pytest.mark.parametrize("how", ["starts", "writes"])
+def test_an_old_copy_that_is_alone_does_not_outgrow_what_others_remember(how):
+    """It counted on by itself, and was above their memory when they met."""
+    hand, a = old_copy()
+    hand.isolate(a)
+    hand.start(a)
+    for i in range(6):
+        hand.run(BEAT_ROUNDS * hand.config.gossip_ms + 400)
+        if how == "writes":
+            hand.put(a, f"alone{i}", key="alone", mode=m.BLIND, w=1)
+        else:
+            hand.kill(a)
+            hand.start(a)
+    hand.settle()
+    assert hand.nodes[a].stats["rolled_back"] == 1
+    assert hand.nodes[a].ready

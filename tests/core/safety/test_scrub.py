@@ -1,0 +1,122 @@
+"""Rows that nobody asks for are read now and then, and what has rotted is healed or named."""
+
+from __future__ import annotations
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
+from dynamo.core.safety.scrub import SLICE_MS, SLICE_ROWS
+from tests.support.hand import Hand
+
+QUIET = frozenset((m.Roots, m.Keys))
+
+
+def rot(hand: Hand, name: str, key: str, space: int = OBJECTS) -> bytes:
+    """Flip a bit of a record in place, as a disk would; the good record."""
+    store, skey = hand.stores[name], hand.skey(key)
+    good = store.get(space, skey)
+    store.put(space, skey, good[:-1] + bytes([good[-1] ^ 1]))
+    store.commit()
+    return good
+
+
+def filled(count: int = 40, **config) -> tuple[Hand, list[str]]:
+    hand = Hand(**config)
+    keys = [f"key{i}" for i in range(count)]
+    for key in keys:
+        hand.put(hand.owners(key)[0], f"v-{key}", key=key, put_id=key, ms=3)
+    return hand, keys
+
+
+def test_rot_that_nobody_reads_is_found_within_a_pass_and_healed():
+    hand, keys = filled(scrub_ms=400)
+    good = {key: rot(hand, "n2", key) for key in keys[:3]}
+    hand.run(900)
+    hand.settle()
+    stats = hand.nodes["n2"].stats
+    assert (stats["rot_scrubbed"], stats["records_corrupt"]) == (3, 3)
+    assert {key: hand.record("n2", key) for key in good} == good
+    assert list(hand.stores["n2"].scan(QUARANTINE)) == []
+    assert hand.nodes["n2"].replica.missing == {}
+
+
+def test_a_pass_takes_as_long_as_it_is_meant_to():
+    hand, keys = filled(3 * SLICE_ROWS, scrub_ms=3_000)
+    scrub = hand.nodes["n1"].scrub
+    began = scrub.stats["rows_scrubbed"]
+    passes = scrub.report()["passes"]
+    hand.run(1_500)
+    read = scrub.stats["rows_scrubbed"] - began
+    assert len(keys) * 0.2 <= read <= len(keys) * 0.9
+    hand.run(3_000)
+    assert scrub.report()["passes"] - passes in (1, 2)
+
+
+def test_hurry_reads_what_is_there_at_once_and_pause_reads_nothing():
+    hand, keys = filled()
+    scrub = hand.nodes["n3"].scrub
+    rot(hand, "n3", keys[7])
+    hand.run(500)
+    assert scrub.stats["rot_scrubbed"] == 0, "a pass takes a week"
+    scrub.hurry()
+    scrub.paused = True
+    hand.run(200)
+    assert scrub.hurried
+    scrub.paused = False
+    hand.nodes["n3"].exchange.stir()  # as the message does with which people ask for it
+    hand.run(6 * SLICE_MS)
+    assert not scrub.hurried
+    assert scrub.stats["rot_scrubbed"] == 1
+
+
+def test_a_pass_goes_on_where_it_was_when_the_node_ended():
+    hand, keys = filled(3 * SLICE_ROWS)
+    scrub = hand.nodes["n1"].scrub
+    scrub.hurry()
+    hand.run(2 * SLICE_MS)
+    assert scrub.hurried
+    read = scrub.stats["rows_scrubbed"]
+    hand.kill("n1")
+    scrub = hand.start("n1").scrub
+    while not scrub.report()["passes"]:
+        scrub.hurry()
+        hand.run(SLICE_MS)
+    assert scrub.stats["rows_scrubbed"] <= len(keys) - read + SLICE_ROWS
+
+
+def test_rotten_hints_are_found_too():
+    hand = Hand(nodes=4, scrub_ms=300)
+    owners = hand.owners()
+    (spare,) = [name for name in hand.names if name not in owners]
+    hand.kill(owners[2])
+    hand.run(400)
+    hand.put(owners[0], "v")
+    assert hand.hints(spare) == 1
+    rot(hand, spare, "k", HINTS)
+    hand.run(400)
+    assert hand.nodes[spare].stats["hints_corrupt"] == 1
+    hand.start(owners[2])
+    hand.settle()
+    assert hand.values(owners[2]) == ["v"]
+
+
+def test_a_key_whose_copies_are_all_damaged_is_unknown_and_never_absent():
+    """I14: with nobody left who could heal it, a reader hears no "there is nothing"."""
+    hand, keys = filled(5)
+    key = keys[0]
+    for name in hand.owners(key):
+        rot(hand, name, key)
+        hand.nodes[name].scrub.read_all()
+    hand.settle(1_500)
+    assert all(node.ready for node in hand.nodes.values())
+    answer = hand.get(hand.owners(key)[1], key=key, timeout_ms=300, ms=320)
+    assert isinstance(answer, m.Failed)
+    assert hand.read(hand.owners(keys[1])[0], key=keys[1]) == [f"v-{keys[1]}"]
+    for name in hand.owners(key):
+        assert list(hand.nodes[name].replica.missing) == [hand.skey(key)]
+        hand.kill(name)
+        assert list(hand.start(name).replica.missing) == [hand.skey(key)], "it is still known later"
+    hand.run(20)
+    assert isinstance(hand.put(hand.owners(key)[0], "anew", key=key, mode=m.BLIND), m.PutOk)
+    hand.settle()
+    assert hand.read(hand.owners(key)[2], key=key) == ["anew"]
+    assert not any(node.replica.missing for node in hand.nodes.values())

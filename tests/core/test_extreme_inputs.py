@@ -1,0 +1,98 @@
+"""Values at the end of their range are served or refused, and never crash a node."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.access import change_key
+from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.verbs import Refusal
+from dynamo.core.values import convergent
+from tests.support.hand import Hand
+
+
+def test_a_value_that_expires_at_the_end_of_time_ends_no_node():
+    hand = Hand()
+    a, *_ = hand.owners()
+    for ttl_ms in (1 << 62, 1 << 63, (1 << 64) - 1):
+        answer = hand.put(a, "v", key=str(ttl_ms), ttl_ms=ttl_ms)
+        assert answer is not None
+        assert isinstance(answer, (m.PutOk, m.Failed))
+    hand.run(100)
+
+
+def test_a_register_from_the_end_of_time_ends_no_node():
+    hand = Hand()
+    a, *_ = hand.owners()
+    state = convergent.State(convergent.REGISTER)
+    state = convergent.apply(state, [[[], convergent.WRITE, b"x"]], b"A" * 12, 1, (1 << 64) - 1, {})
+    payload = convergent.encode(state)
+    hand._req += 1
+    message = m.Put(
+        hand._req,
+        1000,
+        hand.full(),
+        1,
+        0,
+        m.BLIND,
+        b"",
+        b"i" * 16,
+        0,
+        0,
+        0,
+        m.SLOPPY,
+        0,
+        payload,
+    )
+    hand._ask(a, message, 12)
+    answer = hand.update(a, convergent.REGISTER, [[], convergent.WRITE, b"y"], put_id="u")
+    assert answer is not None
+    assert isinstance(answer, (m.PutOk, m.Failed))
+
+
+def deep(levels: int) -> list:
+    found: list = []
+    for _ in range(levels):
+        found = [found]
+    return found
+
+
+def test_an_operation_nested_as_deeply_as_can_be_decoded_is_refused():
+    hand = Hand()
+    a, *_ = hand.owners()
+    for levels in (*range(5, 1_200, 60), *range(900, 1_010)):
+        hand._req += 1
+        payload = (
+            msgspec.msgpack.encode([1, [[[], deep(levels)]]])
+            if levels < 900
+            else (b"\x92\x01\x91\x92\x90" + b"\x91" * levels + b"\x90")
+        )
+        put = m.Put(
+            hand._req, 1000, hand.full(), 1, 0, m.CAUSAL, b"", b"i" * 16, 0, 0, 0,
+            m.SLOPPY | m.UPDATE, 0, payload,
+        )  # fmt: skip
+        hand._ask(a, put, 2)
+    assert isinstance(hand.put(a, "v"), m.PutOk)
+
+
+def test_an_attempt_beyond_all_numbers_is_refused_before_it_is_passed_on():
+    hand = Hand(nodes=4)
+    other = next(name for name in hand.names if name not in hand.owners())
+    hand.lose = lambda src, dst, message: isinstance(message, m.Forward)
+    answer = hand.put(other, "v", attempt=(1 << 64) - 1, ms=600)
+    assert answer is not None
+    assert answer.code == m.INVALID
+
+
+def test_the_key_after_the_last_one_is_refused(monkeypatch):
+    monkeypatch.setattr("dynamo.core.cluster.access.NODES_MAX", 2)
+    monkeypatch.setattr("dynamo.core.cluster.cluster_state.NODES_MAX", 2)
+    hand = Hand()
+    cluster = hand.nodes["n1"].cluster
+    for name in ("one", "two"):
+        cluster.take(f"k/{name}", Key(1, (name.ljust(40, "x"),), (("admin", "", ""),)))
+    body = {"name": "three", "do": "new", "public": "3" * 40, "allow": [["read", "", ""]]}
+    with pytest.raises(Refusal, match="no more fit"):
+        change_key(cluster, body)

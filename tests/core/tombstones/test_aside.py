@@ -1,0 +1,262 @@
+"""What nodes keep for people: counted, shown, offered to the ring or forgotten.
+
+The commands run against real nodes in hand, which stand where `Admin` asks.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from base64 import b64encode
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import pytest
+
+from dynamo.cli.bulk.records import record_of
+from dynamo.cli.common import exits
+from dynamo.cli.main import main
+from dynamo.client.encoding.codec import AUTO
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import ASIDE, META
+from dynamo.core.cluster import ring
+from dynamo.core.rows.kept import keep
+from dynamo.core.values.records import HintRow, seal_record
+from dynamo.server.config import Address
+from tests.support.hand import Hand
+from tests.support.removed_node import NEW, Parted, away
+from tests.support.tombstones import delete, ring_in_hand
+from tests.support.troubled_ring import TWIN, Troubled, run_twice
+
+Out = pytest.CaptureFixture[str]
+PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
+
+
+class Desk:
+    """Asks the nodes of a hand, as `Admin` does over sockets."""
+
+    def __init__(self, hand: Hand) -> None:
+        self.hand = hand
+
+    def _ask(self, address: Address, kind: type[m.Message], *rest: Any) -> m.Message | None:
+        hand = self.hand
+        name = f"n{address.port - 7000}"
+        if name not in hand.nodes:
+            return None
+        hand._req += 1
+        return hand._ask(name, kind(hand._req, 1_000, *rest), 3)
+
+    def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, m.Message]:
+        found = {name: self._ask(address, m.Ring, 0) for name, address in nodes.items()}
+        return {name: answer for name, answer in found.items() if answer}
+
+    def status(
+        self, nodes: Mapping[str, Address], what: str, timeout: float
+    ) -> dict[str, dict[str, Any]]:
+        found = {name: self._ask(address, m.Status, what) for name, address in nodes.items()}
+        return {name: json.loads(answer.body) for name, answer in found.items() if answer}
+
+    def change(
+        self, address: Address, verb: str, body: Mapping[str, Any], timeout: float
+    ) -> tuple[bool, dict[str, Any]] | None:
+        answer = self._ask(address, m.Change, verb, json.dumps(body).encode())
+        return (bool(answer.done), json.loads(answer.body)) if answer else None
+
+
+class Named(Parted):
+    def member(self, name: str) -> ring.Member:
+        return ring.Member(name, "127.0.0.1", 7000 + int(name[1:]), 8000 + int(name[1:]))
+
+
+def sat_at(monkeypatch: pytest.MonkeyPatch, desk: Any) -> None:
+    monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: desk)
+    monkeypatch.delenv("DYNAMO_URL", raising=False)
+    monkeypatch.setenv("COLUMNS", "80")
+
+
+def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
+    capsys.readouterr()
+    assert main(list(argv)) == code
+    out, err = capsys.readouterr()
+    return " ".join((out + err).split())
+
+
+@pytest.fixture
+def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
+    """n4 and n5 were removed, and are back with a put that was deleted on the other side."""
+    hand = Named("n4", "n5", partitions=1)
+    hand.part()
+    for key in ("a", "b"):
+        hand.write(key, PAYLOAD.decode(), via="n5")
+        hand.write(key, PAYLOAD.decode())
+    hand.remove(force=True)
+    for key in ("a", "b"):
+        hand.end(key)
+    hand.collect()
+    hand.reunite()
+    sat_at(monkeypatch, Desk(hand))
+    return hand
+
+
+# --- what people see ------------------------------------------------------------------------------
+
+
+def test_members_tell_of_removed_nodes_that_keep_something(hand: Named, capsys: Out) -> None:
+    for name in ("n4", "n5"):
+        what = f"{name} has set aside 2 keys that may have been deleted"
+        assert what in said(capsys, "status")
+        assert what in said(capsys, "health", code=exits.UNHEALTHY)
+        found = said(capsys, "doctor", code=exits.UNHEALTHY)
+        assert what in found
+        assert f"dynamo aside --node {name} --offer" in found
+
+
+def test_the_lines_are_those_of_an_export_and_each_key_has_one(hand: Named, capsys: Out) -> None:
+    capsys.readouterr()
+    assert main(["aside"]) == exits.OK
+    out, err = capsys.readouterr()
+    records = [record_of(line.encode(), b"") for line in out.splitlines()]
+    assert sorted(record.full for record in records) == [hand.full("a"), hand.full("b")]
+    assert [record.payloads for record in records] == [[PAYLOAD]] * 2
+    assert "2 keys." in err
+
+
+def test_what_is_offered_is_in_the_ring_and_nobody_speaks_of_it_any_more(
+    hand: Named, capsys: Out
+) -> None:
+    assert "What n4 kept of 2 keys is on its way to the ring." in said(capsys, "aside", "--offer")
+    hand.run(6_000)
+    assert [hand.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
+    assert "set aside" not in said(capsys, "status")
+    said(capsys, "aside", code=exits.ABSENT)
+
+
+def test_what_is_forgotten_is_gone_and_stays_so(hand: Named, capsys: Out) -> None:
+    assert "What n5 kept of 2 keys is erased." in said(capsys, "aside", "--forget", "--node", "n5")
+    assert "n4 has set aside 2 keys" in said(capsys, "status")
+    assert "n4 kept of 2 keys is erased" in said(capsys, "aside", "--forget")
+    for name in ("n4", "n5"):
+        hand.kill(name)
+        hand.start(name)
+    hand.run(6_000)
+    assert "set aside" not in said(capsys, "status")
+    assert [hand.read("n1", key) for key in ("a", "b")] == [[], []]
+    said(capsys, "aside", "--offer", code=exits.ABSENT)
+    said(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
+
+
+def test_a_removed_node_answers_for_itself_when_the_members_have_not_heard_of_it(
+    hand: Named, capsys: Out
+) -> None:
+    for name in hand.rest:
+        hand.nodes[name].deletions._kept.clear()
+    found = said(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
+    assert found.count('"siblings":[7]') == 2
+
+
+def test_a_second_process_tells_what_only_it_took_and_decides_nothing(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    class Twins(Troubled):
+        def status(self, nodes: Any, what: str, timeout: float) -> dict[str, dict[str, Any]]:
+            if not what.startswith("aside"):
+                return super().status(nodes, what, timeout)
+            row: dict[str, Any] = {"key": ring.full_key(b"b", b"k").hex(), "deleted": False}
+            row["values"] = [[b64encode(PAYLOAD).decode(), 0]]
+            return {name: {"rows": [row], "next": ""} for name in nodes}
+
+    twins = Twins()
+    sat_at(monkeypatch, twins)
+    monkeypatch.setattr(sys, "stdin", io.StringIO(""))
+    run_twice(twins, 1)
+    assert '"key":"k","siblings":[7]' in said(capsys, "aside", "--url", f"dynamo://{TWIN}")
+    assert "can only tell" in said(capsys, "aside", "--forget", code=exits.ABSENT)
+    assert not twins.done
+
+
+# --- old disks ------------------------------------------------------------------------------------
+
+
+def test_of_an_old_disk_only_what_the_ring_lacks_is_left_to_people() -> None:
+    hand = ring_in_hand(partitions=1)
+    first, second, _ = hand.owners()
+    for key in ("stays", "goes"):
+        hand.put(first, "v", key=key)
+    delete(hand, "goes")
+    hand.put(first, "v", key="ends")
+    hand.run(50)
+    snapshot = hand.stores[second].snapshot()
+    delete(hand, "ends")
+    hand.run(2_500)
+    hand.kill(second)
+    hand.stores[second].restore(snapshot)
+    hand.start(second)
+    hand.run(100)
+    hand.settle(6_000)
+    aside = hand.nodes[second].aside
+    assert [bytes.fromhex(row["key"])[8:] for row in aside.page("")["rows"]] == [b"ends"]
+    assert aside.kept == 1
+    assert hand.read(second, "stays") == ["v"]
+
+
+def test_the_only_owner_keeps_its_copy_though_its_disk_has_lost_the_latest_mark() -> None:
+    hand = ring_in_hand(1, partitions=1)
+    hand.put("n1", "v", key="stays")
+    hand.put("n1", "v")
+    delete(hand)
+    hand.run(2_500)
+    assert hand.nodes["n1"].stats["rows_collected"] == 1
+    hand.kill("n1")
+    for key, _ in list(hand.stores["n1"].scan(META, b"swept/", b"swept0")):
+        hand.stores["n1"].delete(META, key)
+    hand.stores["n1"].commit()
+    hand.start("n1")
+    hand.run(2_500)
+    assert hand.read("n1", "stays") == ["v"]
+    assert hand.nodes["n1"].aside.page("")["rows"] == []
+
+
+def test_a_hint_that_a_store_of_before_has_set_aside_is_listed_too() -> None:
+    hand = ring_in_hand()
+    store = hand.stores["n1"]
+    hand.put(hand.owners()[0], "v")
+    obj = hand.record(hand.owners()[0])[8:]
+    skey = ring.storage_key(hand.full("other"), hand.config.partitions)
+    hint = seal_record(skey, msgspec.msgpack.encode(HintRow(["n2"], 1, obj)))
+    store.put(ASIDE, skey, hint)
+    store.commit()
+    hand.kill("n1")
+    hand.start("n1")
+    hand.run(200)
+    (row,) = hand.nodes["n1"].aside.page("")["rows"]
+    assert row["key"] == hand.full("other").hex()
+    assert not keep(store, skey, seal_record(skey, obj)), "one key, one row"
+
+
+def test_a_page_that_cannot_be_is_refused_and_many_keys_take_several_questions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dynamo.core.tombstones.aside.PAGE_ROWS", 5)
+    monkeypatch.setattr("dynamo.core.tombstones.aside.LET_GO", 7)
+    hand = away(("n5",), 1, partitions=1)
+    for name in hand.rest:
+        hand.nodes[name].deletions.forget(0)
+    hand.reunite()
+    aside = hand.nodes["n5"].aside
+    assert "error" in aside.page("no hex")
+    found, after = [], ""
+    while True:
+        page = aside.page(after)
+        assert len(page["rows"]) <= 5
+        found += page["rows"]
+        if not (after := page["next"]):
+            break
+    assert len(found) == aside.kept >= len(NEW)
+    asked = 1
+    while aside.change({"do": "offer"})["more"]:
+        asked += 1
+    assert asked == -(-len(found) // 7)
+    hand.run(8_000)
+    assert all(hand.read("n1", key) == ["new"] for key in NEW)

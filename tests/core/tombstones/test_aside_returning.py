@@ -1,0 +1,323 @@
+"""A removed node comes back: what only it has taken goes home, what was deleted stays deleted.
+
+Each node that is cut off here goes on taking writes. It is removed, deleted keys are erased by the
+others meanwhile, and the network heals.
+"""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import ERASED, OBJECTS
+from dynamo.core.tombstones.deletions import KEYS
+from tests.support.removed_node import NEW, OLD, Parted, away
+
+pytestmark = pytest.mark.thorough
+
+
+def check_home(hand: Parted) -> None:
+    via = hand.rest[-1]
+    assert [key for key in OLD if hand.read(via, key)] == [], "deleted is deleted"
+    assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], "acknowledged"
+
+
+# --- what comes home ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("cut", "w"), [(("n5",), 1), (("n4", "n5"), 0)])
+def test_all_that_a_removed_node_has_taken_comes_home(cut: tuple[str, ...], w: int):
+    hand = away(cut, w)
+    hand.reunite()
+    check_home(hand)
+    for name in cut:
+        assert hand.listed(name) == []
+        assert list(hand.stores[name].scan(OBJECTS)) == [], "the owners have it all"
+
+
+def test_owners_that_have_lost_what_was_erased_bring_nothing_back():
+    hand = away(("n5",), 1)
+    for name in hand.rest:
+        hand.stores[name].damage(ERASED, b"", None)
+        hand.stores[name].compact()
+    hand.reunite()
+    via = hand.rest[-1]
+    assert [key for key in OLD if hand.read(via, key)] == [], "deleted is deleted"
+    home = [key for key in NEW if hand.read(via, key) == ["new"]]
+    assert {*home, *hand.listed("n5")} >= {*NEW}, "nothing is lost"
+    assert hand.listed("n5"), "nobody can tell any more"
+
+
+def test_both_sides_may_have_been_restarted_meanwhile():
+    hand = away(("n5",), 1)
+    for name in ("n5", "n1", "n3"):
+        hand.kill(name)
+        hand.start(name)
+        hand.run(600)
+    hand.reunite()
+    check_home(hand)
+
+
+def test_a_restart_in_the_middle_begins_anew():
+    hand = away(("n5",), 1, exchange_rows=2)
+    hand.heal()
+    while not hand.nodes["n5"].marks.missed:
+        hand.run(1)
+    for _ in range(5):
+        hand.run(7)
+        hand.kill("n5")
+        hand.start("n5")
+    hand.reunite()
+    check_home(hand)
+
+
+def test_answers_that_are_lost_or_come_twice_change_nothing():
+    hand = away(("n5",), 1, exchange_rows=4)
+    rng = random.Random(1)
+    hand.lose = lambda src, dst, message: isinstance(message, m.DeletedAre) and rng.random() < 0.3
+    for _ in range(9_000):
+        hand.flying += [entry for entry in hand.flying if isinstance(entry[2], m.DeletedAre)]
+        hand.run(1)
+    hand.reunite()
+    check_home(hand)
+
+
+def test_a_key_that_was_written_anew_over_its_delete_comes_home():
+    hand = Parted("n5")
+    key = hand.key_of("n5")
+    hand.write(key, "first")
+    hand.end(key)
+    hand.part()
+    seen = hand.get("n5", key, r=1)
+    hand.write(key, "again", via="n5", w=1, mode=m.CAUSAL, context=seen.context)
+    hand.remove()
+    hand.collect()
+    hand.reunite()
+    assert hand.read("n1", key) == ["again"]
+
+
+# --- what stays deleted ---------------------------------------------------------------------------
+
+
+def test_a_delete_that_knew_the_write_holds_though_its_client_came_from_the_other_side():
+    hand = Parted("n5")
+    hand.part()
+    hand.write("k", "v", via="n5", w=1)
+    seen = hand.get("n5", "k", r=1)
+    hand.remove()
+    hand.end("k", context=seen.context)
+    hand.collect()
+    hand.reunite()
+    assert hand.read("n1") == []
+    assert hand.listed("n5") == [], "nothing is left to be decided"
+
+
+@pytest.mark.parametrize("erased", [True, False])
+def test_a_put_that_was_sent_to_both_sides_and_deleted_on_one_is_for_people(erased: bool):
+    hand = Parted("n5")
+    hand.part()
+    hand.write("k", "v", via="n5", w=1)
+    hand.write("k", "v")
+    hand.write("other", "v")
+    hand.remove()
+    hand.end("other")
+    hand.collect()
+    hand.end("k")
+    hand.run(4_000 if erased else 10)
+    hand.reunite()
+    assert hand.read("n1") == []
+    assert hand.listed("n5") == ["k"]
+
+
+def test_a_tombstone_that_is_erased_while_the_rows_are_on_their_way_has_deleted_them():
+    hand = Parted("n5", partitions=1, exchange_rows=1)
+    for key in OLD[:6]:
+        hand.write(key, "old")
+    hand.part()
+    hand.write("k", "new", via="n5", w=1)
+    hand.remove()
+    hand.write("first", "v")
+    hand.end("first")
+    hand.collect()
+    for key in OLD[:6]:
+        hand.end(key)
+    hand.hold = lambda src, dst, message: src == "n5" and isinstance(message, m.Offer)
+    hand.heal()
+    hand.run(4_500)
+    hand.release()
+    hand.reunite()
+    assert [key for key in OLD[:6] if hand.read("n1", key)] == []
+    assert hand.read("n1") == ["new"]
+
+
+def test_a_page_that_was_looked_at_is_looked_at_again_if_more_was_collected(monkeypatch):
+    hand = Parted("n5", partitions=1, exchange_rows=1)
+    hand.part()
+    for key in NEW[:6]:
+        hand.write(key, "new", via="n5", w=1)
+    seen = {key: hand.get("n5", key, r=1).context for key in NEW[:6]}
+    hand.remove()
+    hand.write("other", "v")
+    hand.end("other")
+    hand.collect()
+    monkeypatch.setattr("dynamo.core.tombstones.returning.PAUSE_MS", 5_000)
+    hand.heal()
+    returning = hand.nodes["n5"].returning
+    while returning._at[0] < 0 or returning._page:
+        hand.run(1)
+    monkeypatch.undo()
+    for key in NEW[:6]:
+        hand.end(key, context=seen[key])
+    hand.run(3_500)
+    hand.nodes["n5"].marks.hear(0, hand.nodes["n1"].cluster.collected["0"].number)
+    hand.reunite()
+    assert [key for key in NEW[:6] if hand.read("n1", key)] == []
+
+
+def test_an_old_disk_of_a_removed_node_has_missed_more_than_its_removal():
+    """What was collected before it was removed, the others did not write down."""
+    hand = Parted("n5", partitions=1)
+    hand.write("k", "v")
+    hand.run(50)
+    snapshot = hand.stores["n5"].snapshot()
+    hand.end("k")
+    hand.collect()
+    hand.part()
+    hand.remove()
+    hand.kill("n5")
+    hand.stores["n5"].restore(snapshot)
+    hand.start("n5")
+    hand.write("other", "v")
+    hand.end("other")
+    hand.run(3_500)
+    hand.reunite()
+    assert hand.read("n1") == []
+
+
+def test_where_no_owner_was_there_all_the_time_nothing_unknown_comes_back():
+    hand = away(("n5",), 1, partitions=1)
+    for name in hand.rest:
+        for arc in range(hand.config.partitions):
+            hand.nodes[name].deletions.forget(arc)
+    hand.reunite()
+    assert [key for key in OLD if hand.read("n1", key)] == []
+    assert {*hand.listed("n5")} >= {*NEW}
+
+
+def test_an_owner_that_would_have_to_remember_too_much_cannot_tell_any_more(monkeypatch):
+    monkeypatch.setattr("dynamo.core.tombstones.deletions.KEYS_MAX", 0)
+    monkeypatch.setattr("dynamo.core.tombstones.deletions.ARC_KEYS_MIN", len(OLD) - 1)
+    hand = away(("n5",), 1, partitions=1)
+    for name in hand.rest:
+        assert not list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))
+    hand.reunite()
+    assert [key for key in OLD if hand.read("n1", key)] == []
+    assert {*hand.listed("n5")} >= {*NEW}
+
+
+def test_nothing_is_written_down_for_nodes_that_cannot_return():
+    hand = Parted("n5")
+    for key in OLD:
+        hand.write(key, "old")
+    hand.part()
+    hand.remove(discard=True)
+    for key in OLD:
+        hand.end(key)
+    hand.collect()
+    for name in hand.rest:
+        assert not list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))
+        assert not list(hand.stores[name].scan(ERASED, b"removed/", b"removed0"))
+
+
+def test_a_key_that_is_deleted_again_and_again_takes_one_row(monkeypatch):
+    """What its clocks knew is forgotten beyond a bound, and then nobody is sure of anything."""
+    monkeypatch.setattr("dynamo.core.tombstones.deletions.ACTORS_MAX", 2)
+    hand = Parted("n5", partitions=1)
+    hand.part()
+    hand.write("k", "new", via="n5", w=1)
+    hand.remove()
+    for number in range(4):
+        hand.write("k", f"v{number}")
+        hand.end("k")
+        hand.run(2_500)
+    for name in hand.rest:
+        assert len(list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))) <= 2
+    hand.reunite()
+    assert hand.read("n1") == []
+    assert hand.listed("n5") == ["k"]
+
+
+# --- any order of things --------------------------------------------------------------------------
+
+
+class Model:
+    """What clients did to some keys, and which values were replaced or deleted by whom."""
+
+    def __init__(self, hand: Parted, rng: random.Random) -> None:
+        self.hand = hand
+        self.rng = rng
+        self.acked: dict[str, str] = {}  # value -> key
+        self.deleted: set[str] = set()
+        self.replaced: set[str] = set()
+        self.doubtful: set[str] = set()  # nobody has said whether what replaced it was stored
+        self.contexts: dict[str, list[tuple[bytes, list[str]]]] = {}
+        self.count = 0
+
+    def act(self, via: str) -> None:
+        """Write or delete a key over what was read now, or by a client that was elsewhere."""
+        hand, rng = self.hand, self.rng
+        key = f"k{rng.randrange(8)}"
+        seen = self.contexts.setdefault(key, [(b"", [])])
+        answer = hand.get(via, key, r=1, ms=6)
+        if answer and isinstance(answer, m.GetOk):
+            seen.append((answer.context, [value[1].decode() for value in answer.values]))
+        context, values = rng.choice(seen) if rng.random() < 0.3 else seen[-1]
+        self.count += 1
+        value = f"v{self.count}"
+        how = {"key": key, "mode": m.CAUSAL, "context": context, "w": 1, "ms": 6}
+        deletes = rng.random() < 0.5
+        answer = hand.delete(via, value, **how) if deletes else hand.put(via, value, **how)
+        if answer and isinstance(answer, m.PutOk):
+            (self.deleted if deletes else self.replaced).update(values)
+            if not deletes:
+                self.acked[value] = key
+        else:
+            self.doubtful.update(values)
+
+    def check(self) -> None:
+        hand = self.hand
+        shown = {value: key for key in self.contexts for value in hand.read(hand.rest[0], key)}
+        aside = {key for name in hand.cut for key in hand.listed(name)}
+        assert not self.deleted & shown.keys()
+        again = [value for value in self.replaced & shown.keys() if shown[value] not in aside]
+        assert not again, "and what has replaced it is not with people"
+        over = {*shown, *self.deleted, *self.replaced, *self.doubtful}
+        lost = [v for v, key in self.acked.items() if v not in over and key not in aside]
+        assert not lost, "in the ring, or with people"
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_nothing_deleted_comes_back_and_nothing_else_is_lost(seed: int):
+    rng = random.Random(seed)
+    cut = rng.choice((("n5",), ("n4", "n5")))
+    hand = Parted(*cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000)))
+    model = Model(hand, rng)
+    for _ in range(10):
+        model.act(rng.choice(hand.names))
+    hand.run(rng.choice((0, 3_000)))
+    hand.part()
+    for _ in range(20):
+        model.act(rng.choice(hand.names))
+    hand.remove(force=True)
+    for _ in range(25):
+        model.act(rng.choice(hand.names))
+        hand.run(rng.choice((0, 0, 900)))
+    hand.run(rng.choice((0, 1_000, 3_500)))
+    hand.heal()
+    for _ in range(6):
+        model.act(rng.choice(hand.rest))
+        hand.run(rng.choice((1, 30, 900)))
+    hand.reunite()
+    model.check()

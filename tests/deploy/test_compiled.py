@@ -1,0 +1,127 @@
+"""The compiled build: it can be made, it serves, and the simulator runs the sources beside it."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from dynamo.sim import run
+from tests.support import ROOT
+
+BUILDER = ROOT / "dynamo" / "deploy" / "builder.py"
+
+SERVES = """
+import json, subprocess, sys, dynamo
+with dynamo.local(nodes=3, durability="memory") as ring, ring.client() as kv:
+    kv["user:42"] = {"visits": 1}
+    told = subprocess.run(
+        [sys.executable, "-m", "dynamo", "status", "--json", "--url", ring.url],
+        capture_output=True, text=True,
+    ).stdout
+    print(json.dumps([kv["user:42"], [node["build"] for node in json.loads(told)["nodes"]]]))
+"""
+
+
+def compiled_modules() -> set[str]:
+    found = subprocess.run(
+        [sys.executable, "-c", "import builder; print(*builder.compiled_files())"],
+        cwd=BUILDER.parent, capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    return set(found.stdout.split())
+
+
+def classes(path: Path) -> list[ast.ClassDef]:
+    found = ast.walk(ast.parse(path.read_text("utf-8")))
+    return [node for node in found if isinstance(node, ast.ClassDef)]
+
+
+def test_what_is_to_be_compiled_is_there() -> None:
+    assert [name for name in sorted(compiled_modules()) if not (ROOT / name).is_file()] == []
+
+
+def test_no_class_outside_inherits_from_a_compiled_one() -> None:
+    """mypyc refuses that, and only when the module is imported. The simulator runs the sources."""
+    files = {ROOT / name for name in compiled_modules()}
+    compiled = {made.name for path in files for made in classes(path)}
+    heirs = [
+        f"{path.relative_to(ROOT)}: {made.name}({ast.unparse(base)})"
+        for path in sorted((ROOT / "dynamo").rglob("*.py"))
+        if path not in files and path.relative_to(ROOT).parts[1] not in ("sim", "testing")
+        for made in classes(path)
+        for base in made.bases
+        if ast.unparse(base).rpartition(".")[2] in compiled
+    ]
+    assert heirs == []
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the compiled package, built as fast as it can be."""
+    header = Path(sysconfig.get_path("include")) / "Python.h"
+    if shutil.which("cc") is None or not header.exists():
+        pytest.skip("no C compiler, or no headers of Python")
+    work = tmp_path_factory.mktemp("compiled")
+    shutil.copytree(
+        ROOT / "dynamo", work / "dynamo", ignore=shutil.ignore_patterns("__pycache__", "*.so")
+    )
+    for name in ("pyproject.toml", "setup.cfg", "README.md"):
+        shutil.copy(ROOT / name, work)
+    command = "-m pip wheel --no-build-isolation --no-deps -w wheels ."
+    made = subprocess.run(
+        [sys.executable, *command.split()],
+        cwd=work, env=os.environ | {"DYNAMO_COMPILED": "1", "CFLAGS": "-O0"},
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+    )  # fmt: skip
+    assert made.returncode == 0, made.stdout[-5_000:]
+    (wheel,) = (work / "wheels").iterdir()
+    with zipfile.ZipFile(wheel) as packed:
+        packed.extractall(work / "site")
+    return work / "site"
+
+
+def python(site: Path, *args: str, **more: str) -> str:
+    """What Python prints where that package is installed; what it complains of, if it fails."""
+    done = subprocess.run(
+        [sys.executable, *args],
+        cwd=site.parent / "wheels", env=os.environ | {"PYTHONPATH": str(site)} | more,
+        capture_output=True, text=True, timeout=100,
+    )  # fmt: skip
+    return done.stdout if done.returncode == 0 else done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+@pytest.mark.timeout(600)
+class TestInstalled:
+    def test_nodes_and_a_client_serve_a_put_and_a_get(self, site: Path) -> None:
+        value, builds = json.loads(python(site, "-c", SERVES))
+        assert value == {"visits": 1}
+        assert len(builds) == 3
+        assert all(build.endswith("-compiled") for build in builds)
+
+    def test_the_simulator_runs_the_sources_and_finds_the_same(self, site: Path) -> None:
+        here = run(7).digest
+        assert python(site, "-c", "from dynamo.sim import run; print(run(7).digest)") == f"{here}\n"
+
+    def test_the_simulator_says_that_it_comes_too_late(self, site: Path) -> None:
+        late = "import dynamo; dynamo.connect; import dynamo.sim"
+        assert "import dynamo.sim before that, or set DYNAMO_COMPILED=0" in python(site, "-c", late)
+        assert python(site, "-c", late, DYNAMO_COMPILED="0") == ""
+
+    def test_the_command_of_the_simulator_runs_the_sources(self, site: Path) -> None:
+        assert "every promise was kept" in python(
+            site, "-m", "dynamo", "sim", "run", "--seeds", "7..7"
+        )
+
+    def test_it_can_be_told_to_run_the_sources(self, site: Path) -> None:
+        assert "-compiled)" in python(site, "-m", "dynamo", "version")
+        assert "-compiled)" not in python(site, "-m", "dynamo", "version", DYNAMO_COMPILED="0")

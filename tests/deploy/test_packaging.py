@@ -1,0 +1,68 @@
+"""What an installation says of itself, and what it can do without the storage engine."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+import tomllib
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from dynamo.server.troubles import REFUSED, exit_code
+from dynamo.storage import StoreUnusable, open_store
+from tests.support import ROOT
+
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+# Of the text at apache.org, as every distribution has it.
+APACHE_2 = "cfc7749b96f63bd31c3c42b5c471bf756814053e847c10f3eb003417bc523d30"
+
+CLIENT = """
+import sys
+sys.modules["rocksdict"] = None  # importing it fails, as where it is not installed
+import dynamo
+with dynamo.connect(sys.argv[1]) as kv:
+    kv["a"] = {"x": 1}
+    kv.counter("hits").increment()
+    print(kv["a"], kv.counter("hits").value)
+from dynamo.cli.main import main
+sys.exit(main(["version", "--url", sys.argv[1]]) or main(["status", "--url", sys.argv[1]]))
+"""
+
+
+def test_the_version_is_stated_in_one_place() -> None:
+    module, _, name = PROJECT["tool"]["setuptools"]["dynamic"]["version"]["attr"].rpartition(".")
+    assert getattr(import_module(module), name) == dynamo.__version__
+    assert "version" not in PROJECT["project"]
+
+
+def test_the_licence_that_the_metadata_names_is_there_word_for_word() -> None:
+    (text,) = (ROOT / name for name in PROJECT["project"]["license-files"])
+    assert PROJECT["project"]["license"] == "Apache-2.0"
+    assert hashlib.sha256(text.read_bytes()).hexdigest() == APACHE_2
+
+
+@pytest.mark.net
+def test_clients_and_commands_need_no_storage_engine() -> None:
+    with dynamo.local(nodes=1, durability="memory") as ring:
+        done = subprocess.run(
+            [sys.executable, "-c", CLIENT, ring.url], capture_output=True, text=True, timeout=60
+        )
+    assert (done.returncode, done.stderr) == (0, "")
+    first, version, *_ = done.stdout.splitlines()
+    assert first == "{'x': 1} 1"
+    assert "no storage" in version
+
+
+def test_a_node_without_the_storage_engine_says_what_to_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "rocksdict", None)
+    for name in ("rocks", "directory"):
+        monkeypatch.delitem(sys.modules, f"dynamo.storage.{name}", raising=False)
+    with pytest.raises(StoreUnusable, match="pip install rocksdict") as caught:
+        open_store(tmp_path, "fsync", "shop", "n1")
+    assert exit_code(caught.value) == REFUSED, "a start is not to be tried again and again"

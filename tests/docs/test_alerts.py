@@ -1,0 +1,125 @@
+"""The alerts of the page of metrics, as Prometheus understands them: each fires when it is meant
+to, and none does while a ring is well. Needs `promtool` (Debian: apt-get install prometheus)."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import DOCS, blocks
+
+yaml = pytest.importorskip("yaml", reason="needs the test extra")
+PROMTOOL = shutil.which("promtool")
+pytestmark = pytest.mark.skipif(
+    PROMTOOL is None, reason="needs promtool: apt-get install prometheus"
+)
+
+RULES = next(
+    block.text
+    for block in blocks((DOCS / "metrics.md").read_text("utf-8"))
+    if block.text.startswith("groups:")
+)
+MINUTES = 100
+NODES = ("n1", "n2", "n3")
+
+# Metric with its further labels -> what each node of a ring that is well tells, minute by minute.
+WELL = {
+    'up{job="dynamo"': "1x100",
+    "dynamo_ready{": "1x100",
+    'dynamo_peers{state="up"': "2x100",
+    'dynamo_peers{state="down"': "0x100",
+    "dynamo_late_seconds{": "0.001x100",
+    'dynamo_probe_round_trip_seconds{peer="n4"': "0.001x100",
+    'dynamo_probes_lost_ratio{peer="n4"': "0x100",
+    "dynamo_clock_ahead_seconds{": "0.01x100",
+    'dynamo_requests_total{kind="get",outcome="ok"': "0+6000x100",
+    'dynamo_requests_total{kind="get",outcome="timed_out"': "0+6x100",
+    'dynamo_request_duration_seconds_bucket{kind="get",le="0.1"': "0+6000x100",
+    'dynamo_request_duration_seconds_bucket{kind="get",le="1"': "0+6000x100",
+    'dynamo_request_duration_seconds_bucket{kind="get",le="+Inf"': "0+6000x100",
+    'dynamo_hint_bytes{home="n4"': "1000000x100",
+    "dynamo_oldest_unverified_arc_age_seconds{": "60x100",
+    "dynamo_damaged_keys{": "0x100",
+    "dynamo_unreadable_ranges_total{": "0x100",
+    "dynamo_oldest_tombstone_age_seconds{": "60x100",
+    'dynamo_transfers{state="moving"': "4x100",
+    'dynamo_transfers{state="waiting"': "2x100",
+    "dynamo_disk_free_bytes{": "5000000000x100",
+    "dynamo_disk_size_bytes{": "9000000000x100",
+    'process_start_time_seconds{job="dynamo"': "1700000000x100",
+    'process_open_fds{job="dynamo"': "100x100",
+    'process_max_fds{job="dynamo"': "1024x100",
+}
+# Alert -> what n1 tells instead.
+ILL = {
+    "DynamoNodeDown": {'up{job="dynamo"': "0x100"},
+    "DynamoNodeNotReady": {"dynamo_ready{": "0x100"},
+    "DynamoSplit": {'dynamo_peers{state="down"': "1x100"},
+    "DynamoNodeStandsStill": {"dynamo_late_seconds{": "0.2x100"},
+    "DynamoLinkIsSlow": {'dynamo_probe_round_trip_seconds{peer="n4"': "0.001x80 0.2x20"},
+    "DynamoLinkLosesMessages": {'dynamo_probes_lost_ratio{peer="n4"': "0.2x100"},
+    "DynamoClockIsOff": {"dynamo_clock_ahead_seconds{": "-3x100"},
+    "DynamoRequestsFail": {'dynamo_requests_total{kind="get",outcome="timed_out"': "0+600x100"},
+    "DynamoSlow": {'dynamo_request_duration_seconds_bucket{kind="get",le="0.1"': "0+5000x100"},
+    "DynamoHintsPileUp": {'dynamo_hint_bytes{home="n4"': "600000000x100"},
+    "DynamoNotCompared": {"dynamo_oldest_unverified_arc_age_seconds{": "4000x100"},
+    "DynamoDamagedKeys": {"dynamo_damaged_keys{": "1x100"},
+    "DynamoDiskLosesRows": {"dynamo_unreadable_ranges_total{": "0x90 1x10"},
+    "DynamoTombstonesStay": {
+        "dynamo_oldest_tombstone_age_seconds{": "90000x100",
+        'dynamo_tombstones_kept_by{blocker="n4"': "1x100",
+    },
+    "DynamoTransfersStandStill": {'dynamo_transfers{state="moving"': "0x100"},
+    "DynamoDiskFull": {"dynamo_disk_free_bytes{": "800000000x100"},
+    "DynamoRestarts": {
+        'process_start_time_seconds{job="dynamo"': "1700000000x70 1700000100+100x30"
+    },
+    "DynamoFewDescriptors": {'process_open_fds{job="dynamo"': "900x100"},
+}
+
+
+def told(instead: dict[str, str]) -> list[dict[str, str]]:
+    """What Prometheus scrapes of a ring in which the first node tells something else."""
+    series = []
+    for node in NODES:
+        values = WELL | (instead if node == NODES[0] else {})
+        for start, shown in values.items():
+            comma = "" if start.endswith("{") else ","
+            series.append({"series": f'{start}{comma}instance="{node}"}}', "values": shown})
+    return series
+
+
+def fired(instead: dict[str, str], expected: list[str], folder: Path) -> str:
+    """What promtool says against that, "" if just these alerts fire."""
+    (folder / "rules.yaml").write_text(RULES, "utf-8")
+    firing = {
+        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": f"{MINUTES - 1}m",
+        "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected],
+    }
+    case = {"interval": "1m", "input_series": told(instead), "promql_expr_test": [firing]}
+    page = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": [case]}
+    (folder / "test.yaml").write_text(yaml.safe_dump(page), "utf-8")
+    assert PROMTOOL is not None
+    done = subprocess.run(
+        [PROMTOOL, "test", "rules", "test.yaml"],
+        cwd=folder, capture_output=True, text=True, check=False, timeout=60,
+    )  # fmt: skip
+    return done.stdout + done.stderr if done.returncode else ""
+
+
+def test_each_alert_has_a_case() -> None:
+    rules = yaml.safe_load(RULES)["groups"][0]["rules"]
+    assert [rule["alert"] for rule in rules] == list(ILL)
+
+
+def test_a_ring_that_is_well_raises_none(tmp_path: Path) -> None:
+    assert fired({}, [], tmp_path) == ""
+
+
+@pytest.mark.parametrize("name", ILL)
+def test_an_alert_fires_alone_when_it_is_meant_to(name: str, tmp_path: Path) -> None:
+    assert fired(ILL[name], [name], tmp_path) == ""

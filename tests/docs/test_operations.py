@@ -1,0 +1,158 @@
+"""The page of metrics and the systemd unit against the node: every metric and every alert."""
+
+from __future__ import annotations
+
+import configparser
+import random
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo.core.node import Node
+from dynamo.embedded.processes import free_ports
+from dynamo.embedded.ring import local
+from dynamo.server import main
+from dynamo.server.exposition import text
+from dynamo.server.figures import NAMED_MAX, Figures
+from dynamo.server.timing import OUTCOMES, Timing
+from dynamo.storage import MemoryStore
+from tests.support.pages import DOCS, ROOT, blocks
+from tests.support.stub_node import write_settings
+
+yaml = pytest.importorskip("yaml", reason="needs the test extra")
+pytest.importorskip("prometheus_client", reason="needs the metrics extra")
+
+PAGE = (DOCS / "metrics.md").read_text("utf-8")
+UNIT = ROOT / "dynamo" / "deploy" / "dynamo@.service"
+METRIC = re.compile(r"\b(?:dynamo|process)_[a-z_]+\b")
+
+
+@pytest.fixture
+def figures(tmp_path: Path) -> Figures:
+    """Of a node that is not run."""
+    settings = write_settings(tmp_path, free_ports(4), False, "")
+    made = Node(
+        settings.config, settings.me, settings.members, settings.cluster, MemoryStore(),
+        random.Random(1),
+    )  # fmt: skip
+    settings.data_dir.mkdir()
+    return Figures(settings, made, Timing(10_000))
+
+
+def exported(figures: Figures) -> dict[str, str]:
+    """Name -> type, as Prometheus sees them."""
+    lines = text(figures.report()["metrics"]).splitlines()
+    return dict(line.split(" ")[2:4] for line in lines if line.startswith("# TYPE "))
+
+
+def test_the_page_has_every_metric_that_a_node_exports_and_no_other(figures: Figures) -> None:
+    listed = re.findall(r"^\| `([a-z_]+)` \|", PAGE, re.MULTILINE)
+    assert len(listed) == len(set(listed))
+    assert sorted(listed) == sorted(exported(figures))
+
+
+def test_names_follow_the_conventions(figures: Figures) -> None:
+    for name, kind in exported(figures).items():
+        assert name.endswith("_total") == (kind == "counter"), name
+
+
+def test_every_alert_is_over_metrics_and_outcomes_that_there_are(figures: Figures) -> None:
+    (rules,) = (
+        yaml.safe_load(block.text)["groups"][0]["rules"]
+        for block in blocks(PAGE)
+        if block.text.startswith("groups:")
+    )
+    names = exported(figures)
+    assert len(rules) > 10
+    for rule in rules:
+        assert set(rule) <= {"alert", "expr", "for", "annotations"}
+        assert set(rule["annotations"]) == {"summary", "action"}
+        used = {name.removesuffix("_bucket") for name in METRIC.findall(rule["expr"])}
+        assert used <= set(names), rule["alert"]
+        assert used or 'up{job="dynamo"}' in rule["expr"]
+        for outcomes in re.findall(r'outcome=~"([^"]+)"', rule["expr"]):
+            assert set(outcomes.split("|")) <= set(OUTCOMES)
+
+
+def test_labels_are_bounded_and_the_rest_is_added_up(figures: Figures) -> None:
+    node = figures._node
+    counts = {f"n{number}": number for number in range(1, 101)}
+    status = node.inspection.status() | {"hints": counts, "hint_bytes": counts}
+    node.inspection.status = lambda: status  # type: ignore[method-assign]
+    families: dict[str, Any] = {name: found for name, *_, found in figures.report()["metrics"]}
+    hints = {labels["home"]: value for labels, value in families["dynamo_hints"]}
+    assert len(hints) == NAMED_MAX + 1
+    assert hints["n100"] == 100
+    assert sum(hints.values()) == sum(counts.values())
+
+
+def test_figures_are_taken_once_a_second_however_many_ask(
+    figures: Figures, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [1_000.0]
+    monkeypatch.setattr("dynamo.server.figures.time.monotonic", lambda: now[0])
+    first = figures.report()
+    now[0] += 0.9
+    assert figures.report() is first
+    now[0] += 0.2
+    assert figures.report() is not first
+
+
+def test_a_node_that_does_not_serve_says_why(figures: Figures) -> None:
+    report = figures.report()  # it has heard of nobody yet
+    assert report["ready"] is False
+    assert report["why"] == "n1 has not heard from another node of its ring yet"
+
+
+# --- systemd --------------------------------------------------------------------------------------
+
+
+def test_the_unit_restarts_what_a_restart_helps() -> None:
+    parser = configparser.ConfigParser(interpolation=None, strict=False)
+    parser.optionxform = str  # type: ignore[assignment, method-assign]
+    parser.read_string(UNIT.read_text("utf-8"))
+    service = parser["Service"]
+    assert service["Restart"] == "on-failure"
+    assert service["RestartPreventExitStatus"] == str(main.REFUSED)
+    assert (main.STOPPED, main.FAILED) == (0, 1)
+    assert "node start -c" in service["ExecStart"]
+
+
+def test_the_unit_comes_with_the_package() -> None:
+    data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
+    given = [
+        path
+        for pattern in data["package-data"]["dynamo"]
+        for path in (ROOT / "dynamo").glob(pattern)
+    ]
+    assert UNIT in given
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    unit = tmp_path / "dynamo@.service"
+    # The program must exist, and here it is not where the page puts it.
+    unit.write_text(UNIT.read_text().replace("/opt/dynamo/bin/dynamo", sys.executable))
+    command = ["systemd-analyze", "verify", "--man=no", str(tmp_path / "dynamo@n1.service")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, str(unit) in done.stderr) == (0, False), done.stderr
+
+
+@pytest.mark.net
+def test_systemd_is_told_when_a_node_serves_and_when_it_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(tmp_path / "notify"))
+        manager.settimeout(10)
+        monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+        with local(nodes=1, durability="memory"):
+            assert manager.recv(100) == b"READY=1"
+        assert manager.recv(100) == b"STOPPING=1"

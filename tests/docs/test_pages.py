@@ -1,0 +1,150 @@
+"""The manual runs as it stands: of each page the Python blocks, and the commands, in order."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from code import InteractiveConsole
+from pathlib import Path
+
+import pytest
+
+from dynamo.cli.main import main
+from tests.support import reference
+from tests.support.pages import DOCS, PAGES, README, ROOT, blocks, commands, programs, run, type_in
+
+WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
+WITH_COMMANDS = [page for page in PAGES[1:] if commands(page.read_text("utf-8"))]
+LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
+
+
+def name(page: Path) -> str:
+    return str(page.relative_to(DOCS))
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("page", WITH_PROGRAMS, ids=name)
+def test_the_examples_of_a_page_run(
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    text = page.read_text("utf-8")
+    found = run(text, slow=False, name=page.name)
+    for variable, shown in found.items():
+        if variable.startswith("shown"):  # what the page then shows
+            assert f"{shown}\n" in [block.text for block in blocks(text)]
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("page", WITH_COMMANDS, ids=name)
+def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
+    shown = [block for block in commands(page.read_text("utf-8")) if not block.mark]
+    printed = type_in(shown, tmp_path)
+    if page.name == "change-the-ring.md":
+        assert printed.count("DONE: ") == 3, "it grows, it shrinks, it is repaired"
+
+
+class Console(InteractiveConsole):
+    """Takes lines as a person types them, and runs nothing."""
+
+    def runcode(self, code: object) -> None:
+        pass
+
+    def showsyntaxerror(self, *_: object, **__: object) -> None:
+        raise AssertionError("".join(self.buffer)) from sys.exc_info()[1]
+
+
+@pytest.mark.parametrize("page", [README, DOCS / "tutorial.md"], ids=lambda page: page.stem)
+def test_what_is_to_be_typed_can_be_typed(page: Path) -> None:
+    """A blank line ends a block there, and a block ends with nothing else."""
+    console = Console()
+    for block in programs(page.read_text("utf-8"), slow=False):
+        waits = [console.push(line) for line in block.text.splitlines()]
+        assert not (waits[-1] and console.push(""))
+
+
+def anchors(page: Path) -> set[str]:
+    """Of the headings, as GitHub makes them."""
+    lines = page.read_text("utf-8").splitlines()
+    headings = [line.lstrip("#").strip().lower() for line in lines if re.match("#+ ", line)]
+    return {re.sub(r"[^\w\- ]", "", heading).replace(" ", "-") for heading in headings}
+
+
+def test_links_lead_somewhere_and_every_page_is_reached_from_readme() -> None:
+    reached, waiting = {README}, [README]
+    while waiting:
+        page = waiting.pop()
+        for target, anchor in LINK.findall(page.read_text("utf-8")):
+            found = (page.parent / target).resolve() if target else page
+            assert found.exists(), f"{page.name}: {target}"
+            if found.suffix == ".md":
+                assert not anchor or anchor in anchors(found), f"{page.name}: {target}#{anchor}"
+                if found not in reached:
+                    reached.add(found)
+                    waiting.append(found)
+    assert {*PAGES} <= reached
+
+
+def test_lines_are_as_wide_as_those_of_the_code() -> None:
+    for page in PAGES:
+        if page == reference.PAGE:  # signatures are as long as they are
+            continue
+        shown = {
+            line for block in blocks(page.read_text("utf-8")) for line in block.text.split("\n")
+        }
+        for number, line in enumerate(page.read_text("utf-8").splitlines(), 1):
+            assert len(line) <= 100 or line[0] == "|" or line in shown, f"{page.name}:{number}"
+
+
+def test_the_page_of_the_command_line_has_every_command(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--help"])
+    listed = re.findall(r"^  ([a-z]+)  +[A-Z]", capsys.readouterr().out, re.MULTILINE)
+    assert len(listed) > 25
+    page = (DOCS / "cli.md").read_text("utf-8")
+    assert [command for command in listed if not re.search(rf"`[^`]*\b{command}\b", page)] == []
+
+
+def test_the_manual_comes_with_the_package() -> None:
+    data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
+    patterns = data["package-data"]["dynamo"]
+    given = {path for pattern in patterns for path in (ROOT / "dynamo").glob(pattern)}
+    assert {*PAGES[1:]} <= given
+
+
+def test_the_reference_is_that_of_the_code() -> None:
+    assert reference.PAGE.read_text("utf-8") == reference.page(), (
+        "python -m tests.support.reference"
+    )
+
+
+DJANGO = """
+import sys
+from django.conf import settings
+settings.configure(SECRET_KEY="x")
+from dynamo.testing import FakeClient
+shown = {}
+exec(sys.stdin.read(), shown)
+shown["kv"] = FakeClient()
+Store = shown["SessionStore"]
+session = Store()
+session["user"] = "ada"
+session.save()
+assert dict(Store(session.session_key).items()) == {"user": "ada"}
+session.cycle_key()
+again = Store(session.session_key)
+assert again["user"] == "ada"
+again.flush()
+assert Store(session.session_key).get("user") is None
+"""
+
+
+def test_the_sessions_for_django_keep_what_they_are_given() -> None:
+    text = (DOCS / "web-apps.md").read_text("utf-8")
+    (shown,) = (block.text for block in blocks(text) if "class SessionStore" in block.text)
+    command = [sys.executable, "-c", DJANGO]
+    done = subprocess.run(command, input=shown, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr

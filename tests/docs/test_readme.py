@@ -1,0 +1,112 @@
+"""README is run, not trusted. Its first two blocks of commands set the project up and run its
+tests; `.ci/run` takes the second one from README word for word."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import COMMANDS, README, ROOT, blocks, commands, programs, run, type_in
+
+
+@pytest.fixture(scope="module")
+def readme() -> str:
+    return README.read_text("utf-8")
+
+
+@pytest.mark.net
+def test_the_examples_run(readme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert len(programs(readme, slow=False)) >= 2, "README has examples that run"
+    run(readme, slow=False)
+
+
+@pytest.mark.net
+@pytest.mark.timeout(300)
+def test_the_other_commands_run_one_after_the_other(readme: str, tmp_path: Path) -> None:
+    shown = commands(readme)[2:]
+    assert not any(block.mark for block in shown), "each of them runs"
+    printed = type_in(shown, tmp_path)
+    assert '"ready":true' in printed.replace(" ", "")
+    assert "\nhello\n" in printed
+    assert "HEALTHY" in printed
+
+
+def test_the_first_commands_set_up_and_the_second_ones_test(readme: str) -> None:
+    """Each works alone on a fresh machine, so each begins by making the environment."""
+    shown = [block.text for block in commands(readme)]
+    assert shown[0].startswith("python3 -m venv .venv &&")
+    assert "pip install ." in shown[0]
+    assert shown[0].endswith(".venv/bin/dynamo demo\n")
+    assert shown[1].startswith("python3 -m venv .venv &&")
+    assert "pip install '.[test]'" in shown[1]
+    assert shown[1].endswith("-m pytest\n")
+
+
+def test_ci_takes_the_test_command_from_readme_and_has_none_of_its_own() -> None:
+    script = (ROOT / ".ci" / "run").read_text("utf-8")
+    assert "pip install" not in script
+    assert f"^```({'|'.join(COMMANDS)})$" in script
+
+
+def test_readme_is_short(readme: str) -> None:
+    assert len(readme.splitlines()) <= 170
+
+
+# --- The reader of pages itself ---------------------------------------------------------------
+
+SAMPLE = """\
+# Sample
+
+```sh
+ls
+```
+
+```python
+x = 1
+```
+
+<!-- not run: needs another machine -->
+
+```python
+x = missing
+```
+
+<!-- slow -->
+```python
+y = x + 1
+```
+
+A comment that is <!-- slow --> inside a sentence marks nothing.
+```python
+z = x
+```
+"""
+
+
+def test_blocks_are_found_with_their_lines_and_marks() -> None:
+    found = [(block.language, block.line, block.mark) for block in blocks(SAMPLE)]
+    assert found == [
+        ("sh", 4, ""),
+        ("python", 8, ""),
+        ("python", 14, "not run: needs another machine"),
+        ("python", 19, "slow"),
+        ("python", 24, ""),
+    ]
+
+
+def test_slow_blocks_run_only_when_asked_and_see_what_came_before() -> None:
+    assert "y" not in run(SAMPLE, slow=False)
+    assert run(SAMPLE, slow=True)["y"] == 2
+
+
+def test_a_failing_block_names_its_line_in_readme() -> None:
+    with pytest.raises(ZeroDivisionError) as failure:
+        run("text\n\n```python\nx = 1\nx / 0\n```\n", slow=False)
+    assert failure.traceback[-1].lineno + 1 == 5
+
+
+def test_a_block_that_is_never_closed_is_found() -> None:
+    with pytest.raises(AssertionError, match="line 1: this block is never closed"):
+        blocks("```python\nx = 1\n")

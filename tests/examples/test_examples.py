@@ -1,0 +1,196 @@
+"""The programs of `dynamo.examples`: their stories, and what they promise in bad weather."""
+
+from __future__ import annotations
+
+import inspect
+from collections import Counter
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo import examples
+from dynamo.examples.cache import Cache
+from dynamo.examples.cart import Cart
+from dynamo.examples.features import Features
+from dynamo.examples.limiter import Limiter
+from dynamo.examples.websessions import Browser, Sessions, shop, together
+from dynamo.testing import FakeClient, Ring, check_merge
+from tests.support.pages import DOCS
+
+STORIES = {
+    "cache": """\
+  (made, which takes long)
+First:            1,024 carts
+Another process:  1,024 carts
+  (made, which takes long)
+After 2 s:        1,024 carts
+  (made, which takes long)
+Without any node: 1,024 carts
+""",
+    "cart": """\
+Ada's cart:             {'soap': 1, 'tea': 2}
+The network is cut. Her phone adds milk, her laptop a tea, and removes the soap.
+The phone shows:        {'milk': 1, 'soap': 1, 'tea': 2}
+The laptop shows:       {'tea': 3}
+Whole again, both show: {'milk': 1, 'tea': 3}
+""",
+    "features": """\
+At first:                       False
+Just switched on, not seen yet: False
+5 s later:                      True
+4 of 5 nodes are dead:          True
+""",
+    "limiter": """\
+Ada calls 8 times, and 5 are allowed in 10 s: yes yes yes yes yes no no no
+Bob has a limit of his own:                   yes
+Ada again, in the next window:                yes
+Counters of past windows that were deleted:   2
+""",
+    "shop": """\
+Ada looks at tea:       {'item': 'tea'}
+She puts it in:         ['tea']
+And jam, elsewhere:     ['tea', 'jam']
+Her page knows her:     {'hello': 'ada', 'last': 'tea'}
+Her cart:               ['tea', 'jam']
+""",
+    "websessions": """\
+Ada logs in:                      {'user': 'ada'}
+Another server knows her:         {'user': 'ada'}
+She asks for dark pages ...
+... and logs out before it loads: {}
+Both are so:                      {'theme': 'dark'}
+Somebody else:                    {}
+""",
+}
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_a_story_goes_as_it_should(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    main = import_module(f"dynamo.examples.{name}").main
+    with Ring(nodes=5) as ring:
+        time = {"clock": lambda: ring.now_ms / 1000, "sleep": ring.advance}
+        main(
+            ring, **{name: time[name] for name in inspect.signature(main).parameters & time.keys()}
+        )
+    assert capsys.readouterr().out == STORIES[name]
+
+
+def test_every_example_has_its_story_and_is_listed() -> None:
+    found = {path.stem for path in Path(examples.__file__).parent.glob("*.py")} - {"__init__"}
+    assert found == STORIES.keys()
+    pages = (examples.__doc__, (DOCS / "client.md").read_text("utf-8"))
+    assert all(f"dynamo.examples.{name}" in str(page) for name in found for page in pages)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_cart_keeps_what_was_put_in_through_a_storm(seed: int) -> None:
+    sure: Counter[str] = Counter()
+    maybe: Counter[str] = Counter()
+
+    def shopper(kv: dynamo.Client) -> None:
+        cart = Cart(kv, "ada")
+        for item in ("tea", "milk", "soap") * 5:
+            try:
+                cart.add(item)
+                sure[item] += 1
+            except dynamo.DynamoError:
+                maybe[item] += 1
+
+    with Ring(nodes=5, seed=seed, faults="storm") as ring:
+        ring.run(shopper, shopper, shopper)
+        ring.heal()
+        ring.wait_converged()
+        found = Cart(ring.client(), "ada").items()
+    assert sum(sure.values()) > 30
+    for item in ("tea", "milk", "soap"):
+        assert sure[item] <= found[item] <= sure[item] + maybe[item]
+
+
+def test_the_limit_holds_for_calls_at_the_same_time() -> None:
+    allowed: list[bool] = []
+
+    def caller(kv: dynamo.Client) -> None:
+        limiter = Limiter(kv, calls=10, seconds=60, unsure=False, clock=lambda: 0.0)
+        allowed.extend(limiter.allow("ada") for _ in range(6))
+
+    with Ring(nodes=5) as ring:
+        ring.run(*[caller] * 4)
+    assert 5 <= sum(allowed) <= 10
+
+
+def test_a_limiter_that_cannot_count_says_what_it_was_told_to() -> None:
+    kv = FakeClient()
+    kv.fail(None, dynamo.QuorumUnavailable, times=None)
+    assert [Limiter(kv, 1, 60, unsure=unsure).allow("ada") for unsure in (True, False)] == [
+        True,
+        False,
+    ]
+
+
+def test_sessions_are_put_together_alike_by_all_and_unknown_names_are_not_taken_over() -> None:
+    users = [{"user": (1, "ada")}, {"user": (2, None)}, {"user": (2, 7), "theme": (1, "dark")}]
+    check_merge(together, *users, tries=0)
+    kv = FakeClient()
+    server = Sessions(shop, kv)
+    thief = Browser()
+    thief._cookies["session"] = "chosen"
+    assert thief.get(server, "/set/user/eve") == "{'user': 'eve'}"
+    assert thief._cookies["session"].value != "chosen"
+    assert "chosen" not in kv.bucket("sessions")
+    kv.fail(None, dynamo.QuorumUnavailable, op="put")
+    with pytest.raises(dynamo.QuorumUnavailable):
+        thief.get(server, "/drop/user")
+
+
+def test_features_and_cache_go_on_without_a_ring() -> None:
+    kv: Any = FakeClient()
+    features = Features(kv, "shop", fresh_s=0.0)
+    features.switch("new", True)
+    assert features.is_on("new")
+    cache = Cache(kv, ttl=10)
+    assert [cache.get("k", lambda: None), cache.get("k", lambda: 1 / 0)] == [None, None]
+    kv.fail(None, dynamo.Overloaded, times=None)
+    assert features.is_on("new")
+    assert cache.get("k", lambda: 3) == 3
+
+
+def test_a_picture_that_loads_while_somebody_logs_in_does_not_log_him_out() -> None:
+    with FakeClient() as kv:
+        site, browser = Sessions(shop, kv), Browser()
+
+        def picture() -> None:
+            browser.get(site, "/")
+
+        browser.get(site, "/set/user/ada", picture)
+        assert "ada" in browser.get(site, "/")
+
+
+def test_cookies_of_others_cost_nobody_his_session() -> None:
+    with FakeClient() as kv:
+        site = Sessions(shop, kv)
+        headers: dict[str, str] = {}
+
+        def ask(path: str, cookies: str = "") -> str:
+            def start(status: str, given: list[tuple[str, str]]) -> None:
+                headers.update(given)
+
+            return b"".join(site({"PATH_INFO": path, "HTTP_COOKIE": cookies}, start)).decode()
+
+        ask("/set/user/ada")
+        mine = headers["Set-Cookie"].partition(";")[0]
+        for others in ('prefs={"a":1}', "version=2", "a/b=c"):
+            assert "ada" in ask("/", f"{others}; {mine}")
+
+
+def test_two_limits_count_apart() -> None:
+    with FakeClient() as kv:
+        hourly = Limiter(kv, calls=3, seconds=3_600, clock=lambda: 1e9)
+        quick = Limiter(kv, calls=3, seconds=60, clock=lambda: 1e9)
+        login = Limiter(kv, calls=3, seconds=60, name="login", clock=lambda: 1e9)
+        for limit in (hourly, quick, login):
+            assert [limit.allow("ada") for _ in range(4)] == [True, True, True, False]
+        quick.sweep()
+        assert not hourly.allow("ada")

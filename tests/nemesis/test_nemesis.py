@@ -1,0 +1,235 @@
+"""The nemesis: that its judge can fail, and short runs of what `python -m tests.nemesis` does."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from tests.nemesis import __main__ as console
+from tests.nemesis import mixes
+from tests.nemesis.faults import cut
+from tests.nemesis.history import LOYAL, Call, Loss, Step, View, text_of, uid_of
+from tests.nemesis.run import Plan, Result
+from tests.nemesis.verdict import Verdict
+from tests.support import ROOT
+
+pytestmark = pytest.mark.thorough
+
+MS = 1_000
+
+
+# --- the judge: histories as clients write them down ----------------------------------------------
+
+
+def call(at_ms: int, kind: str, uid: str = "", status: str = "ok", key: str = "k", **about) -> Call:
+    """One call of one request, from `at_ms` on, for 5 ms."""
+    step = Step(kind, key, at_ms * MS, (at_ms + 5) * MS, status, uid=uid, voices=2, **about)
+    end_us = (at_ms + 6) * MS
+    return Call("u", at_ms, kind, key, at_ms * MS, (at_ms + 2_000) * MS, end_us, [step])
+
+
+def accused(calls: list[Call], shows: list[str] | int, *losses: Loss, key: str = "k") -> list[str]:
+    """The promises that are broken, if two nodes show this at rest."""
+    verdict = Verdict()
+    verdict.play(calls, losses)
+    verdict.rest([View(key, node, shows) for node in ("n1", "n2")])
+    return sorted({violation.number for violation in verdict.violations})
+
+
+WRITTEN = [call(0, "put", "a"), call(10, "get", shows=["a"]), call(20, "put", "b", over=["a"])]
+
+
+def test_a_history_that_keeps_every_promise_is_clean() -> None:
+    assert accused(WRITTEN, ["b"]) == []
+    blind = call(22, "put", "c")
+    assert accused([*WRITTEN, blind], ["b", "c"]) == []
+    assert accused([*WRITTEN, call(30, "delete", "d", over=["b"])], []) == []
+
+
+@pytest.mark.parametrize(
+    ("calls", "shows", "numbers"),
+    [
+        ([call(0, "put", "a")], [], ["I1"]),  # a lost write
+        ([*WRITTEN, call(30, "put", "c")], ["b"], ["I1"]),  # beside one that did not cover it
+        ([call(0, "put", "a", "fail")], ["a"], ["I2"]),  # "nothing was done"
+        ([call(0, "put", "a")], ["a", "x"], ["I2"]),
+        ([*WRITTEN, call(30, "delete", "d", over=["b"])], ["b"], ["I3"]),  # it came back
+        (WRITTEN, ["a", "b"], ["I4"]),
+        ([call(0, "put", "a"), call(10, "get", shows=["!a"])], ["a"], ["I14"]),
+        ([call(0, "put", "a", strict=True), call(10, "get", strict=True)], ["a"], ["I6"]),
+    ],
+)
+def test_a_broken_promise_is_found(calls: list[Call], shows: list[str], numbers: list[str]) -> None:
+    assert accused(calls, shows) == numbers
+
+
+def test_an_unknown_write_may_be_there_or_not_and_a_weak_one_may_go_with_its_disk() -> None:
+    unknown = call(0, "put", "a", "info")
+    assert accused([unknown], []) == accused([unknown], ["a"]) == []
+    weak = call(0, "put", "a", frail=True)
+    assert accused([weak], []) == ["I1"]
+    assert accused([weak], [], Loss("n1", 50 * MS)) == []
+
+
+def test_a_put_beside_siblings_that_nobody_has_read_covers_none_of_them() -> None:
+    def unread(at_ms: int, uid: str, met: list[str]) -> Call:
+        refused = call(at_ms, "get", shows=met)
+        further = call(at_ms + 6, "put", uid, over=met, unread=True, shows=[uid, *met])
+        return msgspec.structs.replace(further, steps=[*refused.steps, *further.steps])
+
+    calls = [call(0, "put", "a"), call(1, "put", "b"), unread(10, "c", ["a", "b"])]
+    assert accused(calls, ["a", "b", "c"]) == []
+    assert accused(calls, ["a", "c"]) == ["I1"]
+    calls.append(unread(30, "d", ["a", "b", "c"]))
+    assert accused(calls, ["a", "b", "d"]) == []
+
+
+def test_a_session_that_is_shown_less_than_it_has_written_is_found() -> None:
+    calls = [call(0, "put", "a"), call(10, "get")]
+    assert accused(calls, ["a"]) == []  # another quorum may answer, where a stand-in took it
+    for each in calls:
+        each.habit = LOYAL
+    assert accused(calls, ["a"]) == ["I6"]
+
+
+def test_an_increment_that_counts_twice_is_found() -> None:
+    calls = [
+        call(at, "update", f"i{at}", status, "hits0") for at, status in ((0, "ok"), (9, "info"))
+    ]
+    for each, amount in zip(calls, (5, 7), strict=True):
+        each.amount = amount
+    assert accused(calls, 5, key="hits0") == accused(calls, 12, key="hits0") == []
+    assert accused(calls, 10, key="hits0") == accused(calls, 7, key="hits0") == ["I7"]
+
+
+def test_a_call_that_does_not_end_in_time_is_found() -> None:
+    late = call(0, "put", "a")
+    late.ended_us = 3_000 * MS
+    assert accused([late], ["a"]) == ["I13"]
+    late.ended_us = 0
+    assert accused([late], ["a"]) == ["I13"]
+
+
+def test_a_value_is_known_by_its_first_line_and_compared_in_full() -> None:
+    text = text_of("t.12")
+    assert uid_of(text) == "t.12"
+    assert uid_of(text[:-1]) == uid_of(text + "x") == "!t.12"
+
+
+# --- the schedule ---------------------------------------------------------------------------------
+
+
+def test_a_seed_makes_a_schedule_which_another_fault_beside_leaves_alone() -> None:
+    alone = mixes.schedule("7", "kill", 60)
+    assert alone == mixes.schedule("7", "kill", 60) != mixes.schedule("8", "kill", 60)
+    both = mixes.schedule("7", "kill,pause", 60)
+    assert [event for event in both if event.kind == "kill"] == alone
+    assert not [
+        event for event in mixes.schedule("7", "all", 600, shim=False) if event.kind == "sync"
+    ]
+    assert {event.kind for event in mixes.schedule("7", "all", 6_000)} == {*mixes.KINDS} - {
+        "canary"
+    }
+
+
+def test_cuts_have_the_shape_that_they_are_named_after() -> None:
+    names = ["n1", "n2", "n3", "n4", "n5"]
+    assert len(cut(names, "one")) == 4
+    assert len(cut(names, "halves")) == 6
+    assert len(cut(names, "bridge")) == 4  # n3 sees both sides
+    ring = [name for pair in cut(names, "ring") for name in pair]
+    assert [ring.count(name) for name in names] == [2] * 5  # each sees two others: a majority
+
+
+def test_runs_take_mixes_in_turns_and_are_added_up(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    played = []
+
+    def play(plan: Plan, directory: Path, say: object) -> Result:
+        played.append((plan.mix, plan.seed))
+        verdict = "valid" if len(played) < 3 else "unknown"
+        return Result(verdict, [], Counter({"get ok": 700, "put info": 1, "kills": 2}))
+
+    monkeypatch.setattr(console, "play", play)
+    monkeypatch.setattr(console.tempfile, "mkdtemp", lambda prefix: "/nowhere")
+    code = console.main(["run", "--seed", "s", "--runs", "3", "--mix", "kill,rot", "calm"])
+    assert code == 1
+    assert played == [("kill,rot", "s"), ("calm", "s.1"), ("kill,rot", "s.2")]
+    last = capsys.readouterr().out.split("3 of 3 runs: ")[1].splitlines()
+    assert last[0] == "2 valid, 0 invalid, 1 unknown"
+    assert last[2].split() == ["get", "2,100", "0", "0"]
+    assert last[-1].split() == ["kills", "6"]
+
+
+# --- real runs ------------------------------------------------------------------------------------
+
+
+def run(minutes: float, mix: str, code: int = 0) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.nemesis", "run", "--minutes", str(minutes), "--seed", "1",
+         "--mix", mix],
+        cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
+    )  # fmt: skip
+    assert done.returncode == code, done.stdout
+    return done.stdout
+
+
+@pytest.mark.net
+def test_kills_and_partitions_cost_no_write() -> None:
+    said = run(0.1, "kill,partition")
+    assert "VALID" in said
+    assert "kill -9" in said
+    assert "partition" in said
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("mix", [*mixes.kinds_of("all"), *mixes.MIXES])
+def test_every_mix(mix: str) -> None:
+    print(run(1.0, mix))
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_ring_that_loses_more_than_it_can_is_found_out() -> None:
+    assert "  I1 " in run(0.5, "canary", code=1)
+
+
+@pytest.mark.net
+@pytest.mark.slow
+def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
+    told = os.environ | {"TMPDIR": str(tmp_path)}
+    running = subprocess.Popen(
+        [sys.executable, "-m", "tests.nemesis", "run", "--mix", "pause,kill"], cwd=ROOT, env=told,
+        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+    )  # fmt: skip
+    time.sleep(12)
+    assert mentioning(tmp_path)
+    running.send_signal(signal.SIGINT)
+    assert running.wait(60) == 130
+    assert not mentioning(tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
+def mentioning(directory: Path) -> list[bytes]:
+    """The command lines of processes that speak of a directory."""
+    found = []
+    for file in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            line = file.read_bytes()
+        except OSError:
+            continue
+        if str(directory).encode() in line:
+            found.append(line)
+    return found

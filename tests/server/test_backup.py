@@ -1,0 +1,120 @@
+"""Backups of real nodes: one that lost its disk gets it back, and so does a ring that is gone."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dynamo.cli.common import exits
+from dynamo.client.causality.context import Context
+from dynamo.embedded.ring import Ring, local
+from dynamo.server import backup as backups
+from tests.support.commands import run_json, run_text
+
+pytestmark = [pytest.mark.thorough, pytest.mark.net]
+
+Out = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
+    with local(nodes=3, path=tmp_path / "ring", partitions=16) as made:
+        monkeypatch.setenv("DYNAMO_URL", made.url)
+        yield made
+
+
+def fill(ring: Ring, count: int = 50) -> Context:
+    """Plain keys, one that was deleted, and one with two values; the context of the latter."""
+    with ring.client() as kv:
+        for i in range(count):
+            kv.put(f"key{i}", i)
+        kv.put("gone", "x")
+        kv.delete("gone")
+        kv.put("cart", "left", context=None)
+        kv.put("cart", "right", context=None)
+        return kv.read("cart").context
+
+
+def restore(ring: Ring, name: str, backup: Path, capsys: Out) -> None:
+    file = str(ring.path / name / "node.toml")
+    told = run_json(capsys, "restore", str(backup / name), "-c", file)
+    assert told["node"] == name
+
+
+def test_a_ring_that_is_gone_comes_back_with_siblings_and_contexts(
+    ring: Ring, tmp_path: Path, capsys: Out
+) -> None:
+    context = fill(ring)
+    saved = tmp_path / "saved"
+    told = run_json(capsys, "backup", str(saved))
+    assert [note["node"] for note in told["nodes"]] == ring.nodes
+    assert told["missing"] == {}
+    with ring.client() as kv:
+        kv.put("key0", "later than the backup")
+    for name in ring.nodes:
+        ring.stop(name)
+    for file in ring.path.rglob("cluster.secret"):
+        file.unlink()
+    for name in ring.nodes:
+        shutil.rmtree(ring.path / name / "data")
+        restore(ring, name, saved, capsys)
+    ring.close()
+    with local(nodes=3, path=tmp_path / "ring", partitions=16) as again:
+        again.wait_converged(20)
+        with again.client() as kv:
+            assert [kv.get(f"key{i}") for i in range(50)] == list(range(50))
+            assert kv.get("gone") is None
+            assert sorted(kv.read("cart").siblings) == ["left", "right"]
+            kv.put("cart", "both", context=context)
+            assert kv.get("cart") == "both", "a context from before the loss covers what it covered"
+
+
+def test_a_node_gets_its_disk_back_and_merges(ring: Ring, tmp_path: Path, capsys: Out) -> None:
+    fill(ring)
+    run_json(capsys, "backup", str(tmp_path / "saved"))
+    with ring.client() as kv:
+        kv.put("key1", "new")
+        kv.delete("key2")
+        kv.put("key100", "newer")
+    ring.stop("n2")
+    restore(ring, "n2", tmp_path / "saved", capsys)
+    assert (ring.path / "n2" / "data.before-1").is_dir(), "nothing is thrown away"
+    ring.start("n2")
+    ring.wait_converged(20)
+    with ring.client(via="n2") as kv:
+        found = [kv.get(key) for key in ("key1", "key2", "key3", "key100")]
+    assert found == ["new", None, 3, "newer"]
+
+
+def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out) -> None:
+    fill(ring, 5)
+    saved = tmp_path / "saved"
+    out, err = run_text(capsys, "backup", str(saved))
+    assert "3 nodes written down" in out
+    assert "Next: dynamo restore" in err
+    out, _ = run_text(capsys, "backup", str(saved), code=exits.UNHEALTHY)
+    assert "exists already" in out
+    file = str(ring.path / "n1" / "node.toml")
+    for args, said in (
+        ((str(saved / "n1"), "-c", file), "n1 is running"),
+        ((str(saved / "n2"), "-c", file), "is of node n2"),
+        ((str(saved), "-c", file), "holds backups of n1, n2, n3"),
+        ((str(tmp_path), "-c", file), "is no backup"),
+    ):
+        _, err = run_text(capsys, "restore", *args, code=exits.REFUSED)
+        assert said in err
+    ring.kill("n3")
+    told = run_json(capsys, "backup", str(tmp_path / "two"), code=exits.UNHEALTHY)
+    assert list(told["missing"]) == ["n3"]
+
+
+def test_half_a_backup_is_none(tmp_path: Path) -> None:
+    (tmp_path / "n1" / "data").mkdir(parents=True)
+    with pytest.raises(backups.BackupError, match="never finished"):
+        backups.read_note(tmp_path / "n1")
+    (tmp_path / "n1" / backups.NOTE).write_text(json.dumps({"node": "n1"}))
+    assert backups.read_note(tmp_path / "n1") == {"node": "n1"}

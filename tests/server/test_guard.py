@@ -1,0 +1,359 @@
+"""The doors of a node with keys, on real sockets: who gets in, and who speaks in whose name."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import zmq
+from zmq.utils.monitor import recv_monitor_message
+
+import dynamo
+from dynamo.cli.common import exits
+from dynamo.cli.common.shared import Shell
+from dynamo.cli.main import main
+from dynamo.cli.nodes import backup, stopping
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.access import change_key
+from dynamo.core.cluster.ring import full_key
+from dynamo.embedded.processes import free_ports
+from dynamo.server import loop
+from dynamo.server.admin import Admin, Denied
+from dynamo.server.config import Address, load
+from dynamo.server.guard import serve
+from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
+from dynamo.server.loop import Server, monotonic_ms
+from dynamo.storage.secretfile import ClientKey, KeyPair, read_client_key
+from tests.support.stub_node import STATUS, StubNode, from_client
+
+pytestmark = pytest.mark.net
+
+REFUSED_S = 0.4  # in which nobody gets in who should not
+PATIENCE_S = 10.0
+PING = m.Ping(1)
+
+
+# --- The six cases of a ZAP handler ---------------------------------------------------------------
+
+
+class Door:
+    """A server socket with keys, and a handler that lets one key in, while there is one."""
+
+    def __init__(self) -> None:
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.server, self.known = new_pair(), new_pair()
+        self.handler: zmq.Socket[bytes] | None = None
+        self.socket = self.context.socket(zmq.PULL)
+
+    def handle(self) -> None:
+        self.handler = self.context.socket(zmq.REP)
+        self.handler.bind("inproc://zeromq.zap.01")
+
+    def open(self) -> None:
+        self.port = self.socket.bind_to_random_port("tcp://127.0.0.1")
+
+    def lets_in(self, key: KeyPair | None, seconds: float = REFUSED_S) -> bool:
+        """Whether a socket with this key, None for none, is ever connected."""
+        with zmq.Context() as outside, outside.socket(zmq.PUSH) as caller:
+            caller.linger = 0
+            caller.setsockopt(zmq.IMMEDIATE, 1)
+            if key is not None:
+                key.show(caller, self.server.public)
+            caller.connect(f"tcp://127.0.0.1:{self.port}")
+            until = time.monotonic() + seconds
+            while time.monotonic() < until:
+                self._answer()
+                if caller.poll(10, zmq.POLLOUT):
+                    return True
+        return False
+
+    def _answer(self) -> None:
+        if self.handler is not None and self.handler.poll(0):
+            question = self.handler.recv_multipart()
+            right = question[6] == zmq.utils.z85.decode(self.known.public)
+            status = b"200" if right else b"400"
+            self.handler.send_multipart([b"1.0", question[1], status, b"", b"someone", b""])
+
+
+@pytest.fixture
+def door() -> Iterator[Door]:
+    found = Door()
+    yield found
+    found.context.destroy(linger=0)
+
+
+def test_curve_alone_lets_everybody_in(door: Door) -> None:
+    """Why there is more to it than keys: without a domain nobody asks whose they are."""
+    door.socket.curve_server = True
+    door.socket.curve_secretkey = door.server.secret.encode()
+    door.open()
+    assert door.lets_in(new_pair(), PATIENCE_S)
+
+
+def test_without_a_handler_nobody_gets_in(door: Door) -> None:
+    serve(door.socket, door.server, PEER)
+    door.open()
+    assert not door.lets_in(door.known)
+
+
+def test_after_the_handler_has_stopped_nobody_gets_in(door: Door) -> None:
+    door.handle()
+    serve(door.socket, door.server, PEER)
+    door.open()
+    assert door.lets_in(door.known, PATIENCE_S)
+    door.handler.close(linger=0)
+    door.handler = None
+    assert not door.lets_in(door.known)
+
+
+def test_with_a_handler_the_right_key_alone_gets_in(door: Door) -> None:
+    door.handle()
+    serve(door.socket, door.server, PEER)
+    door.open()
+    assert door.lets_in(door.known, PATIENCE_S)
+    assert not door.lets_in(new_pair()), "a wrong key"
+    assert not door.lets_in(None), "no key at all"
+
+
+# --- A node ---------------------------------------------------------------------------------------
+
+
+class Rig:
+    """n1 with keys around a stub core; n2's key, and clients, are in the hands of the test."""
+
+    def __init__(self, directory: Path) -> None:
+        client, peer = sorted(free_ports(2))
+        # The ports of n2 follow on those of n1; nobody listens there.
+        assert main(["config", "init", str(directory), "--nodes", "2", "--secure",
+                     "--client-port", str(client), "--peer-port", str(peer)]) == 0  # fmt: skip
+        self.directory = directory
+        self.settings = load(directory / "n1.toml", {})
+        self.node = StubNode(self.settings)
+        for name, key in self.settings.ring_keys.items():
+            self.node.cluster.take(f"k/{name}", key)
+        self.node.cluster.confirm()
+        self.server = Server(self.settings, self.node)
+        self.server.open()
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.sockets: list[zmq.Socket[bytes]] = []
+
+    def close(self) -> None:
+        self.server.close()
+        for opened in self.sockets:
+            opened.close(linger=0)
+        self.context.term()
+
+    def socket(self, kind: int) -> zmq.Socket[bytes]:
+        self.sockets.append(self.context.socket(kind))
+        return self.sockets[-1]
+
+    def client(self, key: ClientKey) -> zmq.Socket[bytes]:
+        found = self.socket(zmq.DEALER)
+        key.show(found)
+        found.connect(f"tcp://{self.settings.client}")
+        return found
+
+    def peer(self, key: KeyPair) -> zmq.Socket[bytes]:
+        found = self.socket(zmq.PUSH)
+        key.show(found, port_pair(self.settings.cluster.secret, PEER).public)
+        found.connect(f"tcp://{self.settings.peer}")
+        return found
+
+    def key_for(self, name: str, *allow: tuple[str, str, str]) -> ClientKey:
+        pair = new_pair()
+        body = {"name": name, "do": "new", "public": pair.public}
+        change_key(self.node.cluster, body | {"allow": [list(grant) for grant in allow]})
+        return ClientKey(name, pair, port_pair(self.settings.cluster.secret, CLIENT).public)
+
+    def turn_until(self, done: Callable[[], object]) -> None:
+        deadline = time.monotonic() + PATIENCE_S
+        while not done():
+            assert time.monotonic() < deadline, "nothing happened"
+            self.server.turn(10)
+
+    def turn_for(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            self.server.turn(10)
+
+    def answer(self, client: zmq.Socket[bytes], message: m.Message) -> m.Message:
+        client.send(from_client(message))
+        self.turn_until(lambda: client.poll(0))
+        return frames.decode_frame(client.recv(), b"", m.TO_CLIENT)[3][0]
+
+    def from_peer(self, sender: str, message: m.Message = PING) -> bytes:
+        return frames.encode_frame(self.settings.cluster.tag, sender, 1, monotonic_ms(), [message])
+
+
+@pytest.fixture
+def rig(tmp_path: Path) -> Iterator[Rig]:
+    found = Rig(tmp_path / "ring")
+    yield found
+    found.close()
+
+
+def test_a_peer_is_heard_under_its_own_name_only(rig: Rig) -> None:
+    """A1"""
+    n2 = rig.peer(read_key(rig.directory / "n2.key")[1])
+    n2.send(rig.from_peer("n3"))
+    n2.send(rig.from_peer("n2"))
+    rig.turn_until(lambda: rig.node.seen)
+    assert [sender for sender, _, _ in rig.node.seen] == ["n2"]
+    assert rig.node.stats["refused_names"] == 1
+
+
+def test_no_stranger_and_no_client_reaches_the_peer_port(rig: Rig) -> None:
+    for key in (new_pair(), read_client_key(rig.directory / "admin.key").pair):
+        rig.peer(key).send(rig.from_peer("n2"))
+    rig.turn_for(REFUSED_S)
+    assert rig.node.seen == []
+    assert rig.node.stats["refused_keys_of_peers"] >= 2
+
+
+def test_a_peer_that_was_refused_is_told_so_and_gets_in_once_its_key_is_known(rig: Rig) -> None:
+    """It joins, and the news of its key is slower than the node. (It asks again: `refusals`.)"""
+    key = new_pair()
+    n3 = rig.peer(key)
+    rig.sockets.append(told := n3.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH))
+    n3.disconnect(f"tcp://{rig.settings.peer}")
+    n3.connect(f"tcp://{rig.settings.peer}")
+    rig.turn_until(lambda: told.poll(0))
+    assert recv_monitor_message(told)["value"] == 400
+    allow = [["node", "", ""]]
+    body = {"name": "n3", "do": "new", "public": key.public, "allow": allow}
+    change_key(rig.node.cluster, body)
+    rig.peer(key).send(rig.from_peer("n3"))
+    rig.turn_until(lambda: rig.node.seen)
+
+
+def test_a_key_that_is_revoked_is_worth_nothing_on_connections_that_are_open(rig: Rig) -> None:
+    key = rig.key_for("monitor", ("metrics", "", ""))
+    client = rig.client(key)
+    assert isinstance(rig.answer(client, STATUS), m.StatusIs)
+    n2 = rig.peer(read_key(rig.directory / "n2.key")[1])
+    n2.send(rig.from_peer("n2"))
+    rig.turn_until(lambda: len(rig.node.seen) == 2)
+    for name in ("monitor", "n2"):
+        change_key(rig.node.cluster, {"name": name, "do": "revoke"})
+    refusal = rig.answer(client, STATUS)
+    assert (refusal.code, refusal.text) == (m.DENIED, "this client's key was revoked")
+    n2.send(rig.from_peer("n2"))
+    rig.turn_until(lambda: rig.node.stats["refused_names"])
+    assert len(rig.node.seen) == 2
+
+
+def test_what_a_key_is_not_given_for_never_reaches_the_core(rig: Rig) -> None:
+    """A2"""
+    client = rig.client(rig.key_for("shop", ("write", "carts", "")))
+    full = full_key(b"users", b"ada")
+    put = m.Put(7, 900, full, 0, 0, 0, b"", b"", 0, 0, 0, 0, 0, b"x")
+    refusal = rig.answer(client, put)
+    assert (refusal.req, refusal.code) == (7, m.DENIED)
+    assert "the key of shop is not given for this: it needs the role 'write'" in refusal.text
+    assert refusal.maybe_applied == 0, "nothing was done"
+    assert rig.node.seen == []
+    client.send(from_client(msgspec.structs.replace(put, key=full_key(b"carts", b"7"))))
+    rig.turn_until(lambda: rig.node.seen)
+
+
+def test_refusals_and_changes_are_in_the_audit_log_and_secrets_are_not(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
+    admin = read_client_key(rig.directory / "admin.key")
+    logging.getLogger("dynamo").propagate = True
+    with caplog.at_level(logging.DEBUG):
+        client = rig.client(rig.key_for("shop", ("read", "", "")))
+        for _ in range(50):
+            rig.answer(client, STATUS)
+        rig.client(admin).send(from_client(m.Change(1, 900, "stage", b'{"node": "n2"}')))
+        rig.turn_until(lambda: rig.node.seen)
+    told = [(x.getMessage(), x.data) for x in caplog.records if x.name == "dynamo.audit"]
+    assert [data["by"] for _, data in told] == ["shop", "admin"], "fifty refusals are one line"
+    assert told[1][1]["verb"] == "stage"
+    files = [*rig.directory.glob("*.key"), rig.directory / "cluster.secret"]
+    secrets = [json.loads(file.read_text())["secret"] for file in files]
+    said = caplog.text + repr(rig.settings) + repr(admin) + "".join(repr(x) for _, x in told)
+    assert len(secrets) == 4
+    assert not any(secret in said for secret in secrets)
+
+
+def test_an_open_door_is_said_at_once_and_each_hour(
+    rig: Rig, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wide = replace(rig.settings, key=None, client=Address("10.0.0.1", 7001))
+    server = Server(wide, StubNode(wide))
+    logging.getLogger("dynamo").propagate = True
+    now_ms = monotonic_ms()
+    try:
+        for hours in (0, 0.5, 0.9, 1.1):
+            at_ms = now_ms + int(hours * 3_600_000)
+            monkeypatch.setattr(loop, "monotonic_ms", lambda at_ms=at_ms: at_ms)
+            server.turn(0)
+    finally:
+        server.close()
+    said = [x.getMessage() for x in caplog.records if "--insecure" in x.getMessage()]
+    assert said == ["--insecure: whoever reaches this node may read and change everything"] * 2
+
+
+def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("DYNAMO_KEY", raising=False)
+    rig.settings.data_dir.mkdir(exist_ok=True)
+    lock = rig.settings.data_dir / "LOCK"
+    hold = "import fcntl, sys; f = open(sys.argv[1], 'w'); fcntl.lockf(f, 2); print(); input()"
+    holder = subprocess.Popen(
+        [sys.executable, "-c", hold, str(lock)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    with holder:
+        assert holder.stdout is not None
+        holder.stdout.readline()
+        with pytest.raises(exits.Refused, match=rf"n1 is running \(process {holder.pid}\)"):
+            backup._check_stopped(rig.settings)
+    backup._check_stopped(rig.settings)  # whoever listens on its port is another one
+    with Shell(False, None, 0.1) as shell, pytest.raises(exits.Refused, match="without one nobody"):
+        stopping._check(shell, rig.settings)
+
+
+# --- Files and words ------------------------------------------------------------------------------
+
+
+def test_key_files_are_private_or_not_used(tmp_path: Path) -> None:
+    write_key(tmp_path / "a.key", "a", new_pair(), "x" * 40)
+    with pytest.raises(ValueError, match="never overwritten"):
+        write_key(tmp_path / "a.key", "a", new_pair(), "x" * 40)
+    assert (tmp_path / "a.key").stat().st_mode & 0o777 == 0o600
+    os.chmod(tmp_path / "a.key", 0o644)
+    with pytest.raises(dynamo.ConfigurationError, match="run chmod 600"):
+        dynamo.connect("dynamo://127.0.0.1:1", key=str(tmp_path / "a.key"))
+    with pytest.raises(dynamo.ConfigurationError, match="cannot read the secret file"):
+        dynamo.connect(f"dynamo://127.0.0.1:1?key={tmp_path}/none.key")
+
+
+def test_questions_of_operators_are_refused_in_words(rig: Rig) -> None:
+    key = rig.key_for("shop", ("read", "", ""))
+    done: list[Any] = []
+
+    def ask() -> None:
+        try:
+            Admin(key).status({"n1": rig.settings.client}, "status", PATIENCE_S)
+        except Denied as denied:
+            done.append(str(denied))
+
+    thread = threading.Thread(target=ask)
+    thread.start()
+    rig.turn_until(lambda: done)
+    thread.join()
+    assert "it needs the role 'metrics'" in done[0]

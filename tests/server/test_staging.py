@@ -1,0 +1,324 @@
+"""A ring made from the backup of another one has its keys, and neither ever hears of the other."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import dynamo
+from dynamo.cli.common import exits
+from dynamo.core.base.spaces import META, RING
+from dynamo.embedded.processes import are_free, free_ports
+from dynamo.server import backup as backups
+from dynamo.server import rehome
+from dynamo.server.config import load
+from dynamo.server.keyring import RingSecret, replace_ring_secret
+from dynamo.storage import open_store
+from dynamo.storage.offline import look
+from tests.nemesis import twins
+from tests.support.commands import run_json, run_text
+
+pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
+
+Out = pytest.CaptureFixture[str]
+NAMES = ["n1", "n2", "n3"]
+ORDERS = [f"order:{number}" for number in range(30)]
+
+
+class Site:
+    """A ring as `dynamo config init` writes it down, and its nodes as people start them."""
+
+    def __init__(self, folder: Path, capsys: Out, *options: str, nodes: int = 3) -> None:
+        client, peer = block(nodes), block(nodes)
+        self.folder = folder
+        self.capsys = capsys
+        self.processes: dict[str, subprocess.Popen[str]] = {}
+        told = run_json(
+            capsys, "config", "init", str(folder), "--nodes", str(nodes), *options,
+            "--client-port", str(client), "--peer-port", str(peer),
+        )  # fmt: skip
+        self.url = told["url"]
+        self.ports = {*range(client, client + nodes), *range(peer, peer + nodes)}
+        key = folder / "admin.key"
+        self.key = str(key) if key.exists() else ""
+
+    def file(self, name: str) -> str:
+        return str(self.folder / f"{name}.toml")
+
+    def told(self, *argv: str, code: int = exits.OK) -> dict[str, Any]:
+        """What a command says of this ring."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("DYNAMO_KEY", self.key)
+            return run_json(self.capsys, *argv, "--url", self.url, code=code)
+
+    def start(self) -> None:
+        for name in NAMES:
+            with open(self.folder / f"{name}.log", "a") as log:
+                self.processes[name] = subprocess.Popen(
+                    [sys.executable, "-m", "dynamo", "node", "start", "-c", self.file(name)],
+                    stdout=subprocess.PIPE, stderr=log, text=True,
+                )  # fmt: skip
+        for process in self.processes.values():
+            assert process.stdout is not None
+            assert json.loads(process.stdout.readline())["ready"]
+        self.told("health", "--wait", "60s")
+
+    def stop(self) -> None:
+        for process in self.processes.values():
+            process.terminate()
+        for process in self.processes.values():
+            process.communicate(timeout=30)
+        self.processes.clear()
+
+    def restart(self) -> None:
+        self.stop()
+        self.start()
+
+    def restore(self, saved: Path) -> None:
+        for name in NAMES:
+            told = run_json(self.capsys, "restore", str(saved / name), "-c", self.file(name))
+            assert told["own_ring"] is True
+
+    def client(self) -> dynamo.Client:
+        return dynamo.connect(self.url, key=self.key, timeout=10)
+
+    def holds(self) -> dict[str, list[Any]]:
+        """All that there is, as every owner has it."""
+        with self.client() as kv:
+            return {entry.key: kv.read(entry.key, r="all").siblings for entry in kv.scan()}
+
+    def logs(self) -> str:
+        return "".join(log.read_text() for log in self.folder.glob("*.log"))
+
+
+def block(size: int) -> int:
+    """The first of so many free ports in a row."""
+    while True:
+        (first,) = free_ports(1)
+        if first + size < 65_536 and are_free([*range(first, first + size)]):
+            return first
+
+
+@pytest.fixture(params=[(), ("--secure",)], ids=["plain", "secure"])
+def production(
+    request: pytest.FixtureRequest, tmp_path: Path, capsys: Out
+) -> Iterator[tuple[Site, Path]]:
+    """A ring in use, and a backup of it."""
+    site = Site(tmp_path / "production", capsys, *request.param)
+    try:
+        site.start()
+        with site.client() as kv:
+            kv.put_many(dict.fromkeys(ORDERS, "real"))
+            kv.delete(ORDERS[0])
+            kv.put("cart", "left", context=None)
+            kv.put("cart", "right", context=None)
+        site.told("backup", str(tmp_path / "saved"))
+        yield site, tmp_path / "saved"
+    finally:
+        site.stop()
+
+
+def test_a_staging_ring_from_a_backup_and_production_never_hear_of_one_another(
+    production: tuple[Site, Path], tmp_path: Path, capsys: Out
+) -> None:
+    real, saved = production
+    staging = Site(tmp_path / "staging", capsys, *(["--secure"] if real.key else []))
+    staging.restore(saved)
+    for name in NAMES:
+        cluster, rows = look(staging.folder / name, RING)
+        assert cluster == load(Path(staging.file(name)), os.environ).label
+        found = [msgspec.msgpack.decode(row) for key, row in rows.items() if key[:2] == b"n/"]
+        assert {port for record in found for port in record[2:4]} < staging.ports
+        assert b"place" not in look(staging.folder / name, META)[1], "it would ask there"
+    try:
+        staging.start()
+        before = {key: ["real"] for key in ORDERS[1:]} | {"cart": ["left", "right"]}
+        assert {key: sorted(found) for key, found in staging.holds().items()} == before
+
+        with staging.client() as toy, real.client() as kv:
+            toy.put_many(dict.fromkeys(ORDERS, "trial"))
+            kv.put_many({f"new:{number}": "paid" for number in range(9)})
+            toy.delete(ORDERS[5])
+            kv.put(ORDERS[6], "shipped")
+        in_staging = before | {key: ["trial"] for key in ORDERS}
+        del in_staging[ORDERS[5]]
+        in_real = before | {ORDERS[6]: ["shipped"]} | {f"new:{n}": ["paid"] for n in range(9)}
+
+        for restarted in (staging, real, staging):
+            restarted.restart()
+            for site, expected in ((staging, in_staging), (real, in_real)):
+                assert {key: sorted(found) for key, found in site.holds().items()} == expected
+                known = site.told("status")["nodes"]
+                assert {int(node["address"].rpartition(":")[2]) for node in known} < site.ports
+        for sign in ("a node has moved", "refused a frame", "another process"):
+            assert sign not in staging.logs() + real.logs()
+    finally:
+        staging.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(0)
+def test_both_rings_live_side_by_side_while_nodes_die(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    results = twins.play(request.config.getoption("--minutes"), "side by side", tmp_path, print)
+    assert {side: (found.verdict, found.why) for side, found in results.items()} == {
+        "production": ("valid", []),
+        "staging": ("valid", []),
+    }
+
+
+# --- Which ring it is -----------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A backup of three nodes with 16 partitions, beside the ring that it is of."""
+    folder = tmp_path_factory.mktemp("saved")
+    with dynamo.local(nodes=3, path=folder / "ring", partitions=16) as ring:
+        with ring.client() as kv:
+            kv["greeting"] = "hello"
+        for name in ring.nodes:
+            note, why = ring._asking.backup(ring._process(name).client, str(folder), 30)
+            assert note["node"] == name, why
+    return folder
+
+
+@pytest.fixture
+def staging(tmp_path: Path, capsys: Out) -> Site:
+    site = Site(tmp_path / "staging", capsys)
+    change(site, "n = 3", "partitions = 16\nn = 3")
+    return site
+
+
+def change(site: Site, old: str, new: str) -> None:
+    for file in site.folder.glob("*.toml"):
+        text = file.read_text()
+        assert old in text
+        file.write_text(text.replace(old, new))
+
+
+def test_nodes_that_are_restored_on_several_machines_have_one_secret(
+    saved: Path, staging: Site, tmp_path: Path
+) -> None:
+    secrets = []
+    for name in NAMES:
+        machine = tmp_path / f"machine-{name}"
+        machine.mkdir()
+        shutil.copy(staging.file(name), machine)
+        told = run_json(
+            staging.capsys, "restore", str(saved / name), "-c", str(machine / f"{name}.toml")
+        )
+        assert told["own_ring"] is True
+        secrets.append((machine / "cluster.secret").read_text())
+        store = open_store(machine / name, "fsync", look(machine / name, RING)[0], name)
+        assert (store.unclean, store.fresh) == (True, False), "new actors, and no evidence"
+        store.close()
+        assert (machine / "cluster.secret").stat().st_mode & 0o777 == 0o600
+    assert len(set(secrets)) == 1
+    old = json.loads((saved / "n1" / "cluster.secret").read_text())
+    assert not set(old.values()) & set(json.loads(secrets[0]).values())
+
+
+def test_a_dry_run_says_which_ring_it_would_be_and_changes_nothing(
+    saved: Path, staging: Site
+) -> None:
+    before = sorted(staging.folder.rglob("*"))
+    untouched = {file: file.stat().st_mtime_ns for file in saved.rglob("*")}
+    argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), "--dry-run"]
+    out, _ = run_text(staging.capsys, *argv)
+    assert "would be of a ring of its own" in out
+    assert sorted(staging.folder.rglob("*")) == before
+    argv[3] = str(saved / "ring" / "n1" / "node.toml")
+    out, _ = run_text(staging.capsys, *argv)
+    assert "the ring that the backup was made of" in out
+    assert {file: file.stat().st_mtime_ns for file in saved.rglob("*")} == untouched
+
+
+def test_who_has_the_secret_of_the_old_ring_goes_back_to_it_and_is_told(
+    saved: Path, staging: Site
+) -> None:
+    """Earlier versions gave it to whoever restored a backup."""
+    secret = staging.folder / "cluster.secret"
+    shutil.copy(saved / "n1" / "cluster.secret", secret)
+    argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), "--dry-run"]
+    assert f"at other addresses: {secret} is that ring's" in run_text(staging.capsys, *argv)[0]
+    assert run_json(staging.capsys, *argv)["own_ring"] is False
+
+
+def test_a_ring_whose_secret_was_replaced_since_is_the_same(saved: Path, tmp_path: Path) -> None:
+    shutil.copytree(saved / "ring", tmp_path / "ring", ignore=shutil.ignore_patterns("ring.run"))
+    file = tmp_path / "ring" / "n1" / "node.toml"
+    replace_ring_secret(tmp_path / "ring" / "cluster.secret", [])
+    settings = backups.settings_of(file)
+    assert backups.own_ring(saved / "n1", settings, file) is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "said"),
+    [
+        ("partitions = 16", "partitions = 64", "write partitions = 16 in the files of all nodes"),
+        ("n = 3", "n = 2", "write n = 3 for all nodes"),
+        ('"n3"', '"n4"', "its ring has the nodes n1, n2, n3, and this one n1, n2, n4"),
+    ],
+)
+def test_a_ring_of_another_shape_is_refused_before_anything_is_changed(
+    saved: Path, staging: Site, old: str, new: str, said: str
+) -> None:
+    change(staging, old, new)
+    before = sorted(staging.folder.rglob("*"))
+    for more in ([], ["--dry-run"]):
+        argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), *more]
+        _, err = run_text(staging.capsys, *argv, code=exits.REFUSED)
+        assert said in err
+        assert "`dynamo export`" in err
+    assert sorted(staging.folder.rglob("*")) == before
+
+
+def test_a_node_of_a_ring_that_runs_does_not_get_the_data_of_another_one(
+    saved: Path, tmp_path: Path, capsys: Out
+) -> None:
+    """Somebody has named the wrong backup."""
+    with dynamo.local(nodes=3, path=tmp_path / "ring", partitions=16) as ring:
+        ring.stop("n2")
+        argv = ["restore", str(saved / "n2"), "-c", str(ring.path / "n2" / "node.toml")]
+        _, err = run_text(capsys, *argv, code=exits.REFUSED)
+        assert "the backup is of another ring, and n1, n3 of this one already runs" in err
+        ring.start("n2")
+        with ring.client() as kv:
+            assert kv.get("greeting") is None
+    assert run_json(capsys, *argv)["own_ring"] is True
+
+
+def test_with_keys_the_secret_of_the_new_ring_must_be_there(
+    saved: Path, tmp_path: Path, capsys: Out
+) -> None:
+    site = Site(tmp_path / "staging", capsys, "--secure")
+    (site.folder / "cluster.secret").unlink()
+    argv = ["restore", str(saved / "n1"), "-c", site.file("n1")]
+    _, err = run_text(capsys, *argv, code=exits.REFUSED)
+    assert "copy that of another node of the new ring there first" in err
+    assert not (site.folder / "n1").exists()
+
+
+def test_a_secret_is_in_no_repr_and_derived_from_all_that_is_named() -> None:
+    secret = RingSecret("ab" * 8, "cd" * 32)
+    assert "cd" not in repr(secret)
+    made = [
+        rehome.derived(secret, "a", 1),
+        rehome.derived(secret, "a", 2),
+        rehome.derived(secret, "b", 1),
+        secret,
+    ]
+    assert len(set(made)) == 4
+    assert rehome.derived(secret, "a", 1) == made[0]
+    assert [len(part) for part in made[0]] == [16, 64]

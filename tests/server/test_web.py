@@ -1,0 +1,372 @@
+"""The HTTP port of a real node: what it answers, to whom, and whether it can be worn out.
+
+And the counters behind it, fed by hand.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from http.client import HTTPConnection
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.cli.main import main
+from dynamo.core.base import messages as m
+from dynamo.embedded import shape
+from dynamo.embedded.processes import NodeProcess, free_ports
+from dynamo.server import scrapes as scraping
+from dynamo.server import web
+from dynamo.server.config import Address, ConfigError, load
+from dynamo.server.loop import Server, StartError
+from dynamo.server.scrapes import Scrapes
+from dynamo.server.timing import ASKED_MAX, UNTIMED, Timing
+from tests.support.stub_node import StubNode, write_settings
+
+parser = pytest.importorskip("prometheus_client.parser", reason="needs the metrics extra")
+
+HOST = "127.0.0.1"
+
+
+class Lone:
+    """A ring of one node with an HTTP port."""
+
+    def __init__(self, tmp_path: Path) -> None:
+        client, peer, self.port = free_ports(3)
+        self.url = f"dynamo://{HOST}:{client}"
+        self.sections = shape.sections("fsync", shape.with_defaults({}))
+        self.sections["node"]["metrics"] = f"{HOST}:{self.port}"
+        addresses = {"client": f"{HOST}:{client}", "peer": f"{HOST}:{peer}"}
+        self.sections["members"] = {"n1": addresses}
+        self.directory = tmp_path / "n1"
+        self.process = NodeProcess("n1", self.directory, Address(HOST, client), Address(HOST, peer))
+        self.start()
+
+    def start(self) -> None:
+        self.process.launch(self.sections)
+        self.process.await_serving()
+
+    def get(self, path: str, method: str = "GET") -> tuple[int, str]:
+        return ask(self.port, path, method)
+
+    def health(self) -> tuple[int, dict[str, Any]]:
+        status, body = self.get("/healthz")
+        assert body.endswith("}\n")
+        found: dict[str, Any] = json.loads(body)
+        return status, found
+
+    def await_health(self, status: int) -> dict[str, Any]:
+        deadline = time.monotonic() + 20
+        while True:
+            found = self.health()
+            if found[0] == status:
+                return found[1]
+            assert time.monotonic() < deadline, found
+            time.sleep(0.1)
+
+
+def ask(port: int, path: str, method: str = "GET") -> tuple[int, str]:
+    connection = HTTPConnection(HOST, port, timeout=20)
+    try:
+        connection.request(method, path)
+        answer = connection.getresponse()
+        return answer.status, answer.read().decode()
+    finally:
+        connection.close()
+
+
+def samples(text: str) -> dict[tuple[str, tuple[str, ...]], float]:
+    """(name, label values) -> value, read as Prometheus reads it."""
+    return {
+        (sample.name, tuple(sample.labels.values())): sample.value
+        for family in parser.text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+
+
+@pytest.fixture(scope="module")
+def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lone]:
+    made = Lone(tmp_path_factory.mktemp("web"))
+    yield made
+    made.process.kill()
+
+
+@pytest.mark.net
+def test_a_node_that_serves_is_healthy_and_counts_what_clients_did(lone: Lone) -> None:
+    assert lone.await_health(200) == {"node": "n1", "ready": True, "why": ""}
+    with dynamo.connect(lone.url) as kv:
+        for number in range(40):
+            kv[f"k{number}"] = number
+            assert kv[f"k{number}"] == number
+    time.sleep(web.FRESH_S)
+    status, text = lone.get("/metrics")
+    assert status == 200
+    found = samples(text)
+    assert found["dynamo_requests_total", ("put", "ok")] == 40
+    assert found["dynamo_requests_total", ("get", "ok")] == 40
+    timed = [found["dynamo_request_duration_seconds_count", (kind,)] for kind in ("put", "get")]
+    assert 0 < sum(timed) <= 8
+    assert found["dynamo_keys", ()] == 40
+    assert found["dynamo_ready", ()] == 1
+    assert found["process_resident_memory_bytes", ()] > 1 << 20
+
+
+@pytest.mark.net
+def test_other_paths_methods_and_garbage_are_refused(lone: Lone) -> None:
+    assert lone.get("/")[0] == lone.get("/metrics/x")[0] == 404
+    assert lone.get("/metrics", "POST")[0] == lone.get("/healthz", "DELETE")[0] == 405
+    assert lone.get("/healthz?x=1", "HEAD") == (200, "")
+    for garbage in (os.urandom(200) + b"\r\n\r\n", b"GET\r\n\r\n", b"GET /healthz SSH-2.0\r\n\r\n"):
+        assert exchange(lone.port, garbage).startswith(b"HTTP/1.1 400 ")
+    endless = b"GET /metrics HTTP/1.1\r\nX: " + b"x" * 3 * web.REQUEST_BYTES
+    assert exchange(lone.port, endless).startswith(b"HTTP/1.1 400 ")
+
+
+def exchange(port: int, sent: bytes) -> bytes:
+    with socket.create_connection((HOST, port), timeout=20) as made:
+        made.sendall(sent)
+        return made.recv(1_000)
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+def test_connections_that_idle_or_do_not_read_keep_nobody_out(lone: Lone) -> None:
+    began = time.monotonic()
+    idle = [socket.create_connection((HOST, lone.port), timeout=20) for _ in range(50)]
+    deaf = socket.socket()
+    deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+    deaf.connect((HOST, lone.port))
+    deaf.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
+    try:
+        for _ in range(5):
+            assert lone.health()[0] == 200
+            assert lone.get("/metrics")[0] == 200
+        assert time.monotonic() - began < web.PATIENCE_S  # nobody had to wait for the others' end
+        for each in idle:  # and that comes; at once for those that made room
+            with suppress(ConnectionResetError):
+                assert each.recv(1) == b""
+    finally:
+        for each in (*idle, deaf):
+            each.close()
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+def test_a_node_that_stands_still_is_not_healthy_until_it_goes_on(lone: Lone) -> None:
+    lone.await_health(200)
+    lone.process.pause()
+    try:
+        found = lone.await_health(503)
+        assert found["ready"] is False
+        assert "n1 hangs: no step has ended for " in found["why"]
+        assert lone.get("/metrics")[0] == 503
+    finally:
+        lone.process.resume()
+    lone.await_health(200)
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+def test_the_port_comes_back_with_its_process_and_with_the_node(lone: Lone) -> None:
+    lone.await_health(200)
+    (answering,) = children(lone.process.pid)
+    os.kill(answering, signal.SIGTERM)  # as whoever stops a whole group does: it stays
+    assert lone.health()[0] == 200
+    os.kill(answering, signal.SIGKILL)
+    lone.await_health(200)
+    (answering,) = children(lone.process.pid)
+    lone.process.kill()
+    lone.start()  # at once: the port is let go by then
+    lone.await_health(200)
+    assert not runs(answering)
+
+
+def runs(pid: int) -> bool:
+    """Whether it does anything yet; whoever has to reap it may take his time."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except FileNotFoundError:
+        return False
+
+
+def children(pid: int) -> list[int]:
+    found = []
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        found += [int(child) for child in (task / "children").read_text().split()]
+    return found
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+def test_a_step_that_lasts_is_told_while_it_lasts(tmp_path: Path) -> None:
+    """The loop itself, around a core that sleeps."""
+
+    class Sleeper(StubNode):
+        nap_s = 0.0
+
+        def commit(self) -> list[tuple[Any, m.Message]]:
+            time.sleep(self.nap_s)
+            return super().commit()
+
+        def next_due_ms(self) -> int:
+            return self.now_ms + 50
+
+    *ports, port = free_ports(5)
+    settings = write_settings(tmp_path, ports, False, "")
+    node = Sleeper(settings)
+    scrapes = Scrapes("n1", Address(HOST, port))
+    report = {"node": "n1", "ready": True, "why": "", "metrics": []}
+    answers: list[float] = []
+
+    def answer() -> None:
+        answers.append(time.monotonic())
+        scrapes.answer(report)
+
+    server = Server(settings, node, {scrapes.descriptor: answer})
+    scrapes.open()
+    running = threading.Thread(target=server.run)
+    running.start()
+    try:
+        for _ in range(100):
+            assert ask(port, "/healthz")[0] == 200
+        # However many ask, the loop is asked once a second.
+        assert all(later - one > 0.9 for one, later in pairwise(answers))
+        node.nap_s = 3.0
+        time.sleep(web.FRESH_S)
+        status, body = ask(port, "/healthz")  # this question wakes the loop, which falls asleep
+        node.nap_s = 0.0
+        while status == 200:  # that one was answered before the step
+            status, body = ask(port, "/healthz")
+        assert status == 503
+        assert "n1 hangs" in json.loads(body)["why"]
+        deadline = time.monotonic() + 20
+        while ask(port, "/healthz")[0] != 200:
+            assert time.monotonic() < deadline
+    finally:
+        server.stop()
+        running.join()
+        server.close()
+        scrapes.close()
+
+
+# --- where it may listen --------------------------------------------------------------------------
+
+
+def test_a_missing_package_is_named_with_the_command_that_installs_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
+    with pytest.raises(StartError, match="pip install prometheus-client"):
+        Scrapes("n1", Address(HOST, 1))
+
+
+@pytest.mark.net
+def test_a_port_in_use_is_said_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scraping, "BIND_S", 0.1)
+    with socket.create_server((HOST, 0)) as taken:
+        scrapes = Scrapes("n1", Address(HOST, taken.getsockname()[1]))
+        with pytest.raises(StartError, match=r"Choose another one for node\.metrics"):
+            scrapes.open()
+        scrapes.close()
+
+
+def test_beyond_loopback_it_is_opened_only_if_somebody_insists(tmp_path: Path) -> None:
+    file = tmp_path / "n1.toml"
+    member = '[[members]]\nname="n1"\nclient="127.0.0.1:7001"\npeer="127.0.0.1:7101"\n'
+
+    def settings(address: str, line: str = "", **more: Any) -> Any:
+        file.write_text(f'[node]\nname="n1"\nmetrics="{address}"\n{line}\n{member}')
+        return load(file, {}, **more)
+
+    assert settings("127.0.0.1:9101").metrics == Address(HOST, 9101)
+    assert settings("").metrics is None
+    with pytest.raises(ConfigError, match=r"write open_metrics = true .* 127\.0\.0\.1:9101"):
+        settings("10.0.0.1:9101")
+    for said in (
+        settings("10.0.0.1:9101", "open_metrics = true"),
+        settings("10.0.0.1:9101", open_metrics=True),
+        settings("10.0.0.1:9101", insecure=True),
+    ):
+        assert said.metrics == Address("10.0.0.1", 9101)
+    with pytest.raises(ConfigError, match="take another port"):
+        settings("127.0.0.1:7001")
+
+
+@pytest.mark.parametrize("flag", ["--insecure", "--open-metrics"])
+def test_each_flag_opens_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str):
+    seen: list[Any] = []
+    monkeypatch.setattr("dynamo.server.main._serve", lambda settings, *rest: seen.append(settings))
+    monkeypatch.setattr("dynamo.server.main._catch_signals", lambda: -1)
+    monkeypatch.setattr("dynamo.server.main.logs.setup", lambda *about: None)
+    file = tmp_path / "n1.toml"
+    mine = 'name="n1"\nclient="{0}:7001"\npeer="{0}:7101"\n'
+    text = f'[node]\nmetrics="10.0.0.1:9101"\n{mine}[[members]]\n{mine}'
+    for host in (HOST, "10.0.0.1"):
+        file.write_text(text.replace("{0}", host))
+        main(["node", "start", "-c", str(file), flag])
+    assert [found.door for found in seen] == ["loopback", "open"][: 1 + (flag == "--insecure")]
+
+
+# --- what was asked and answered ------------------------------------------------------------------
+
+
+def put(req: int) -> m.Message:
+    return m.Put(req, 1_000, b"k", 0, 0, 0, b"", b"", 0, 0, 0, 0, 0, b"")
+
+
+def get(req: int) -> m.Message:
+    return m.Get(req, 1_000, b"k", 0, 0, 0, 0, 0)
+
+
+def failed(req: int, code: int) -> m.Message:
+    return m.Failed(req, code, "", 0, 0, [], [], 0, 0)
+
+
+def test_failures_are_counted_by_what_was_asked() -> None:
+    timing = Timing(10_000)
+    timing.asked(b"c", [put(16), get(2), get(3), put(4), m.Status(5, 9, "status")], 100, 103)
+    timing.asked(b"d", [put(2)], 100, 103)
+    timing.answered(
+        b"c",
+        [
+            failed(16, m.UNAVAILABLE), failed(2, m.TIMED_OUT), m.GetOk(3, b"", [], []),
+            m.Conflict(4, b"", []), failed(5, m.DENIED),
+        ],
+        110,
+    )  # fmt: skip
+    assert {key: count for key, count in timing.outcomes().items() if count} == {
+        ("put", "unavailable"): 1,
+        ("put", "conflict"): 1,
+        ("get", "timed_out"): 1,
+        ("get", "ok"): 1,
+    }
+    assert timing.durations()["put"].total_ms == 10
+    timing.asked(b"d", [put(3)], 11_000, 11_000)  # by now the first is one of the time before
+    timing.answered(b"d", [failed(2, m.TIMED_OUT), m.PutOk(3, b"", [], [], [], b"")], 11_001)
+    assert timing.outcomes()["put", "timed_out"] == timing.outcomes()["put", "ok"] == 1
+    assert timing.remembered == 0
+
+
+def test_one_request_in_16_is_timed_and_memory_is_bounded() -> None:
+    timing = Timing(10_000)
+    gets = [get(req) for req in range(160)]
+    timing.asked(b"c", gets, 0, 0)
+    timing.answered(b"c", [m.GetOk(req, b"", [], []) for req in range(160)], 30)
+    assert sum(timing.durations()["get"].buckets) == 160 // (UNTIMED + 1)
+    assert timing.outcomes()["get", "ok"] == 160
+    for first in range(0, 5 * ASKED_MAX, 1_000):  # that nobody answers
+        timing.asked(b"c", [put(req) for req in range(first, first + 1_000)], 0, 0)
+    assert timing.remembered <= 2 * (ASKED_MAX + 1_000)
+    timing.asked(b"c", [put(16)], 0, 0)
+    timing.answered(b"c", [m.PutOk(16, b"", [], [], [], b"")], 7)
+    assert timing.durations()["put"].total_ms == 7

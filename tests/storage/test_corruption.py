@@ -1,0 +1,677 @@
+"""What becomes of a ring when the files of one node's store are damaged.
+
+    python -m tests.storage.test_corruption 1000           trials, and what came of them
+    python -m pytest tests/storage/test_corruption.py      some of each kind
+
+Three nodes of the real core, one of them over RocksDB, whose tables and log are as it has written
+them, and larger than its caches; the clock is virtual. A trial damages a file at rest, under the
+running node, or at rest before a start in the middle of which the process is killed. Then every key
+is asked for through every node, some are written, all rows are read, and the owners compare.
+
+I14, in four parts: no reader ever gets other bytes than were put; no such bytes reach another node;
+what has a good copy is whole again everywhere in the end; what has none is named.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.cli.main import main
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.storage import StoreError, database, repairing, rocks, runs
+from dynamo.storage.directory import open_database
+from dynamo.storage.offline import Remains
+from dynamo.storage.rocks import RocksStore
+from tests.support import damaged_store
+from tests.support.hand import Hand
+
+pytestmark = pytest.mark.thorough
+
+HOWS = ("bit flipped", "page of zeros", "page of another place", "truncated", "record rotten")
+WHENS = ("stopped", "running", "killed again")
+KEYS = 300
+REWRITTEN = 40  # keys, in the middle of a trial
+PAGE = 4_096
+CACHE_BYTES = 64 << 10  # the least that RocksDB takes
+CONFIG = {"partitions": 4, "exchange_ms": 200, "gossip_ms": 100}
+SOURCES = Path(database.__file__).parent
+
+
+class Guard:
+    """A node whose store may fail: its process would end then, and nothing of the step leaves."""
+
+    def __init__(self, node: Any) -> None:
+        self.node = node
+        self.failed = ""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.node, name)
+
+    def check(self) -> None:
+        """Not after each step: it reads all rows."""
+
+    def step(self, *args: Any) -> list[Any]:
+        if self.failed:
+            return []
+        try:
+            found: list[Any] = self.node.step(*args)
+            return found
+        except StoreError as error:
+            self.failed = str(error)
+            return []
+
+
+class Ring(Hand):
+    """n1 has a directory, the others have memory."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.is_on_disk = False
+        super().__init__(**CONFIG)
+        for name in self.names:
+            self.kill(name)
+        self.is_on_disk = True
+
+    def start(self, name: str) -> Any:
+        if name == "n1" and self.is_on_disk:
+            self.stores[name] = RocksStore(self.path, "fsync", "test", "n1")
+        self.nodes[name] = Guard(super().start(name))
+        return self.nodes[name]
+
+    def start_all(self) -> None:
+        for name in self.names:
+            self.start(name)
+
+    def write(self, values: dict[str, str]) -> None:
+        """Put many keys, over whatever they have; through another node if one is silent."""
+        left = dict.fromkeys(values, (m.AUTO, b""))
+        sent = {}
+        for attempt in range(6):
+            for at, (key, (mode, context)) in enumerate(left.items()):
+                self._req += 1
+                sent[self._req] = key
+                put = m.Put(self._req, 900, self.full(key), 1, 0, mode, context,
+                    values[key][:16].encode(), attempt, 0, 0, m.SLOPPY, 0, values[key].encode(),
+                )  # fmt: skip
+                self.flying.append(("client", self.names[(at + attempt) % 3], put))
+                if at % 20 == 19:
+                    self.run(4)
+            self.run(400 if attempt else 40)
+            answers = {reply.req: reply for reply in self.replies if reply.req in sent}
+            for req, answer in answers.items():
+                if isinstance(answer, m.PutOk):
+                    left.pop(sent[req], None)
+                elif isinstance(answer, m.Conflict) and sent[req] in left:
+                    left[sent[req]] = (m.CAUSAL, answer.context)
+        assert not left, "W = 2 of three can be had"
+
+
+class Base:
+    """A ring that has taken all keys, and what kill -9 leaves of it."""
+
+    def __init__(self, folder: Path) -> None:
+        ring = Ring(folder / "written")
+        ring.start_all()
+        ring.run(40)
+        rng = random.Random("values")  # that do not shrink
+        self.truth = {f"key{i}": f"{i:06}/{rng.randbytes(700).hex()}" for i in range(KEYS)}
+        ring.write(self.truth)
+        ring.write({key: f"new{value}" for key, value in list(self.truth.items())[::3]})
+        ring.settle(300)
+        self.path = folder / "base"
+        tables: list[int] = []
+        turn = 0
+        while len(tables) < 2:  # a compaction has just made one of all
+            turn += 1
+            ring.write({key: f"{turn}/{value}" for key, value in list(self.truth.items())[::5]})
+            ring.settle(300)
+            copy_of_one_moment(ring.path, self.path)
+            tables = [table.stat().st_size for table in self.path.glob("*.sst")]
+        self.truth = {key: ring.read("n2", key=key)[0] for key in self.truth}
+        self.others = {name: ring.stores[name].snapshot() for name in ("n2", "n3")}
+        ring.stores["n1"].close()
+        assert sum(tables) > 4 * CACHE_BYTES, "most of it is read from the files"
+
+
+def copy_of_one_moment(path: Path, copy: Path) -> None:
+    """Copy a directory in which threads may be at work."""
+
+    def listed() -> set[tuple[str, int]]:
+        return {(found.name, found.stat().st_size) for found in os.scandir(path)}
+
+    while True:
+        with suppress(OSError, shutil.Error):  # a file was there, and is not any more
+            before = listed()
+            shutil.rmtree(copy, ignore_errors=True)
+            shutil.copytree(path, copy)
+            if listed() == before:
+                return
+
+
+class Killed(BaseException):
+    """The process has ended, whatever it would have caught."""
+
+
+class Kill:
+    """kill -9 at the first time that so many different lines of the store's code have been run.
+
+    The directory is left as it was in that moment: what is cleared up on the way out is not.
+    """
+
+    def __init__(self, path: Path, after: int) -> None:
+        self._path = path
+        self._kept = path.with_name(f"{path.name}-killed-{after}")
+        self._after = after
+        self._lines: set[tuple[str, int]] = set()
+        self.where = ""
+
+    def __enter__(self) -> Kill:
+        self._before = sys.gettrace()
+        sys.settrace(self._call)
+        return self
+
+    def __exit__(self, kind: Any, *_: Any) -> bool:
+        sys.settrace(self._before)
+        return kind is Killed
+
+    def _call(self, frame: FrameType, event: str, arg: Any) -> Any:
+        file = Path(frame.f_code.co_filename)
+        # Whether a bit has flipped is found in a million lines, none of which writes.
+        return self._line if file.parent == SOURCES and file.name != "flips.py" else None
+
+    def _line(self, frame: FrameType, event: str, arg: Any) -> Any:
+        if event == "line":
+            self._lines.add((frame.f_code.co_filename, frame.f_lineno))
+            if len(self._lines) == self._after:
+                sys.settrace(None)
+                self.where = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+                copy_of_one_moment(self._path, self._kept)
+                raise Killed
+        return self._line
+
+    def leave(self) -> Path:
+        """The directory as the process left it: another one, as what was raised may hold the first
+        for a while."""
+        rocks._stopped.clear()  # another process
+        if not self.where:
+            return self._path
+        shutil.rmtree(self._path)
+        return self._kept
+
+
+class Trial(Ring):
+    """One damage, and what the ring makes of it."""
+
+    def __init__(self, base: Base, folder: Path, how: str, when: str, seed: int) -> None:
+        super().__init__(folder / f"trial{seed}")
+        self.how, self.when = how, when
+        self.rng = random.Random(f"{how}/{when}/{seed}")
+        self.truth = dict(base.truth)
+        self.wrong: list[str] = []
+        self.hopeless: list[str] = []  # keys damaged on all three
+        self.outcome = "never noticed"
+        self.what = ""
+        shutil.copytree(base.path, self.path)
+        for name, rows in base.others.items():
+            self.stores[name].restore(rows)
+
+    def play(self) -> None:
+        """Damage, use, heal, judge."""
+        if self.when != "running" and self.how != "record rotten":
+            self._damage()
+        if self.when == "killed again":
+            self._die_at_start()
+        try:
+            self.start("n1")
+        except StoreError as error:
+            self._restart(str(error))
+        for name in ("n2", "n3"):
+            self.start(name)
+        if self.how == "record rotten":
+            self._rot()
+        elif self.when == "running":
+            self._damage()
+        self.run(10)
+        self._read_all()
+        self.write(changed := {
+            key: f"late{self.truth[key]}" for key in self.rng.sample(sorted(self.truth), REWRITTEN)
+            if key not in self.hopeless
+        })  # fmt: skip
+        self.truth |= changed
+        for _ in range(4):
+            for node in self.nodes.values():
+                node.scrub.hurry()
+                node.exchange.hurry_all()
+            self.run(400)
+            if not self._revive():
+                break
+        self._read_all()
+        self._judge()
+        self.stores["n1"].close(clean=False)
+        shutil.rmtree(self.path)
+
+    # --- what is broken ---------------------------------------------------------------------------
+
+    def _damage(self) -> None:
+        files = [x for x in sorted(self.path.iterdir()) if x.is_file() and x.stat().st_size]
+        # As a rule where most bytes are: in tables and the log.
+        sizes = [path.stat().st_size for path in files]
+        chosen = self.rng.choices(files, sizes if self.rng.random() < 0.8 else None)[0]
+        size = chosen.stat().st_size
+        at = self.rng.randrange(size)
+        self.what = f"{self.how} at {at:,} of {size:,} in {chosen.name}"
+        if self.how == "truncated":
+            os.truncate(chosen, at)
+            return
+        with chosen.open("r+b") as file:
+            if self.how == "bit flipped":
+                file.seek(at)
+                page = bytes([file.read(1)[0] ^ 1 << self.rng.randrange(8)])
+            else:
+                at = at // PAGE * PAGE
+                page = bytes(PAGE)
+                if self.how == "page of another place":
+                    file.seek(self.rng.randrange(size) // PAGE * PAGE)
+                    page = file.read(PAGE)
+            file.seek(at)
+            file.write(page[: size - at])
+
+    def _rot(self) -> None:
+        """Records change below every checksum of the engine; a few of them on all three nodes."""
+        for key in self.rng.sample(sorted(self.truth), 3):
+            hit = ["n1", *self.rng.sample(["n2", "n3"], self.rng.randrange(3))]
+            if len(hit) == 3:
+                self.hopeless.append(key)
+            for name in hit:
+                record = bytearray(self.record(name, key))
+                record[self.rng.randrange(len(record))] ^= 1 << self.rng.randrange(8)
+                self.stores[name].put(OBJECTS, self.skey(key), bytes(record))
+                self.stores[name].commit()
+
+    def _die_at_start(self) -> None:
+        store = None
+        with Kill(self.path, self.rng.randint(1, 260)) as kill:
+            store = RocksStore(self.path, "fsync", "test", "n1")
+            store.report_losses(lambda *_: None)
+            for _ in store.scan(OBJECTS):
+                pass
+        if store is not None:
+            store.close(clean=False)
+        del store
+        self.path = kill.leave()
+        self.what += f", killed at {kill.where}"
+
+    def _revive(self) -> bool:
+        """Start n1 again if its store has failed."""
+        if not self.nodes["n1"].failed:
+            return False
+        self._restart(self.nodes["n1"].failed)
+        return True
+
+    def _restart(self, why: str) -> None:
+        """As whoever watches over the process does; once must be enough."""
+        if self.outcome == "restarted":
+            self.wrong.append(f"n1 fails again: {why}")
+        self.outcome = "restarted"
+        self.stores["n1"].close(clean=False)
+        rocks._stopped.clear()
+        self.start("n1")
+
+    # --- what is promised -------------------------------------------------------------------------
+
+    def _read_all(self) -> None:
+        for via in self.names:
+            sent = []
+            for key in self.truth:
+                self._req += 1
+                message = m.Get(self._req, 250, self.full(key), 1, 0, 0, 0, m.SLOPPY)
+                self.flying.append(("client", via, message))
+                sent.append((key, self._req))
+            self.run(260 if self.hopeless else 60)
+            answers = {reply.req: reply for reply in self.replies}
+            for key, req in sent:
+                answer = answers.get(req)
+                if answer is not None and isinstance(answer, m.GetOk):
+                    found = [payload.decode(errors="replace") for _, payload in answer.values]
+                    if found != [self.truth[key]]:
+                        self.wrong.append(f"{via} returned {_names(found)} for {key}")
+
+    def _judge(self) -> None:
+        node = self.nodes["n1"]
+        if self.outcome == "never noticed":
+            if node.stats["records_corrupt"] or node.stats["ranges_lost"]:
+                self.outcome = "healed"
+            elif (self.path / repairing.DAMAGED).exists():
+                self.outcome = "set right"
+        for name in self.names:
+            for key, value in self.truth.items():
+                if key in self.hopeless:
+                    if self.skey(key) not in self.nodes[name].replica.missing:
+                        self.wrong.append(f"{name} does not name {key}, of which all copies rot")
+                elif self.values(name, key) != [value]:
+                    self.wrong.append(f"{name} holds {_names(self.values(name, key))} of {key}")
+
+
+def _names(values: list[str]) -> list[str]:
+    return [value[:16] for value in values]
+
+
+def trials(count: int, folder: Path) -> Iterator[Trial]:
+    """So many trials, of every kind in turn."""
+    base = Base(folder)
+    kinds = [(how, when) for how in HOWS for when in WHENS]
+    for seed in range(count):
+        trial = Trial(base, folder, *kinds[seed % len(kinds)], seed)
+        try:
+            trial.play()
+        except Exception as error:
+            raise AssertionError(f"{trial.path.name}, {trial.when}: {trial.what}") from error
+        yield trial
+
+
+def hide_copies(patch: pytest.MonkeyPatch) -> None:
+    """Or they would be old in any case."""
+    patch.setattr(runs, "place_of", lambda path: [0, 0])
+    patch.setattr(runs, "births_of", lambda path: [[0, 0], [0, 0]])
+
+
+def disguise(patch: pytest.MonkeyPatch) -> None:
+    """Make a copy of a small store behave as a large one that is no copy."""
+    hide_copies(patch)
+    patch.setattr(database, "MEMTABLE_BYTES", CACHE_BYTES)
+    patch.setattr(database, "BLOCK_CACHE_BYTES", CACHE_BYTES)
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # of killed ones
+def test_no_damage_to_files_is_returned_or_spread(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """I14."""
+    disguise(monkeypatch)
+    seen = Counter()
+    for trial in trials(len(HOWS) * len(WHENS), tmp_path):
+        assert trial.wrong == [], f"{trial.path.name}, {trial.when}: {trial.what}"
+        seen[trial.outcome] += 1
+    assert len(seen) > 1, "some of it must be noticed"
+
+
+# --- a store that is killed while it mends -------------------------------------------------------
+
+
+def cut(name: str, share: float) -> Callable[[Path], None]:
+    """Take the end off the largest file that is called so."""
+
+    def harm(path: Path) -> None:
+        file = max(path.glob(name), key=lambda found: found.stat().st_size)
+        os.truncate(file, int(file.stat().st_size * share))
+
+    return harm
+
+
+def blot_log(path: Path) -> None:
+    (log,) = (file for file in path.glob("*.log") if file.stat().st_size)
+    damaged_store.blot(log, log.stat().st_size // 2, PAGE)
+
+
+@pytest.fixture(scope="module")
+def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[damaged_store.Rows]:
+    """A store with rows in tables and in its log."""
+    with pytest.MonkeyPatch.context() as patch:
+        hide_copies(patch)
+        rows = damaged_store.Rows(tmp_path_factory.mktemp("rows") / "n1")
+        store = RocksStore(rows.path, "fsync", "ring", "n1")
+        for number in range(30):
+            key = b"%04d" % (number * 7)
+            rows.truth[key] = b"logged/" + key * 100
+            rows.deleted.discard(key)
+            store.put(OBJECTS, key, rows.truth[key])
+            store.commit()
+        copy_of_one_moment(rows.path, path := rows.path.with_name("killed"))
+        rows.path = path
+        store.close()
+        yield rows
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # of a killed one
+@pytest.mark.parametrize(
+    "harm",
+    [cut("*.sst", 0.9), cut("MANIFEST-*", 0.4), blot_log],
+    ids=["a table without its end", "a manifest without its end", "a page of the log"],
+)
+def test_who_is_killed_while_he_mends_knows_of_it_at_the_next_start(
+    killed: damaged_store.Rows, tmp_path: Path, harm: Callable[[Path], None]
+) -> None:
+    for after in range(20, 260, 30):
+        path = killed.copy(tmp_path / "n1")
+        harm(path)
+        store = None
+        with Kill(path, after) as kill:
+            store = RocksStore(path, "fsync", "ring", "n1")
+            list(store.scan(OBJECTS))
+        if store is not None:
+            store.close(clean=False)
+        del store
+        again, losses = damaged_store.open_it(kill.leave())
+        try:
+            damaged_store.judge(killed, again, losses)
+            damaged_store.use(again)
+        except (AssertionError, StoreError) as error:
+            raise AssertionError(f"killed at {kill.where}") from error
+        finally:
+            again.close()
+
+
+# --- single faults of mending ---------------------------------------------------------------------
+
+
+def test_a_read_may_begin_at_any_row_of_a_block_that_is_lost(
+    killed: damaged_store.Rows, tmp_path: Path
+) -> None:
+    def damaged() -> tuple[Any, list[damaged_store.Loss]]:
+        path = killed.copy(tmp_path / "n1")
+        damaged_store.blot(damaged_store.tables(path)[-1], 50_000)
+        return damaged_store.open_it(path)
+
+    store, losses = damaged()
+    left = dict(store.scan(OBJECTS))
+    lost = sorted(set(killed.truth) - set(left))
+    store.close()
+    assert lost
+    for key in (lost[0], lost[-1]):
+        store, losses = damaged()
+        assert store.get(OBJECTS, key) is None
+        assert len(losses) == 1
+        store.close()
+
+
+def test_a_table_without_its_end_keeps_the_rows_behind_a_damaged_page(
+    killed: damaged_store.Rows, tmp_path: Path
+) -> None:
+    path = killed.copy(tmp_path / "n1")
+    table = damaged_store.tables(path)[-1]
+    damaged_store.blot(table, 8_192, PAGE)
+    damaged_store.flip(table, 40_000)
+    os.truncate(table, table.stat().st_size - 100)
+    store, losses = damaged_store.open_it(path)
+    assert 0 < damaged_store.judge(killed, store, losses) < 100
+    damaged_store.use(store)
+    store.close()
+
+
+def test_a_flipped_bit_in_the_only_block_of_a_table_does_not_outlast_a_repair(
+    tmp_path: Path,
+) -> None:
+    """The rows in which a store says whose it is lie in such tables, and have no check."""
+    path = tmp_path / "n1"
+    store, _ = damaged_store.open_it(path)
+    store.put(OBJECTS, b"key", b"value")
+    store.commit()
+    store._db.flush()
+    store.close()
+    for at in range(20, 140, 24):
+        copy = tmp_path / f"copy{at}"
+        shutil.copytree(path, copy)
+        for table in copy.glob("*.sst"):
+            damaged_store.flip(table, at)
+        for manifest in copy.glob("MANIFEST-*"):
+            damaged_store.blot(manifest, 0, PAGE)
+        again, _ = damaged_store.open_it(copy)
+        assert again.get(OBJECTS, b"key") in (b"value", None)
+        assert again.unclean
+        again.close()
+
+
+def test_a_flipped_bit_in_rows_that_were_dropped_does_not_end_a_store(tmp_path: Path) -> None:
+    """A compaction meets it, and no read does."""
+    store, losses = damaged_store.open_it(tmp_path / "n1")
+    for number in range(2_000):
+        store.put(TREES, b"%04d" % number, random.Random(number).randbytes(50))
+    store.commit()
+    store._db.flush()
+    (table,) = damaged_store.tables(tmp_path / "n1")
+    store.delete_range(TREES, b"", None)
+    store.commit()
+    store._db.flush()
+    damaged_store.flip(table, 50_000)
+    damaged_store.use(store)
+    store.close()
+    assert losses == []
+
+
+def test_a_flipped_bit_in_the_manifest_does_not_keep_a_store_from_mending(
+    killed: damaged_store.Rows, tmp_path: Path
+) -> None:
+    path = killed.copy(tmp_path / "n1")
+    store, losses = damaged_store.open_it(path)
+    damaged_store.use(store)  # no compaction is to come that would replace what is damaged here
+    for manifest in path.glob("MANIFEST-*"):
+        damaged_store.flip(manifest, 30)
+    live = [path / table["name"].lstrip("/") for table in store._db.live_files()]
+    damaged_store.blot(max(live, key=lambda table: table.stat().st_size), 50_000)
+    assert 0 < damaged_store.judge(killed, store, losses) < 60
+    store.close()
+
+
+# --- processes ------------------------------------------------------------------------------------
+
+
+class Clients:
+    """Threads that write and read as long as the block lasts."""
+
+    def __init__(self, ring: Any, known: dict[str, int]) -> None:
+        self._ring = ring
+        self._stop = threading.Event()
+        self._threads = [threading.Thread(target=self._work, args=(at,)) for at in range(3)]
+        self.known = known  # key -> the latest value that was acknowledged, or may have been
+        self.wrong: list[str] = []
+        self.done = 0
+
+    def __enter__(self) -> Clients:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _work(self, at: int) -> None:
+        """Each has keys of its own, so that it knows what is there."""
+        rng = random.Random(at)
+        mine = [key for number, key in enumerate(sorted(self.known)) if number % 3 == at]
+        with self._ring.client(timeout=20, r=2, w=2) as kv:
+            while not self._stop.is_set():
+                key = rng.choice(mine)
+                try:
+                    found = kv.get(key)["n"]
+                    if found != self.known[key]:
+                        self.wrong.append(f"{key} is {found}, not {self.known[key]}")
+                    kv.put(key, {"n": found + 1, "text": key * 40})
+                    self.known[key] = found + 1
+                    self.done += 1
+                except (dynamo.DynamoError, TypeError) as error:
+                    self.wrong.append(f"{key}: {error}")
+                    return
+
+
+@pytest.mark.net
+def test_five_nodes_go_on_while_three_of_them_have_damaged_disks(tmp_path: Path) -> None:
+    path = tmp_path / "ring"
+    known = {f"key{number}": 0 for number in range(3_000)}
+    with dynamo.local(nodes=5, path=path) as ring, ring.client(timeout=30) as kv:
+        kv.put_many({key: {"n": 0, "text": key * 40} for key in known}).check()
+        ring.wait_converged(timeout=60)
+    tables = []
+    for name in ("n1", "n2", "n3"):
+        open_database(path / name / "data", False).database.close()  # the log becomes a table
+        found = (path / name / "data").glob("*.sst")
+        tables.append(max(found, key=lambda table: table.stat().st_size))
+    damaged_store.flip(tables[0], 20_000)
+    damaged_store.blot(tables[1], 8_192, PAGE)  # rows are in one order on all: other ones are hit
+    os.truncate(tables[2], tables[2].stat().st_size * 9 // 10)
+    with dynamo.local(nodes=5, path=path) as ring:
+        pids = {name: ring._process(name).pid for name in ring.nodes}
+        with Clients(ring, known) as clients:
+            assert main(["repair", "--read", "--url", ring.url, "--timeout", "60"]) == 0
+            time.sleep(2)
+        assert clients.wrong == []
+        assert clients.done > 100
+        ring.wait_converged(timeout=60)
+        assert pids == {name: ring._process(name).pid for name in ring.nodes}
+        assert all(ring._process(name).running for name in ring.nodes)
+        with ring.client(timeout=30, r="all") as kv:
+            held = kv.get_many(list(known)).found
+        assert {key: value["n"] for key, value in held.items()} == known
+    copies: dict[bytes, list[bytes]] = {}
+    for name in pids:
+        with Remains(path / name / "data", tmp_path / name) as store:
+            for skey, record in store.rows(OBJECTS):
+                copies.setdefault(skey, []).append(record)
+            assert store.gaps == []
+    assert {len(records) for records in copies.values()} == {3}
+    assert {len(set(records)) for records in copies.values()} == {1}
+
+
+def measure(count: int) -> int:
+    """Run trials and print a table of what came of them; how many broke a promise."""
+    table: dict[tuple[str, str], Counter[str]] = {}
+    wrong = lost = 0
+    logging.disable()
+    began = time.monotonic()
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        disguise(patch)
+        for trial in trials(count, Path(folder)):
+            table.setdefault((trial.how, trial.when), Counter())[trial.outcome] += 1
+            lost += len(trial.hopeless)
+            wrong += bool(trial.wrong)
+            for words in trial.wrong[:3]:
+                print(f"{trial.path.name}, {trial.when}, {trial.what}: {words}", flush=True)
+    outcomes = ("never noticed", "set right", "healed", "restarted")
+    print(f"{'':36}" + "".join(f"{outcome:>15}" for outcome in outcomes))
+    for (how, when), found in table.items():
+        print(f"{how + ', ' + when:36}" + "".join(f"{found[outcome]:15,}" for outcome in outcomes))
+    print(f"{count:,} trials in {time.monotonic() - began:.0f} s; {wrong} broke a promise; "
+          f"{lost:,} keys rotten on all nodes, all named")  # fmt: skip
+    return wrong
+
+
+if __name__ == "__main__":
+    sys.exit(bool(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 1_000)))

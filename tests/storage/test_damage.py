@@ -1,0 +1,334 @@
+"""Files of a store that are damaged: what can be read of them is served, and the rest is told.
+
+    python -m pytest tests/storage/test_damage.py
+    python -m pytest tests/storage/test_damage.py -m slow       400 of each kind
+
+Tables are those that RocksDB has written, and are read from the files: the caches are emptied by
+opening the store anew.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo.core.base.spaces import HINTS, META, OBJECTS
+from dynamo.storage import StoreFailed, database, rocks, runs
+from dynamo.storage.flips import flipped_bit, set_log_right
+from dynamo.storage.losses import NOTE
+from dynamo.storage.mending import DRAFT
+from dynamo.storage.rocks import RocksStore
+from tests.support.damaged_store import KEYS, Rows, blot, flip, judge, open_it, tables, use
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.fixture(scope="module", autouse=True)
+def disguise() -> Iterator[None]:
+    """Let a copy pass for the directory itself, or it would be old in any case."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(runs, "place_of", lambda path: [0, 0])
+        patch.setattr(runs, "births_of", lambda path: [[0, 0], [0, 0]])
+        yield
+
+
+@pytest.fixture(scope="module")
+def rows(disguise: None, tmp_path_factory: pytest.TempPathFactory) -> Rows:
+    return Rows(tmp_path_factory.mktemp("rows") / "n1")
+
+
+# --- One flipped bit ------------------------------------------------------------------------------
+
+
+def test_the_bit_that_has_flipped_is_found_from_the_checksums() -> None:
+    assert flipped_bit(0x1234_5678, 0x1234_5678 ^ 0x82F6_3B78, 10) == (9, 128)
+    assert flipped_bit(0x1234_5678, 0x1234_5679, 10) is None
+
+
+def test_a_flipped_bit_in_a_table_costs_nothing(rows: Rows, tmp_path: Path) -> None:
+    rng = random.Random(1)
+    size = tables(rows.path)[-1].stat().st_size
+    places = [rng.randrange(size - 60) for _ in range(6)]
+    for at in (*places, size - 400, size - 1_000, size - 3_000):  # the last ones in its index
+        path = rows.copy(tmp_path / "n1")
+        flip(tables(path)[-1], at, 1 << rng.randrange(8))
+        store, losses = open_it(path)
+        assert judge(rows, store, losses) == 0, f"at {at:,} of {size:,}"
+        assert (losses, store.unclean) == ([], False)
+        use(store)
+        store.close()
+
+
+@pytest.mark.parametrize("name", ["CURRENT", "MANIFEST", "OPTIONS", "IDENTITY", "system"])
+def test_a_flipped_bit_in_any_other_file_costs_nothing(
+    rows: Rows, tmp_path: Path, name: str
+) -> None:
+    rng = random.Random(name)
+    for _ in range(3):
+        path = rows.copy(tmp_path / "n1")
+        (file,) = path.glob(f"{name}*")
+        flip(file, rng.randrange(file.stat().st_size), 1 << rng.randrange(8))
+        store, losses = open_it(path)
+        assert judge(rows, store, losses) == 0
+        assert (losses, store.unclean) == ([], False)
+        store.close()
+
+
+def test_a_flipped_bit_in_a_log_is_set_right_wherever_it_is(tmp_path: Path) -> None:
+    store = RocksStore(tmp_path / "n1", "fsync", "ring", "n1")
+    rng = random.Random(2)
+    for number in range(60):
+        store.put(OBJECTS, b"%d" % number, rng.randbytes(1_500))
+        store.commit()
+    (log,) = (tmp_path / "n1").glob("*.log")
+    content = log.read_bytes()
+    store.close()
+    copy = tmp_path / "log"
+    for _ in range(20):
+        copy.write_bytes(content)
+        flip(copy, rng.randrange(len(content)), 1 << rng.randrange(8))
+        assert set_log_right(copy) == 1
+        assert copy.read_bytes() == content
+
+
+# --- More than that -------------------------------------------------------------------------------
+
+
+def test_a_block_that_cannot_be_read_costs_its_rows_and_is_told(rows: Rows, tmp_path: Path) -> None:
+    path = rows.copy(tmp_path / "n1")
+    blot(tables(path)[-1], 100_000)
+    store, losses = open_it(path)
+    assert losses == [], "nobody has read it"
+    missing = judge(rows, store, losses)
+    assert 0 < missing < 60
+    assert {space for space, _, _ in losses} == {OBJECTS}
+    assert not store.unclean
+    use(store)
+    store.close()
+    assert [file.suffix for file in (path / "damaged").iterdir()] == [".bad"], "kept for people"
+    store, losses = open_it(path)
+    assert losses == [], "a commit has followed"
+    assert store.get(OBJECTS, b"newer") == b"2"
+    store.close()
+
+
+def test_a_compaction_that_meets_damage_first_fails_no_commit(rows: Rows, tmp_path: Path) -> None:
+    path = rows.copy(tmp_path / "n1")
+    blot(tables(path)[-1], 100_000)
+    store, losses = open_it(path)
+    use(store)
+    assert len(losses) == 1
+    assert 0 < judge(rows, store, losses) < 60
+    store.close()
+
+
+def test_a_loss_is_told_again_until_a_commit_has_followed(rows: Rows, tmp_path: Path) -> None:
+    path = rows.copy(tmp_path / "n1")
+    blot(tables(path)[-1], 100_000)
+    store, losses = open_it(path)
+    missing = judge(rows, store, losses)
+    store.close(clean=False)
+    store, again = open_it(path)
+    assert again == losses
+    assert judge(rows, store, again) == missing
+    store.put(OBJECTS, b"new", b"1")
+    store.commit()
+    assert not (path / NOTE).exists()
+    store.close()
+
+
+def test_an_older_row_does_not_take_the_place_of_a_lost_one(rows: Rows, tmp_path: Path) -> None:
+    """The smaller table has the latest rows, and says what was deleted."""
+    for at in range(2_000, tables(rows.path)[0].stat().st_size * 3 // 4, 18_000):
+        path = rows.copy(tmp_path / "n1")
+        blot(tables(path)[0], at)
+        store, losses = open_it(path)
+        assert judge(rows, store, losses) > 0
+        assert not store.unclean
+        store.close()
+
+
+def test_a_table_of_an_earlier_version_is_mended_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its checksums are XXH3, which do not tell where a bit has flipped."""
+    options = database._table_options
+    usual = database.BlockBasedOptions
+
+    def earlier() -> Any:
+        table = usual()
+        table.set_bloom_filter(10, False)
+        return table
+
+    monkeypatch.setattr(database, "_table_options", earlier)
+    old = Rows(tmp_path / "old")
+    monkeypatch.setattr(database, "_table_options", options)
+    path = old.copy(tmp_path / "n1")
+    flip(tables(path)[-1], 100_000)
+    store, losses = open_it(path)
+    assert 0 < judge(old, store, losses) < 60
+    use(store)
+    store.close()
+
+
+def test_what_the_store_knows_of_itself_ends_a_run_and_is_known_to_the_next(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "n1"
+    store, _ = open_it(path)
+    for number in range(4_000):
+        store.put(META, b"x%04d" % number, random.Random(number).randbytes(100))
+    store.commit()
+    store._db.flush()
+    (table,) = tables(path)
+    blot(table, table.stat().st_size // 2)
+    with pytest.raises(StoreFailed, match="knows of itself"):
+        list(store.scan(META))
+    store.close()
+    rocks._stopped.clear()
+    store, losses = open_it(path)
+    assert (store.unclean, losses) == (True, [])
+    assert 3_900 < len(list(store.scan(META))) < 4_000
+    store.close()
+
+
+@pytest.mark.parametrize("share", [0.5, 0.9, 0.999])
+def test_a_table_without_its_end_keeps_the_rows_that_are_left(
+    rows: Rows, tmp_path: Path, share: float
+) -> None:
+    path = rows.copy(tmp_path / "n1")
+    table = tables(path)[-1]
+    with table.open("r+b") as handle:
+        handle.truncate(int(table.stat().st_size * share))
+    store, losses = open_it(path)
+    assert judge(rows, store, losses) <= KEYS * (1.05 - share)
+    assert store.unclean
+    use(store)
+    store.close()
+
+
+@pytest.mark.parametrize("share", [0.0, 0.4, 0.99])
+def test_a_manifest_without_its_end_costs_no_table(
+    rows: Rows, tmp_path: Path, share: float
+) -> None:
+    for killed in (False, True):
+        path = rows.copy(tmp_path / "n1")
+        if killed:  # then the log has rows, newer than all tables
+            store, _ = open_it(path)
+            store.put(OBJECTS, b"new", b"1")
+            store.commit()
+            shutil.copytree(path, tmp_path / "killed")
+            store.close()
+            shutil.rmtree(path)
+            (tmp_path / "killed").rename(path)
+        (manifest,) = path.glob("MANIFEST*")
+        with manifest.open("r+b") as handle:
+            handle.truncate(int(manifest.stat().st_size * share))
+        store, losses = open_it(path)
+        assert judge(rows, store, losses) == 0
+        assert store.get(OBJECTS, b"new") == (b"1" if killed else None)
+        store.close()
+
+
+@pytest.mark.parametrize("name", ["CURRENT", "MANIFEST", "OPTIONS", "IDENTITY", "system"])
+def test_a_missing_file_costs_no_row(rows: Rows, tmp_path: Path, name: str) -> None:
+    path = rows.copy(tmp_path / "n1")
+    (file,) = path.glob(f"{name}*")
+    file.unlink()
+    store, losses = open_it(path)
+    assert judge(rows, store, losses) == 0
+    store.close()
+
+
+def test_a_missing_table_costs_its_rows(rows: Rows, tmp_path: Path) -> None:
+    path = rows.copy(tmp_path / "n1")
+    tables(path)[0].unlink()
+    store, losses = open_it(path)
+    assert judge(rows, store, losses) < KEYS // 2
+    assert (store.unclean, store.undeleted) == (True, True)
+    store.close()
+
+
+def test_a_process_that_dies_while_it_mends_has_changed_nothing(
+    rows: Rows, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = rows.copy(tmp_path / "n1")
+    blot(tables(path)[-1], 100_000)
+
+    def dies(*_: Any) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("dynamo.storage.rocks.put_in_place", dies)
+        store, losses = open_it(path)
+        with pytest.raises(KeyboardInterrupt):
+            list(store.scan(OBJECTS))
+        assert (path / DRAFT).exists()
+        store.close(clean=False)
+    store, losses = open_it(path)
+    assert 0 < judge(rows, store, losses) < 60
+    store.close()
+
+
+def test_a_damaged_row_of_hints_is_told_by_its_space(tmp_path: Path) -> None:
+    path = tmp_path / "n1"
+    store, _ = open_it(path)
+    for number in range(2_000):
+        store.put(HINTS, b"%04d" % number, random.Random(number).randbytes(100))
+    store.close()
+    blot(tables(path)[-1], 100_000)
+    store, losses = open_it(path)
+    left = len(list(store.scan(HINTS)))
+    assert 1_950 < left < 2_000
+    assert [space for space, _, _ in losses] == [HINTS]
+    store.close()
+
+
+# --- Anything, anywhere ---------------------------------------------------------------------------
+
+
+def harm(path: Path, rng: random.Random, how: str) -> str:
+    """Damage one file, as a rule one with rows, as in a large store nearly all bytes are."""
+    files = [file for file in sorted(path.iterdir()) if file.is_file() and file.stat().st_size]
+    chosen = rng.choice(tables(path) if rng.random() < 0.6 else files)
+    size = chosen.stat().st_size
+    at = rng.randrange(size)
+    if how == "flip":
+        flip(chosen, at, 1 << rng.randrange(8))
+    elif how == "blot":
+        blot(chosen, at // 512 * 512, rng.choice((512, 4_096, 20_000)))
+    else:
+        with chosen.open("r+b") as handle:
+            handle.truncate(at)
+    return f"{how} at {at:,} of {size:,} in {chosen.name}"
+
+
+def try_any(rows: Rows, path: Path, how: str, count: int) -> None:
+    rng = random.Random(f"{how}/{count}")
+    for _ in range(count):
+        rows.copy(path)
+        what = harm(path, rng, how)
+        try:
+            store, losses = open_it(path)
+            judge(rows, store, losses)
+            use(store)
+            store.close()
+        except Exception as error:
+            raise AssertionError(what) from error
+
+
+@pytest.mark.parametrize("how", ["flip", "blot", "cut"])
+def test_a_store_opens_after_any_damage(rows: Rows, tmp_path: Path, how: str) -> None:
+    try_any(rows, tmp_path / "n1", how, 7)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("how", ["flip", "blot", "cut"])
+def test_a_store_opens_after_any_damage_at_length(rows: Rows, tmp_path: Path, how: str) -> None:
+    try_any(rows, tmp_path / "n1", how, 400)

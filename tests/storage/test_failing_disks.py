@@ -1,0 +1,549 @@
+"""Real stores on file systems that fail, fill up and are mounted again.
+
+Each disk is a file of the test's own, mounted where no other process sees it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import random
+import shutil
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.embedded.processes import free_ports
+from dynamo.server.troubles import disk_trouble
+from dynamo.storage import (
+    MemoryStore,
+    StoreFailed,
+    database,
+    failures,
+    open_store,
+    rocks,
+    runs,
+)
+from tests.nemesis.machines import build_shim
+from tests.support.hand import Hand, value_id
+
+pytestmark = pytest.mark.thorough
+
+LOOP_MAJOR = 7
+SHUTDOWN, WITHOUT_LOG = 0x8004587D, 2  # FS_IOC_SHUTDOWN of the kernel, and its "no log flush"
+
+
+class Disk:
+    """A file system in a mount namespace of its own, reached from outside through /proc."""
+
+    def __init__(self, image: Path) -> None:
+        self.image, self.place = image, image.with_suffix("")
+        self.place.mkdir()
+        alone = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; exec cat"]
+        # It ends with this process, and the mounts and loop devices end with it.
+        self.holder = subprocess.Popen(alone, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self.holder.stdout is not None
+        if not self.holder.stdout.readline():
+            pytest.skip("mounting takes root, and a kernel that lets it")
+        self.data = Path(f"/proc/{self.holder.pid}/root{self.place}/n1")
+
+    def run(self, *command: str | Path) -> bool:
+        inside = ["nsenter", "--mount", f"--target={self.holder.pid}", "--", *command]
+        return subprocess.run(inside, capture_output=True).returncode == 0
+
+    def format(self, size: int) -> None:
+        with self.image.open("wb") as file:
+            file.truncate(size)
+        subprocess.run(["mkfs.ext4", "-q", "-F", self.image], check=True)
+        if not self.mount():
+            pytest.skip("no loop devices here")
+
+    def mount(self) -> bool:
+        return self.run("mount", "-o", "loop", self.image, self.place)
+
+    def unmount(self) -> bool:
+        return self.run("umount", self.place)
+
+    def shut_down(self) -> None:
+        """All writes fail from now on, and what no sync has covered is gone."""
+        file = os.open(self.data.parent, os.O_RDONLY)
+        try:
+            device = os.fstat(file).st_dev
+            assert os.major(device) == LOOP_MAJOR
+            assert device not in (os.stat("/").st_dev, self.image.stat().st_dev), "not ours"
+            fcntl.ioctl(file, SHUTDOWN, struct.pack("I", WITHOUT_LOG))
+        finally:
+            os.close(file)
+
+    def close(self) -> None:
+        self.holder.communicate()
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Disk]:
+    if shutil.which("unshare") is None or shutil.which("mkfs.ext4") is None:
+        pytest.skip("needs unshare and mkfs.ext4")
+    disk = Disk(tmp_path / "disk.image")
+    try:
+        disk.format(64 << 20)
+        yield disk
+    finally:
+        disk.close()
+
+
+def reopen(path: Path) -> Any:
+    """As a new process would."""
+    rocks._stopped.clear()
+    return open_store(path, "fsync", "ring", "n1")
+
+
+# --- What was written ahead, and is gone ----------------------------------------------------------
+
+AHEAD = """
+import sys
+from pathlib import Path
+from dynamo.storage import open_store
+
+store = open_store(Path(sys.argv[1]), "fsync", "ring", "n1")
+store.put(0, b"confirmed", b"1")
+store.commit()
+store.put(0, b"ahead", b"1")
+assert store.write()
+print("written", flush=True)
+sys.stdin.read()
+"""
+
+
+def kill_ahead_of_a_sync(path: Path, meanwhile: Any = None, script: str = AHEAD) -> None:
+    command = [sys.executable, "-c", script, str(path)]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert process.stdout is not None
+    assert process.stdout.readline() == b"written\n"
+    if meanwhile is not None:
+        meanwhile()
+    process.kill()
+    process.communicate()
+
+
+def found_after(path: Path) -> tuple[bool, bool, list[bytes]]:
+    store = reopen(path)
+    try:
+        return store.outrun, store.unclean, [key for key, _ in store.scan(OBJECTS)]
+    finally:
+        store.close()
+
+
+def test_a_file_system_that_was_shut_down_and_mounted_again_lacks_what_was_written_ahead(
+    disk: Disk,
+) -> None:
+    kill_ahead_of_a_sync(disk.data, disk.shut_down)
+    assert disk.unmount()
+    assert disk.mount()
+    assert found_after(disk.data) == (True, False, [b"confirmed"])
+
+
+def test_a_killed_process_costs_nothing_where_the_file_system_stayed_up(disk: Disk) -> None:
+    kill_ahead_of_a_sync(disk.data)
+    assert found_after(disk.data) == (False, False, [b"ahead", b"confirmed"])
+
+
+def test_a_new_mount_of_a_file_system_that_stayed_up_costs_nothing(disk: Disk) -> None:
+    """As each start of a container has, and each one under systemd."""
+    kill_ahead_of_a_sync(disk.data)
+    assert disk.run("mount", "--bind", disk.place, disk.place)
+    assert found_after(disk.data) == (False, False, [b"ahead", b"confirmed"])
+
+
+def fail_to_commit(path: Path) -> None:
+    """On a disk that does not keep the file that says so."""
+    store = reopen(path)
+    store.put(OBJECTS, b"a", b"1")
+    store.write()
+    store._db.close()
+    store.put(OBJECTS, b"b", b"1")
+    with pytest.raises(StoreFailed):
+        store.commit()
+    store.close()
+    (path / runs.FAILED).unlink()
+
+
+def test_a_failure_is_remembered_off_the_disk_until_the_store_knows_of_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failures, "NOTES", tmp_path)
+    fail_to_commit(tmp_path / "n1")
+    assert len(list(tmp_path.glob(failures.PREFIX + "*"))) == 1
+    for _ in range(2):  # nothing was written, so nothing was concluded
+        store = reopen(tmp_path / "n1")
+        assert (store.outrun, store.unclean) == (True, False)
+        assert not list(tmp_path.glob(failures.PREFIX + "*"))
+        store.close(clean=False)
+
+
+def test_what_is_remembered_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(failures, "NOTES", tmp_path)
+    runs = [{"run": f"{number}", "mount": ""} for number in range(failures.NOTES_MAX + 10)]
+    for number, run in enumerate(runs):
+        failures.note(run)
+        os.utime(tmp_path / f"{failures.PREFIX}{run['run']}", (number, number))
+    noted = [failures.may_lack(run, tmp_path) for run in runs]
+    assert noted == [False] * 10 + [True] * failures.NOTES_MAX
+    monkeypatch.setattr(failures, "NOTES", tmp_path / "missing")
+    failures.note(runs[0])
+    assert not failures.may_lack(runs[0], tmp_path)
+
+
+def test_a_kernel_that_tells_no_mounts_leaves_no_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = []
+    for before, now in [("5", "5"), ("5", "6"), ("", "6"), ("5", ""), ("", "")]:
+        monkeypatch.setattr(failures, "_mounted", lambda path, now=now: now)
+        found.append(failures.may_lack({"run": "1", "mount": before}, Path()))
+    assert found == [False, True, False, False, False]
+    assert not failures.may_lack({}, Path()), "a store of an earlier version"
+
+
+def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Hand:
+    """Of a put that A mints, b hears and A's disk does not; the next one b does not hear."""
+    stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
+    monkeypatch.setattr("hand.MemoryStore", lambda: next(stores))
+    hand = Hand(exchange_ms=1_000_000)
+    a, b, _ = hand.owners()
+    assert a == "n1"
+    hand.put(a, "v1")
+    put = m.Put(99, 900, hand.full(), 1, 0, m.BLIND, b"", value_id("v2"), 0, 0, 0, 1, 0, b"v2")
+    hand.now += 1
+    ahead = hand.nodes[a].prepare(hand.now, [(b"client", put, hand.now)])
+    disk.shut_down()
+    with pytest.raises(StoreFailed):
+        hand.nodes.pop(a).commit()
+    hand.stores[a].close()
+    assert disk.unmount()
+    assert disk.mount()
+    hand.stores[a] = reopen(disk.data)
+    hand.flying += [(a, dst, message) for dst, message in ahead if dst == b]
+    hand.run(5)
+    hand.lose = lambda src, dst, message: dst == b and isinstance(message, m.Replicate)
+    hand.start(a)
+    hand.run(400)
+    hand.put(a, "v3", mode=m.BLIND, ms=60)
+    hand.settle()
+    return hand
+
+
+def test_no_dot_is_used_twice_after_a_disk_has_failed(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
+    found = [hand.values(name) for name in hand.owners()]
+    hand.stores[hand.owners()[0]].close()
+    assert found == [["v1", "v2", "v3"]] * 3
+
+    disk.unmount()
+    disk.format(64 << 20)
+    monkeypatch.setattr(runs, "may_lack_written", lambda path, last: False)
+    hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
+    found = [hand.values(name) for name in hand.owners()]
+    hand.stores[hand.owners()[0]].close()
+    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], "one dot, two values, for ever"
+
+
+# --- A disk that fills up -------------------------------------------------------------------------
+
+
+def value_of(number: int) -> bytes:
+    return random.Random(number).randbytes(10_000)
+
+
+def put_rows(store: Any, numbers: range) -> None:
+    """One commit for each."""
+    for number in numbers:
+        store.put(OBJECTS, b"%06d" % number, value_of(number))
+        store.commit()
+
+
+def put_until_it_fails(store: Any, confirmed: list[int]) -> None:
+    while True:
+        put_rows(store, range(len(confirmed), len(confirmed) + 1))
+        confirmed.append(len(confirmed))
+
+
+def check_rows(store: Any, count: int) -> None:
+    expected = [(b"%06d" % number, value_of(number)) for number in range(count)]
+    assert list(store.scan(OBJECTS)) == expected
+
+
+def fill_up(disk: Disk, leave: int) -> Path:
+    """What another program has written."""
+    rest = disk.data.parent / "rest"
+    with rest.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(rest).free - leave)
+    return rest
+
+
+def await_compaction(store: Any) -> None:
+    until = time.monotonic() + 20
+    while store._db.property_int_value("rocksdb.num-files-at-level0"):
+        assert time.monotonic() < until, "it never went on"
+        store._db.compact_range(None, None)
+        time.sleep(0.1)
+
+
+def test_a_disk_that_fills_up_during_a_compaction_refuses_puts_and_nothing_else(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
+    store = reopen(disk.data)
+    put_rows(store, range(600))
+    store._db.flush()
+    rest = fill_up(disk, leave=2 << 20)
+    store._db.compact_range(None, None)
+    assert store._db.property_int_value("rocksdb.background-errors")
+    assert not store.free_ok()
+    check_rows(store, 600)
+    put_rows(store, range(600, 620))  # what a node notes for itself, and deletes
+
+    rest.unlink()
+    assert store.free_ok()
+    put_rows(store, range(620, 800))
+    await_compaction(store)
+    check_rows(store, 800)
+    store.close(clean=False)
+    store = reopen(disk.data)
+    assert (store.outrun, store.unclean) == (False, False)
+    check_rows(store, 800)
+    store.close()
+
+
+def test_a_disk_that_is_full_for_a_moment_ends_nothing(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refused = []
+
+    def let_go(error: Exception, path: Path) -> bool:
+        """As a compaction does that has filled the disk."""
+        refused.append(error)
+        rest.unlink()
+        return is_over(error, path)
+
+    is_over = failures.is_over
+    monkeypatch.setattr(failures, "is_over", let_go)
+    monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
+    store = reopen(disk.data)
+    put_rows(store, range(300))
+    rest = fill_up(disk, leave=300_000)
+    put_rows(store, range(300, 600))
+    assert len(refused) == 1
+    check_rows(store, 600)
+    store.close(clean=False)
+    store = reopen(disk.data)
+    check_rows(store, 600)
+    store.close()
+
+
+def test_a_disk_that_stays_full_ends_the_store_with_all_that_was_confirmed(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
+    store = reopen(disk.data)
+    put_rows(store, range(300))
+    rest = fill_up(disk, leave=300_000)
+    confirmed = list(range(300))
+    with pytest.raises(StoreFailed) as failed:
+        put_until_it_fails(store, confirmed)
+    assert disk_trouble(failed.value) == "the disk is full: make room"
+    store.close()
+    rest.unlink()
+    store = reopen(disk.data)
+    check_rows(store, len(confirmed))
+    store.close()
+
+
+# --- A disk that fails under the tables alone -----------------------------------------------------
+
+# Each is started with the name of a node's file last, as the library that fails disks wants it.
+SMALL = f"""
+import sys
+from pathlib import Path
+sys.path.insert(0, {str(Path(__file__).parents[2])!r})
+from dynamo.storage import database
+database.MEMTABLE_BYTES = 1 << 20
+file = Path(sys.argv[-1])
+"""
+
+COMPACTS = f"""{SMALL}
+from tests.storage import test_failing_disks as test
+store = test.reopen(file.parent / "data")
+test.put_rows(store, range(350))
+store._db.flush()
+test.fail_tables(file.parent, sys.argv[1])
+store._db.compact_range(None, None)
+confirmed = list(range(350))
+try:
+    test.put_until_it_fails(store, confirmed)
+except test.StoreFailed as error:
+    print(len(confirmed), test.disk_trouble(error))
+"""
+
+SERVES = f"""{SMALL}
+from dynamo.server.main import start
+sys.exit(start(file))
+"""
+
+BROKEN = "the disk does not answer as it should"
+
+
+def fail_tables(place: Path, how: str) -> None:
+    """Every write to a table fails from now on, or every read of one; or none."""
+    errors = [errno.EIO if how == kind else 0 for kind in ("write", "read")]
+    file = place / "faults"
+    with open(file, "r+b" if file.exists() else "wb") as held:  # it is mapped, and never empty
+        held.write(struct.pack("7q", 0, 0, -1, 0, 0, *errors))
+
+
+@pytest.fixture
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The directory of a node; the tables in it can fail."""
+    shim = build_shim(tmp_path)
+    if shim is None:
+        pytest.skip("needs a C compiler")
+    monkeypatch.setenv("LD_PRELOAD", str(shim))
+    fail_tables(tmp_path, "")
+    return tmp_path
+
+
+@pytest.mark.parametrize("how", ["write", "read"])
+def test_a_disk_that_fails_during_a_compaction_ends_the_store_with_all_that_was_confirmed(
+    place: Path, how: str
+) -> None:
+    command = [sys.executable, "-c", COMPACTS, how, str(place / "node.toml")]
+    said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    confirmed, trouble = said.split(maxsplit=1)
+    assert trouble.startswith(BROKEN)
+    store = reopen(place / "data")
+    check_rows(store, int(confirmed))
+    assert store.outrun
+    store.close()
+
+
+class Node:
+    """A real one, with tables that are soon full."""
+
+    def __init__(self, place: Path, data: Path) -> None:
+        client, peer = free_ports(2)
+        mine = f'name="n1"\nclient="127.0.0.1:{client}"\npeer="127.0.0.1:{peer}"\n'
+        about = f'[node]\ndata_dir="{data}"\n{mine}[cluster]\npartitions=8\n[[members]]\n{mine}'
+        self.file = place / "node.toml"
+        self.file.write_text(about)
+        self.url = f"dynamo://127.0.0.1:{client}"
+
+    @contextlib.contextmanager
+    def serving(self) -> Iterator[tuple[subprocess.Popen[str], dynamo.Client]]:
+        command = [sys.executable, "-c", SERVES, str(self.file)]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        process = subprocess.Popen(command, **pipes)
+        try:
+            assert '"ready": true' in process.stdout.readline()
+            with dynamo.connect(self.url, timeout=2) as kv:
+                yield process, kv
+        finally:
+            process.kill()
+            process.communicate()
+
+
+@pytest.mark.net
+def test_a_node_whose_tables_fail_ends_with_a_sentence_and_comes_back_with_all_that_it_took(
+    place: Path,
+) -> None:
+    node = Node(place, place / "data")
+    taken = []
+    with node.serving() as (process, kv):
+        fail_tables(place, "write")
+        with contextlib.suppress(dynamo.DynamoError):
+            for number in range(1000):
+                kv[f"{number}"] = value_of(number)
+                taken.append(number)
+        _, said = process.communicate(timeout=30)
+        assert (process.returncode, "Traceback" in said) == (1, False)
+        assert f"{place / 'data'}: {BROKEN}" in said
+    fail_tables(place, "")
+    with node.serving() as (_, kv):
+        assert 50 < len(taken) < 1000
+        for number in taken:
+            assert kv[f"{number}"] == value_of(number)
+        kv["more"] = "and on it goes"
+
+
+@pytest.mark.net
+def test_a_full_disk_refuses_puts_and_takes_them_again_from_the_same_process(
+    disk: Disk, tmp_path: Path
+) -> None:
+    with Node(tmp_path, disk.data).serving() as (process, kv):
+        kv["tea"], kv["jam"] = 1, 2
+        rest = fill_up(disk, leave=1 << 20)
+        kv.delete("jam")  # the room is looked up once per batch
+        with pytest.raises(dynamo.DiskFull, match="n1 is short of disk space; reads and deletes"):
+            kv["tea"] = 3
+        assert kv["tea"] == 1
+        rest.unlink()
+        kv["tea"] = 3
+        assert (kv["tea"], process.poll()) == (3, None)
+
+
+# --- A log with a hole ----------------------------------------------------------------------------
+
+LEAVES_A_HOLE = """
+import ctypes, os, sys
+from pathlib import Path
+from dynamo.storage import open_store
+
+path = Path(sys.argv[1])
+store = open_store(path, "fsync", "ring", "n1")
+with open(path / "system") as file:
+    os.fsync(file.fileno())  # as the system does within half a minute
+store.put(0, b"confirmed", b"1")
+store.commit()
+for number in range(40):
+    store.put(0, b"ahead%d" % number, os.urandom(3000))
+    assert store.write()
+(log,) = path.glob("*.log")
+with open(log, "r+b") as file:  # the system may write any page first
+    offset, size = ctypes.c_long(1 << 16), ctypes.c_long(1 << 14)
+    assert ctypes.CDLL(None).sync_file_range(file.fileno(), offset, size, 7) == 0
+with open(path / "other", "w") as file:  # with it the journal notes the new length of the log
+    file.write("1")
+    file.flush()
+    os.fsync(file.fileno())
+print("written", flush=True)
+sys.stdin.read()
+"""
+
+
+def test_a_log_with_a_hole_is_read_up_to_it_after_the_disk_has_failed(disk: Disk) -> None:
+    kill_ahead_of_a_sync(disk.data, disk.shut_down, LEAVES_A_HOLE)
+    assert disk.unmount()
+    assert disk.mount()
+    (log,) = disk.data.glob("*.log")
+    assert bytes(4096) in log.read_bytes()
+    assert found_after(disk.data) == (True, True, [b"confirmed"])
+
+
+def test_a_log_that_a_failed_sync_has_spoilt_is_read_up_to_there(tmp_path: Path) -> None:
+    """The system gives up pages that it could not write, and goes on with those behind them."""
+    path = tmp_path / "n1"
+    kill_ahead_of_a_sync(path)
+    (log,) = path.glob("*.log")
+    content = log.read_bytes()
+    log.write_bytes(content.replace(b"ahead", bytes(5)) + content[-50:])
+    (path / runs.FAILED).touch()
+    assert found_after(path) == (True, True, [b"confirmed"])

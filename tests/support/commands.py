@@ -1,0 +1,33 @@
+"""Run a CLI command in this process and capture its output."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from dynamo.cli.common import exits
+from dynamo.cli.main import main
+
+Out = pytest.CaptureFixture[str]
+
+
+def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
+    """The object that a command puts on stdout."""
+    capsys.readouterr()
+    assert main([*argv, "--json"]) == code
+    out, err = capsys.readouterr()
+    assert err == ""
+    assert out.count("\n") == 1
+    told: dict[str, Any] = json.loads(out)
+    return told
+
+
+def run_text(capsys: Out, *argv: str, code: int = exits.OK) -> tuple[str, str]:
+    capsys.readouterr()
+    assert main(list(argv)) == code
+    out, err = capsys.readouterr()
+    assert "Traceback" not in err
+    assert "\x1b" not in out + err
+    return out, err

@@ -1,0 +1,104 @@
+"""Corrupt the files of a store, and check what can still be read."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from pathlib import Path
+from typing import Any
+
+from dynamo.core.base.spaces import OBJECTS, RING
+from dynamo.storage import open_store, rocks
+from dynamo.storage.rocks import RocksStore
+
+KEYS = 3_000
+Loss = tuple[int, bytes, bytes | None]
+
+
+class Rows:
+    """A store with two tables, of which the second one replaces and deletes rows of the first."""
+
+    def __init__(self, path: Path) -> None:
+        rng = random.Random("rows")
+        self.path = path
+        self.truth: dict[bytes, bytes] = {}
+        self.deleted: set[bytes] = set()
+        store = RocksStore(path, "fsync", "ring", "n1")
+        for item in range(200):
+            store.put(RING, b"%03d" % item, rng.randbytes(40))
+        for part in range(2):
+            for _ in range(KEYS // (1 + part)):
+                key = b"%04d" % rng.randrange(KEYS)
+                if part and rng.random() < 0.2:
+                    store.delete(OBJECTS, key)
+                    self.truth.pop(key, None)
+                    self.deleted.add(key)
+                else:
+                    self.truth[key] = b"%d/" % part + key + rng.randbytes(120)
+                    store.put(OBJECTS, key, self.truth[key])
+                    self.deleted.discard(key)
+            store.commit()
+            store._db.flush()
+        store.close()
+
+    def copy(self, path: Path) -> Path:
+        shutil.rmtree(path, ignore_errors=True)
+        shutil.copytree(self.path, path)
+        rocks._stopped.clear()  # as another process finds it
+        return path
+
+
+def open_it(path: Path) -> tuple[Any, list[Loss]]:
+    store, losses = open_store(path, "fsync", "ring", "n1"), []
+    store.report_losses(lambda *loss: losses.append(loss))
+    return store, losses
+
+
+def tables(path: Path) -> list[Path]:
+    """Those with rows, the smaller one first; another one has what the store says of its end."""
+    found = sorted(path.glob("*.sst"), key=lambda table: table.stat().st_size)
+    return [table for table in found if table.stat().st_size > 10_000]
+
+
+def flip(file: Path, at: int, bit: int = 1) -> None:
+    with file.open("r+b") as handle:
+        handle.seek(at)
+        byte = handle.read(1)[0]
+        handle.seek(at)
+        handle.write(bytes([byte ^ bit]))
+
+
+def blot(file: Path, at: int, size: int = 512) -> None:
+    with file.open("r+b") as handle:
+        handle.seek(at)
+        handle.write(bytes(min(size, file.stat().st_size - at)))
+
+
+def judge(rows: Rows, store: Any, losses: list[Loss]) -> int:
+    """How many keys are missing; each of them must have been told of, and none be another."""
+    scanned = dict(store.scan(OBJECTS))
+    missing = 0
+    for key, value in rows.truth.items():
+        found = store.get(OBJECTS, key)
+        assert scanned.get(key) == found, "get and scan agree"
+        if found is None:
+            missing += 1
+            told = any(
+                space == OBJECTS and start <= key and (end is None or key < end)
+                for space, start, end in losses
+            )
+            assert told or store.unclean, f"{key!r} is missing, and nobody was told"
+        else:
+            assert found == value or store.unclean, f"{key!r} is an older one, and nobody was told"
+    for key in rows.deleted:
+        assert store.get(OBJECTS, key) is None or store.undeleted, f"{key!r} is there again"
+    return missing
+
+
+def use(store: Any) -> None:
+    """Writes go on, compactions too."""
+    store.put(OBJECTS, b"new", b"1")
+    store.commit()
+    store._db.compact_range(None, None)
+    store.put(OBJECTS, b"newer", b"2")
+    store.commit()

@@ -1,0 +1,19 @@
+"""A failure detector with short timeouts."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+from dynamo.core.base.config import Config
+from dynamo.core.cluster.failure_detector import (
+    FailureDetector,
+)
+
+CONFIG = Config(probe_ms=100, probe_timeout_ms=40, suspicion_ms=300)
+
+
+def watching(
+    me: str, peers: list[str], now_ms: int = 0, config: Config = CONFIG
+) -> FailureDetector:
+    return FailureDetector(config, me, peers, [], [], Counter(), random.Random(1), now_ms)

@@ -1,0 +1,123 @@
+"""What pages of the manual show is run: Python blocks as one program, commands as one shell script.
+
+A block that cannot run here says why in a comment of its own, on the line before the fence:
+
+    <!-- not run: needs a ring on other machines -->
+
+and one that takes minutes is marked `<!-- slow -->`; it runs, after the blocks before it, with
+`-m slow`. Commands are typed into an empty directory; nodes that they leave running are stopped.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support import ROOT
+
+README = ROOT / "README.md"
+DOCS = ROOT / "dynamo" / "docs"
+PAGES = [README, *sorted(DOCS.rglob("*.md"))]
+FENCE = re.compile(r"```(\w*)$")
+MARK = re.compile(r"<!-- (slow|not run: \S.*) -->$")
+COMMANDS = ("sh", "bash", "shell", "console")
+
+
+class Block(NamedTuple):
+    language: str
+    line: int  # of the first line of text, counted from 1
+    text: str
+    mark: str  # "", "slow" or "not run: why"
+
+
+def blocks(markdown: str) -> list[Block]:
+    """All fenced blocks. A mark is the nearest line above the fence that is not empty."""
+    found: list[Block] = []
+    lines = markdown.splitlines()
+    at = 0
+    above = ""
+    while at < len(lines):
+        fence = FENCE.match(lines[at])
+        if not fence:
+            above = lines[at].strip() or above
+            at += 1
+            continue
+        end = next((i for i in range(at + 1, len(lines)) if lines[i] == "```"), None)
+        assert end is not None, f"line {at + 1}: this block is never closed"
+        mark = MARK.match(above)
+        text = "\n".join(lines[at + 1 : end]) + "\n"
+        found.append(Block(fence[1], at + 2, text, mark[1] if mark else ""))
+        at, above = end + 1, ""
+    return found
+
+
+def programs(markdown: str, slow: bool) -> list[Block]:
+    return [
+        block
+        for block in blocks(markdown)
+        if block.language == "python"
+        and not block.mark.startswith("not run")
+        and (slow or block.mark != "slow")
+    ]
+
+
+def commands(markdown: str) -> list[Block]:
+    return [block for block in blocks(markdown) if block.language in COMMANDS]
+
+
+def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]:
+    """Run the blocks in one fresh namespace; a traceback names the page and its true line."""
+    namespace: dict[str, object] = {"__name__": "__main__"}
+    for block in programs(markdown, slow):
+        code = compile("\n" * (block.line - 1) + block.text, name, "exec")
+        exec(code, namespace)
+    return namespace
+
+
+def type_in(shown: list[Block], folder: Path) -> str:
+    """Type these commands into one shell, in this empty directory. Returns what they printed."""
+    script = "set -euxo pipefail\n"
+    script += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
+    script += "".join(block.text for block in shown)
+    _check_free(*range(7001, 7006), *range(7101, 7106))
+    shell = subprocess.Popen(
+        ["bash", "-c", script], cwd=folder, env=_shell(folder / "bin"), text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+    )  # fmt: skip
+    try:
+        printed, _ = shell.communicate(timeout=280)
+    except subprocess.TimeoutExpired:
+        os.killpg(shell.pid, signal.SIGKILL)  # the nodes hold the pipe
+        printed, _ = shell.communicate()
+    assert shell.returncode == 0, printed
+    return printed
+
+
+def _shell(folder: Path) -> dict[str, str]:
+    """An environment in which `dynamo` is this checkout, and nothing of ours decides for it."""
+    folder.mkdir()
+    for name, what in (("dynamo", " -m dynamo"), ("python", "")):
+        script = folder / name
+        script.write_text(f'#!/bin/sh\nexec "{sys.executable}"{what} "$@"\n')
+        script.chmod(0o755)
+    kept = {name: text for name, text in os.environ.items() if not name.startswith("DYNAMO_")}
+    return kept | {"PATH": f"{folder}:{os.environ['PATH']}", "COLUMNS": "120"}
+
+
+def _check_free(*ports: int) -> None:
+    """The commands name fixed ports, as a reader types them: make sure that they are ours."""
+    for port in ports:
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind(("127.0.0.1", port))
+            except OSError:
+                pytest.fail(f"the commands need port {port}, and something listens there")

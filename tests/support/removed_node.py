@@ -1,0 +1,83 @@
+"""A ring from which a node was removed during a network partition."""
+
+from __future__ import annotations
+
+from dynamo.core.base import messages as m
+from tests.support.hand import Hand
+from tests.support.ring_changes import commit, stage
+
+BRIEF = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200}
+
+
+class Parted(Hand):
+    """A ring of which some nodes are cut off, removed, and heard again."""
+
+    def __init__(self, *cut: str, nodes: int = 5, **config) -> None:
+        super().__init__(nodes, **BRIEF | config)
+        self.cut = cut
+        self.rest = [name for name in self.names if name not in cut]
+
+    def part(self) -> None:
+        self.isolate(*self.cut)
+        self.run(600)
+
+    def remove(self, *names: str, **how: bool) -> None:
+        for name in names or self.cut:
+            stage(self, self.rest[0], "remove", name, **how)
+        commit(self, self.rest[0])
+        self.run(1_500)
+
+    def key_of(self, *names: str) -> str:
+        """A key that these own."""
+        return next(k for k in numbered("k", 999) if {*names} <= {*self.owners(k)})
+
+    def write(self, key: str, value: str, via: str = "", **options) -> None:
+        answer = self.put(via or self.rest[0], value, key=key, ms=6, **options)
+        assert answer is not None
+        assert isinstance(answer, m.PutOk)
+
+    def end(self, key: str, via: str = "", context: bytes = b"") -> None:
+        """Delete what is there."""
+        via = via or self.rest[0]
+        context = context or self.context(via, key)
+        answer = self.delete(via, f"end {self.now}", key=key, mode=m.CAUSAL, context=context)
+        assert answer is not None
+        assert isinstance(answer, m.PutOk)
+
+    def collect(self) -> None:
+        """Give the ring the time to erase what is deleted."""
+        self.run(3_500)
+        assert sum(self.nodes[name].stats["rows_collected"] for name in self.rest)
+
+    def reunite(self, ms: int = 6_000) -> None:
+        self.heal()
+        self.run(ms)
+        for node in self.nodes.values():
+            node.check_rows()
+
+    def listed(self, name: str) -> list[str]:
+        """Keys that a node has set aside."""
+        rows = self.nodes[name].aside.page("")["rows"]
+        return sorted(bytes.fromhex(row["key"])[8:].decode() for row in rows)
+
+
+def numbered(prefix: str, count: int) -> list[str]:
+    return [f"{prefix}{number}" for number in range(count)]
+
+
+OLD, NEW = numbered("old", 16), numbered("new", 24)
+
+
+def away(cut: tuple[str, ...], w: int, **config) -> Parted:
+    """Nodes are cut off, take writes and are removed; meanwhile all old keys are deleted."""
+    hand = Parted(*cut, **config)
+    for key in OLD:
+        hand.write(key, "old")
+    hand.part()
+    for number, key in enumerate(NEW):
+        hand.write(key, "new", via=cut[number % len(cut)], w=w)
+    hand.remove(force=True)
+    for key in OLD:
+        hand.end(key)
+    hand.collect()
+    return hand

@@ -1,0 +1,93 @@
+"""A client whose responses are scripted by the test."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import dynamo
+from dynamo.client.calls.operations import Operations
+from dynamo.client.causality.callers import Callers
+from dynamo.client.encoding.codec import Coder
+from dynamo.client.options import Options
+from dynamo.client.protocol.figures import Figures
+from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+
+N = None
+CODER = Coder()
+
+
+def stored(*values: Any) -> list[list[Any]]:
+    """Values as the wire has them, newest first."""
+    return [[100 - i, CODER.encode("k", value)] for i, value in enumerate(values)]
+
+
+def found(context: bytes, *values: Any) -> Message:
+    return m.GetOk(1, context, stored(*values), ["n1", "n2"])
+
+
+def written(context: bytes, *siblings: Any) -> Message:
+    return m.PutOk(1, context, stored(*siblings), ["n1", "n4"], [["n4", "n2"]], b"own")
+
+
+class Core:
+    def __init__(self) -> None:
+        self.callers = Callers()
+        self.figures = Figures()
+
+
+class Hand(Operations[Any]):
+    """A surface whose operations are answered from a list; `ops` are those it sent."""
+
+    def __init__(self, merge: Any = None, **options: Any) -> None:
+        super().__init__(Core(), Options(**options), Coder(), merge, "default")
+        self.ops: list[Op] = []
+
+    __slots__ = ("ops",)
+
+    def run(self, flow: Any, *answers: Message | Exception) -> Any:
+        pending = list(answers)
+        try:
+            op = next(flow)
+            while True:
+                if op.kind == PAUSE:  # it gives up its turn at the key
+                    op = flow.send(op)
+                    continue
+                self.ops.append(op)
+                given = pending.pop(0)
+                if isinstance(given, Exception):
+                    op.error = given  # type: ignore[assignment]
+                else:
+                    op.answer = given
+                op.done = True
+                op = flow.send(op)
+        except StopIteration as stop:
+            assert pending == [], "answers that nobody asked for"
+            return stop.value
+
+    def put(self, value: Any, *answers: Message, context: Any = dynamo.AUTO, key: Any = "k") -> Any:
+        return self.run(self._put(key, value, context, N, N, N, N, N, N), *answers)
+
+    def delete(self, *answers: Message, context: Any = dynamo.AUTO) -> Any:
+        return self.run(self._delete("k", context, N, N, N, N, N), *answers)
+
+    def get(self, *answers: Message, default: Any = None, merge: Any = None) -> Any:
+        return self.run(self._get("k", default, N, N, N, N, merge), *answers)
+
+    def read(self, *answers: Message) -> Any:
+        return self.run(self._read("k", N, N, N, N), *answers)
+
+    def modify(self, fn: Callable[[Any], Any], *answers: Message, default: Any = None) -> Any:
+        return self.run(self._modify("k", fn, default, N, N, N), *answers)
+
+    def _carry_out(self, flow: Any) -> Any:
+        return self.run(flow, written(b"resolved"))
+
+    @property
+    def last(self) -> tuple[int, bytes, Any]:
+        """Mode, context and value of the last put."""
+        op = self.ops[-1]
+        payload = op.tail[4]
+        return op.mode, op.context, CODER.decode("k", payload) if payload else None

@@ -1,0 +1,76 @@
+"""A stub node and settings for tests of the server loop."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.server.config import Settings, load
+from dynamo.storage import MemoryStore
+
+STATUS = m.Status(7, 1000, "status")
+
+
+class StubNode:
+    """Records its inbox, answers STATUS, and sends what a test has put into `outbox`.
+
+    Its roster is a real one, which the test changes as news from elsewhere would.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.boot = 3
+        self.events: list[tuple[Any, ...]] = []
+        self.stats: Counter[str] = Counter()
+        self.seen: list[tuple[Any, m.Message, int]] = []
+        self.steps: list[int] = []
+        self.outbox: list[tuple[Any, m.Message]] = []
+        self.gone: list[str] = []
+        self.mute_ms = -1  # since when the peer answers no probe
+        self.now_ms = 0
+        self.cluster = ClusterState(
+            settings.config, settings.me, settings.members, MemoryStore(), self.events, self.stats
+        )
+        self.detector: Any = SimpleNamespace(mute_since_ms=lambda name: self.mute_ms)
+
+    def prepare(
+        self, now_ms: int, inbox: list[tuple[Any, m.Message, int]], wall_ms: int
+    ) -> list[tuple[Any, m.Message]]:
+        self.now_ms = now_ms
+        self.seen += inbox
+        self.steps.append(len(inbox))
+        for sender, message, _ in inbox:
+            if isinstance(message, m.Status):
+                self.outbox.append((sender, m.StatusIs(message.req, b"{}")))
+        return []
+
+    def commit(self) -> list[tuple[Any, m.Message]]:
+        outbox, self.outbox = self.outbox, []
+        return outbox
+
+    def next_due_ms(self) -> int:
+        return self.now_ms + 10_000
+
+    def lost(self, peer: str) -> None:
+        self.gone.append(peer)
+
+
+def write_settings(tmp_path: Path, ports: list[int], faults: bool, tuning: str) -> Settings:
+    member = '[[members]]\nname="n{}"\nclient="127.0.0.1:{}"\npeer="127.0.0.1:{}"\n'
+    file = tmp_path / "n1.toml"
+    file.write_text(
+        f'[node]\nname="n1"\nclient="127.0.0.1:{ports[0]}"\npeer="127.0.0.1:{ports[1]}"\n'
+        f"faults={'true' if faults else 'false'}\n"
+        f"[cluster]\npartitions=8\n[tuning]\n{tuning}\n"
+        + member.format(1, *ports[:2])
+        + member.format(2, *ports[2:])
+    )
+    return load(file, {})
+
+
+def from_client(*messages: m.Message, tag: bytes = bytes(8), sent_ms: int = 0) -> bytes:
+    return frames.encode_frame(tag, "someone", 0, sent_ms, list(messages))

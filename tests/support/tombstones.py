@@ -1,0 +1,27 @@
+"""A manually stepped ring with fast tombstone collection."""
+
+from __future__ import annotations
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from tests.support.hand import Hand
+
+
+def ring_in_hand(nodes: int = 4, **config) -> Hand:
+    config = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200} | config
+    return Hand(nodes, **config)
+
+
+def rows(hand: Hand) -> dict[str, int]:
+    """How many rows each node holds."""
+    return {name: len(list(hand.stores[name].scan(OBJECTS))) for name in hand.nodes}
+
+
+def delete(hand: Hand, key: str = "k", via: str = "") -> bytes:
+    """Delete what is there; the context of that."""
+    via = via or hand.owners(key)[0]
+    context = hand.context(via, key)
+    answer = hand.delete(via, f"end {hand.now}", key=key, mode=m.CAUSAL, context=context)
+    assert answer is not None
+    assert isinstance(answer, m.PutOk)
+    return answer.context

@@ -1,0 +1,59 @@
+"""A fake ring that reports duplicate processes and other faults."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from dynamo.core.base.messages import Message
+from dynamo.core.version import VERSION
+from dynamo.server.config import Address
+from tests.support.fakering import FakeRing
+
+TWIN = "127.0.0.1:7013"
+
+
+class Troubled(FakeRing):
+    """Three members. `says` adds to their answers; `twin` answers at TWIN, if there is one."""
+
+    def __init__(self) -> None:
+        super().__init__({"n1": "", "n2": "", "n3": ""})
+        self.says: dict[str, dict[str, Any]] = {
+            name: {"version": VERSION, "build": "aa"} for name in self.nodes
+        }
+        self.twin: dict[str, Any] | None = None
+        self.twin_is_member = False  # whoever is asked for the ring names itself as n3
+
+    def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
+        found = super().ring(nodes, timeout)
+        if TWIN in nodes and self.twin_is_member:
+            for member in next(iter(found.values()))[8]:
+                member[2] = 7013 if member[0] == "n3" else member[2]
+        return found
+
+    def status(
+        self, nodes: Mapping[str, Address], what: str, timeout: float
+    ) -> dict[str, dict[str, Any]]:
+        members = {n: x for n, x in nodes.items() if n in self.nodes and str(x) != TWIN}
+        found = super().status(members, what, timeout)
+        found |= {n: self.twin for n, x in nodes.items() if str(x) == TWIN and self.twin}
+        return found
+
+    def _status(self, name: str) -> dict[str, Any]:
+        deleted = {"keys": 0, "since_wall_ms": 0, "kept_by": {}}
+        return super()._status(name) | {"deleted": deleted} | self.says[name]
+
+    def _metrics(self, name: str) -> dict[str, Any]:
+        return {"metrics": []}
+
+    def _repair(self, name: str) -> dict[str, Any]:
+        return {"paused": False, "pairs": [], "lost": []}
+
+    def _hints(self, name: str) -> dict[str, Any]:
+        return {"hints": []}
+
+
+def run_twice(ring: Troubled, alone: int | None) -> None:
+    ring.says["n1"] |= {"duplicates": {"n3": [TWIN]}}
+    if alone is not None:
+        ring.twin = ring._status("n3") | {"duplicate_of": "127.0.0.1:7003", "taken_alone": alone}

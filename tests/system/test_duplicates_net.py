@@ -1,0 +1,135 @@
+"""A copied node beside its original, and a disk that is not mounted, as operators see them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from dynamo.cli.common import exits
+from dynamo.embedded.pidfile import until
+from dynamo.embedded.processes import free_ports
+from dynamo.embedded.ring import Ring
+from tests.support.commands import run_json, run_text
+
+pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
+
+KEYS = [f"k{number}" for number in range(20)]
+# `dynamo`, but that a process is taken to be gone after a second without a word.
+IMPATIENT = """
+import sys
+from dynamo.core.safety import duplicates
+from dynamo.cli.main import main
+duplicates.GONE_MS = 1_000
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+def words(capsys, *argv: str, code: int = exits.OK) -> str:
+    """What a command prints, in one line."""
+    return " ".join(run_text(capsys, *argv, code=code)[0].split())
+
+
+def await_line(log: Path, words: str) -> None:
+    """Until a process has logged this."""
+    assert until(lambda: words in log.read_text(), 30), log.read_text()
+
+
+def copy_of(ring: Ring, name: str) -> Path:
+    """A copy of a node's directory, taken while it is stopped, with ports of its own; its file."""
+    target = ring.path / f"{name}-copy"
+    ring.stop(name)
+    shutil.copytree(ring.path / name, target)
+    ring.start(name)
+    text = (target / "node.toml").read_text()
+    found = [
+        line.split(":")[1].strip('"') for line in text.splitlines()[:9] if "127.0.0.1:" in line
+    ]
+    for port, fresh in zip(found, free_ports(2), strict=True):
+        text = text.replace(f":{port}", f":{fresh}")
+    (target / "node.toml").write_text(text)
+    return target / "node.toml"
+
+
+@contextmanager
+def started(file: Path) -> Iterator[tuple[str, subprocess.Popen[str]]]:
+    """The process of a node; its address."""
+    with open(file.with_name("copy.log"), "a") as log:
+        process = subprocess.Popen(
+            [sys.executable, "-c", IMPATIENT, "node", "start", "-c", str(file)],
+            stdout=subprocess.PIPE, stderr=log, text=True,
+        )  # fmt: skip
+    assert process.stdout is not None
+    try:
+        yield json.loads(process.stdout.readline())["client"], process
+    finally:
+        process.terminate()
+        process.communicate()
+
+
+def test_a_copy_beside_its_original_serves_nobody_and_everybody_says_so(tmp_path, capsys):
+    folder = tmp_path / "ring"
+    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
+        kv.put_many(dict.fromkeys(KEYS, "real"))
+        file = copy_of(ring, "n3")
+        original = ring.url_of("n3").removeprefix("dynamo://")
+        with started(file) as (copy, _):
+            await_line(file.with_name("copy.log"), "n3 runs twice")
+            with dynamo.connect(f"dynamo://{copy}", via=copy, w=1, r=1, timeout=3) as lost:
+                for call in (lambda: lost.put("k1", "ghost"), lambda: lost.get("k1")):
+                    with pytest.raises(dynamo.DynamoError, match="n3 runs twice"):
+                        call()
+            found = run_json(capsys, "doctor", "--url", ring.url, code=exits.UNHEALTHY)
+            assert original in json.dumps(found)
+            assert copy in json.dumps(found)
+            told = words(capsys, "status", "--url", f"dynamo://{copy}")
+            assert f"{copy} IS NOT n3" in told
+            words(capsys, "aside", "--url", f"dynamo://{copy}", code=exits.ABSENT)
+            for log in (folder / "n3" / "node.log", folder / "n3-copy" / "copy.log"):
+                lines = [x for x in log.read_text().splitlines() if "another process has" in x]
+                assert len(lines) == 1
+                assert original in lines[0]
+                assert copy in lines[0]
+        assert kv.get_many(KEYS).found == dict.fromkeys(KEYS, "real")
+        assert [node["address"] for node in ring.status()["nodes"]][2] == original
+
+
+def test_a_copy_ends_when_its_original_is_gone_and_takes_the_place_if_it_is_started_again(tmp_path):
+    folder = tmp_path / "ring"
+    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
+        kv.put_many(dict.fromkeys(KEYS, "real"))
+        file = copy_of(ring, "n3")
+        with started(file) as (copy, process):
+            await_line(file.with_name("copy.log"), "n3 runs twice")
+            ring.kill("n3")
+            assert process.wait(30) == 1, "whoever looks after it starts it again"
+        with started(file) as (copy, _), dynamo.connect(f"dynamo://{copy}", via=copy) as third:
+            assert third.get("k1", timeout=30) == "real"
+            third.put("k2", "new", w="all", timeout=30)
+        assert kv.get("k2") == "new"
+
+
+def test_a_disk_that_is_not_mounted_is_noticed(tmp_path, capsys):
+    folder = tmp_path / "ring"
+    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
+        kv.put_many(dict.fromkeys(KEYS, "real"))
+        ring.stop("n2")
+        (folder / "n2" / "data").rename(folder / "unmounted")
+        ring.start("n2")
+        for command, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
+            told = words(capsys, command, "--url", ring.url, code=code)
+            assert "n2 began with an empty data directory" in told
+        assert "the data directory is empty" in (folder / "n2" / "node.log").read_text()
+        assert kv.get_many(KEYS).found == dict.fromkeys(KEYS, "real")
+        ring.stop("n2")
+        shutil.rmtree(folder / "n2" / "data")
+        (folder / "unmounted").rename(folder / "n2" / "data")
+        ring.start("n2")
+        assert "began with an empty" not in words(capsys, "doctor", "--url", ring.url)

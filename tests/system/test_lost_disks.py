@@ -1,0 +1,204 @@
+"""Nodes lose their disks under load: all of it, or what they wrote of late.
+
+    python -m tests.system.test_lost_disks 10
+        so many rounds of each kind, and their figures
+    python -m pytest tests/system/test_lost_disks.py      one round
+    python -m pytest tests/system/test_lost_disks.py -m slow
+
+Five real nodes. Each round one of them is killed, its directory is emptied or replaced by an older
+copy of itself, and it is started again, while clients read, modify, delete and create anew. What is
+promised: no acknowledged write is lost, nothing that was deleted returns, and in the end all owners
+hold the same bytes.
+
+Each key has one writer, so what a read may show is known exactly: what was acknowledged last. After
+an answer "unknown" the key is left to rest, with two possible states.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import sys
+import threading
+import time
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.embedded.ring import Ring, local
+from dynamo.server.admin import Admin
+from dynamo.storage import rocks, runs
+from dynamo.storage.directory import open_database
+
+pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
+
+KINDS = ("wiped", "an older copy", "an older copy, untold")
+WORKERS, KEYS = 4, 12
+REST_S = 60.0
+AGE_S = 3.0  # of a copy; lives beat once a second here
+ABSENT = "absent"
+
+
+class Load:
+    """Threads that write to keys of their own, and know what must be there."""
+
+    def __init__(self, ring: Ring) -> None:
+        self.ring = ring
+        self.wrong: list[str] = []
+        self.writes = self.deletes = self.unknown = 0
+        # key -> the states it may be in: one, or two after an answer "unknown"
+        self.may_be: dict[str, list[Any]] = {}
+        self._over = threading.Event()
+        self._threads = [threading.Thread(target=self._work, args=(n,)) for n in range(WORKERS)]
+
+    def __enter__(self) -> Load:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        at: TracebackType | None,
+    ) -> None:
+        self.stop()
+
+    def stop(self) -> None:
+        self._over.set()
+        for thread in self._threads:
+            thread.join(30)
+
+    def _work(self, number: int) -> None:
+        rng = random.Random(f"load/{number}")
+        names = [f"w{number}:{at}:0" for at in range(KEYS)]
+        count = 0
+        with self.ring.client(timeout=3.0) as kv:
+            while not self._over.wait(0.002):
+                at = rng.randrange(KEYS)
+                key = names[at]
+                count += 1
+                if not self._one(kv, key, count, rng.random() < 0.25):
+                    stem, _, generation = key.rpartition(":")
+                    names[at] = f"{stem}:{int(generation) + 1}"
+
+    def _one(self, kv: dynamo.Client, key: str, count: int, delete: bool) -> bool:
+        """Read a key and write over it, or delete it; False if what came of that is unknown."""
+        known = self.may_be.setdefault(key, [ABSENT])
+        try:
+            entry = kv.read(key)
+        except dynamo.OperationError:
+            return True
+        self._judge(key, entry.siblings, known, "under load")
+        state = ABSENT if delete else count
+        try:
+            if delete:
+                kv.delete(key, context=entry.context)
+                self.deletes += 1
+            else:
+                kv.put(key, count, context=entry.context)
+                self.writes += 1
+        except dynamo.DynamoError as error:
+            if not error.maybe_applied:
+                return True
+            self.unknown += 1
+            known.append(state)
+            return False
+        known[:] = [state]
+        return True
+
+    def _judge(self, key: str, siblings: list[Any], allowed: list[Any], when: str) -> None:
+        found = list(siblings) or [ABSENT]
+        if any(value not in allowed for value in found):
+            what = "came back" if allowed == [ABSENT] else "lost"
+            self.wrong.append(f"{what}, {when}: {key} is {found}, and must be {allowed}")
+
+    def check(self) -> None:
+        """Every key, from all of its owners."""
+        with self.ring.client(timeout=10.0) as kv:
+            for key, allowed in self.may_be.items():
+                self._judge(key, kv.read(key, r="all").siblings, allowed, "in the end")
+
+
+# --- What happens to disks ------------------------------------------------------------------------
+
+
+def older_copy(ring: Ring, name: str, folder: Path) -> Path:
+    """A copy of a node's directory of one moment, as a snapshot of its volume would be."""
+    shutil.rmtree(folder, ignore_errors=True)
+    note, why = Admin().backup(ring._process(name).client, str(folder), 30.0)
+    assert note, why
+    return folder / name / "data"
+
+
+def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
+    """Kill a node, and start it over what is left of its disk."""
+    data = ring.path / name / "data"
+    ring.kill(name)
+    shutil.rmtree(data)
+    if kind != "wiped":
+        shutil.copytree(copy, data)
+    if kind.endswith("untold"):
+        pass_for_the_same(data)
+    ring.start(name)
+
+
+def pass_for_the_same(data: Path) -> None:
+    """Let a copy say that it lies where it always did, as a volume that went back in time does."""
+    store = open_database(data, False)[0]
+    run = json.loads(store[rocks._RUN])
+    store[rocks._RUN] = json.dumps(run | {"place": runs.place_of(data)}).encode()
+    store.close()
+
+
+def rounds(count: int, kind: str, folder: Path) -> str:
+    """So many rounds of one kind; what the load was, and how long nodes took to be whole again."""
+    rng = random.Random(f"{kind}/{count}")
+    took: list[float] = []
+    noticed = 0
+    with local(nodes=5, partitions=64, gossip_ms=100, exchange_ms=1_000) as ring:
+        with Load(ring) as load:
+            for _ in range(count):
+                name = rng.choice(ring.nodes)
+                copy = older_copy(ring, name, folder / "copy")
+                time.sleep(AGE_S)
+                began = time.monotonic()
+                lose(ring, name, kind, copy)
+                ring.wait_converged(REST_S)
+                took.append(time.monotonic() - began)
+                noticed += ring._ask_status([name], 5.0)[name]["stats"].get("rolled_back", 0)
+                assert load.wrong == []
+            load.stop()
+        ring.wait_converged(REST_S)
+        load.check()
+    assert load.wrong == []
+    assert load.writes > 50 * count
+    if kind.endswith("untold"):
+        assert noticed == count, "others must tell it that its disk is an old one"
+    return (
+        f"{kind}: {count} rounds; {load.writes:,} writes and {load.deletes:,} deletes "
+        f"acknowledged, {load.unknown:,} unknown; nothing lost, nothing came back, all owners "
+        f"equal; whole again after {sorted(took)[len(took) // 2]:.1f} s, {max(took):.1f} s at most"
+    )
+
+
+def test_an_older_copy_of_a_disk_costs_no_write(tmp_path: Path) -> None:
+    print(rounds(1, KINDS[2], tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kind", KINDS)
+def test_ten_disks_lost_one_after_the_other_cost_no_write(kind: str, tmp_path: Path) -> None:
+    print(rounds(10, kind, tmp_path), flush=True)
+
+
+if __name__ == "__main__":
+    for chosen in KINDS:
+        place = Path("/tmp") / f"lost-disks-{time.time_ns()}"
+        print(rounds(int(sys.argv[1]) if len(sys.argv) > 1 else 10, chosen, place), flush=True)
+        shutil.rmtree(place, ignore_errors=True)

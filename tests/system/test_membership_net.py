@@ -1,0 +1,413 @@
+"""Rings of real processes that grow, shrink and lose nodes under load, and lose nothing else.
+
+The first part is the recipe of riak_kv#1754: five nodes, few keys, many clients that read, modify
+and write at R=W=2; two nodes join, then two leave; no other fault. It lost acknowledged writes in
+almost every run. (There: a vnode gave away its data while its owner still coordinated.)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import dynamo
+from dynamo.client.calls.converged import latest_owners
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.planner import Quota
+from dynamo.core.cluster.ring import arc_of, full_key
+from dynamo.demo import records
+from dynamo.embedded.ring import Ring, local
+from dynamo.embedded.ringchange import ChangeFailed, hashes
+from dynamo.server.admin import REQ
+from tests.support.optimum import least_moves, moved
+from tests.support.ringload import Load, false_siblings, shown
+
+pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
+
+CHANGE_S = 120.0
+REST_S = 60.0
+
+
+def soon(condition: Callable[[], Any], seconds: float = REST_S) -> bool:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.1)
+    return True
+
+
+def ask(ring: Ring, what: str, names: list[str] | None = None) -> dict[str, dict[str, Any]]:
+    """STATUS of nodes that run; on a busy machine one may need more than one question."""
+    left = dict.fromkeys(names or ring.nodes)
+    answers: dict[str, dict[str, Any]] = {}
+    until = time.monotonic() + REST_S
+    while left and time.monotonic() < until:
+        answers |= ring._asking.status(ring._addresses(list(left)), what, 5.0)
+        left = dict.fromkeys(name for name in left if name not in answers)
+    return {name: answers[name] for name in names or ring.nodes if name in answers}
+
+
+def owners(ring: Ring) -> list[tuple[str, ...]]:
+    """The owners of each arc, as whoever knows the latest ring has them."""
+    answers = ring._asking.ask(ring._addresses(ring.nodes), m.Ring(REQ, 2_000, 0), 2.0)
+    return latest_owners(list(answers.values()))
+
+
+def joins(*names: str) -> list[dict[str, str]]:
+    return [{"verb": "join", "node": name} for name in names]
+
+
+def leaves(*names: str) -> list[dict[str, str]]:
+    return [{"verb": "leave", "node": name} for name in names]
+
+
+def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:
+    """Arcs of which nodes hold rows and that they do not own."""
+    table = owners(ring)
+    return {
+        name: [arc for arc in map(int, answer["roots"]) if name not in table[arc]]
+        for name, answer in ask(ring, "roots", names).items()
+        if any(name not in table[arc] for arc in map(int, answer["roots"]))
+    }
+
+
+def check_whole(ring: Ring, names: list[str] | None = None) -> None:
+    """One ring on all nodes, at rest, every copy equal, and nothing where it does not belong."""
+    assert soon(lambda: len(set(hashes(ring._asking, ring._addresses(ring.nodes)).values())) == 1)
+    tables = [(x["registers"], x["goals"]) for x in ask(ring, "table").values()]
+    assert len(tables) == len(ring.nodes)
+    assert all(table == tables[0] for table in tables)
+    for ver, phase, cur, coming in tables[0][0]:
+        assert (phase in (0, 3), coming) == (True, []), f"version {ver} is under way"
+        assert len(cur) == len(set(cur)) == 3
+        assert set(cur) <= set(ring.nodes)
+    ring.wait_converged(REST_S)
+    assert soon(lambda: not left_over(ring, names or ring.nodes)), left_over(ring, ring.nodes)
+    assert ring.status()["hints"] == 0
+
+
+# --- The judgement of the load ----------------------------------------------------------------
+
+
+def test_values_of_which_one_writer_had_seen_the_other_are_no_siblings() -> None:
+    first, second, third = ["a", []], ["b", ["a"]], ["c", ["a"]]
+    assert false_siblings("k", [second, third]) == []
+    assert false_siblings("k", [first, second]) == ["k has a beside b, whose writer had seen it"]
+    assert false_siblings("k", [second, second]) == ["k has b twice"]
+    assert shown([second, third]) == {"a", "b", "c"}
+
+
+# --- Two join, two leave ----------------------------------------------------------------------
+
+
+def two_join_two_leave(ring: Ring, number: int, rng: random.Random, kill: bool = False) -> str:
+    """One round; the ring has five nodes before and after it."""
+    keys = [f"round {number} key {at}" for at in range(10)]
+    kills: list[str] = []
+    with Load(ring, keys) as load:
+        time.sleep(1)
+        newcomers = [ring.add_node(), ring.add_node()]
+        began = time.monotonic()
+        with killed_now_and_then(ring, newcomers, rng, kills) if kill else nullcontext():
+            ring.change(joins(*newcomers), CHANGE_S)
+        took = time.monotonic() - began
+        time.sleep(0.5)
+        ring.leave(*rng.sample(ring.nodes, 2), timeout=CHANGE_S)
+        time.sleep(0.5)
+        load.stop()
+    check_whole(ring)
+    load.check(ring)
+    assert bool(kills) == kill
+    return f"{load}; the two joined in {took:.1f} s, with {len(kills)} kills"
+
+
+@contextmanager
+def killed_now_and_then(
+    ring: Ring, names: list[str], rng: random.Random, kills: list[str]
+) -> Iterator[None]:
+    """kill -9 one of `names` at random moments, and start it again, until the block ends."""
+    over = threading.Event()
+    errors: list[BaseException] = []
+
+    def work() -> None:
+        try:
+            while not over.wait(rng.uniform(0.02, 0.4)):
+                name = rng.choice(names)
+                ring.kill(name)
+                kills.append(name)
+                time.sleep(rng.uniform(0.0, 0.5))
+                ring.start(name)
+                if rng.random() < 0.3:
+                    over.wait(2)  # and now and then it is given the time to get somewhere
+        except BaseException as error:
+            errors.append(error)
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    killing = time.monotonic() + 8.0  # afterwards the change has to come to its end
+    stopper = threading.Timer(killing - time.monotonic(), over.set)
+    stopper.start()
+    try:
+        yield
+    finally:
+        over.set()
+        stopper.cancel()
+        thread.join(60)
+    assert errors == []
+
+
+def test_two_nodes_join_and_two_leave_and_no_write_is_lost() -> None:
+    with local(nodes=5) as ring:
+        print(two_join_two_leave(ring, 1, random.Random(1754)))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kill", [False, True], ids=["undisturbed", "newcomers killed"])
+def test_twenty_rounds_of_two_that_join_and_two_that_leave(kill: bool) -> None:
+    rng = random.Random(f"1754 {kill}")
+    with local(nodes=5, partitions=256, transfer_arcs=1) as ring:  # slowly: more to meet
+        for number in range(20):
+            print(number, two_join_two_leave(ring, number, rng, kill), flush=True)
+
+
+def test_a_newcomer_that_is_killed_while_it_copies_goes_on_where_it_was() -> None:
+    with local(nodes=5, partitions=256, transfer_arcs=1) as ring:
+        print(two_join_two_leave(ring, 1, random.Random(5), kill=True))
+
+
+# --- From five to eight to four ---------------------------------------------------------------
+
+ZONES = ("east", "north", "west")
+
+
+def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
+    with local(nodes=5, zones=ZONES, partitions=partitions) as ring:
+        asyncio.run(store(ring, cities))
+        rows = Counter(arc_of(full_key(b"default", key.encode()), partitions) for key in cities)
+        with Load(ring, [f"live {at}" for at in range(20)], 10, 0.02, cities) as load:
+            # Five nodes have the zones 2, 2, 1; with these they are 3, 3, 2.
+            newcomers = [ring.add_node(zone=zone) for zone in ("west", "east", "north")]
+            before, had = owners(ring), copied(ring)
+            plan = ring.change(joins(*newcomers), CHANGE_S)
+            grown = owners(ring)
+            brought = check_figures(ring, before, grown, rows, had)
+            assert plan["moves"] == moved(before, grown)
+            assert 0.8 * brought < plan["bytes"] < 1.25 * brought, "what people were told"
+            had, kept = copied(ring), left_over(ring, ring.nodes)
+            ring.leave("n1", "n2", newcomers[1], newcomers[2], timeout=CHANGE_S)
+            check_figures(ring, grown, owners(ring), rows, had, kept)
+            load.stop()
+        print(load)
+        check_whole(ring)
+        load.check(ring)
+        asyncio.run(read_back(ring, cities))
+
+
+async def store(ring: Ring, cities: dict[str, Any]) -> None:
+    async with ring.async_client() as kv:
+        for batch in records.batches(cities, 1_000):
+            await kv.put_many(batch, raise_on_error=True, timeout=10)
+
+
+async def read_back(ring: Ring, cities: dict[str, Any]) -> None:
+    """Every city from all of its owners."""
+    async with ring.async_client() as kv:
+        for batch in records.batches(cities, 1_000):
+            found = await kv.get_many(batch, r="all", timeout=10, raise_on_error=True)
+            assert found.found == batch
+
+
+def copied(ring: Ring) -> dict[str, tuple[int, int]]:
+    """Rows and bytes that moves have brought to each node since it was started."""
+    stats = {name: answer["stats"] for name, answer in ask(ring, "status").items()}
+    assert sorted(stats) == sorted(ring.nodes)
+    return {name: (x.get("copied_rows", 0), x.get("copied_bytes", 0)) for name, x in stats.items()}
+
+
+def check_figures(
+    ring: Ring,
+    before: list[tuple[str, ...]],
+    after: list[tuple[str, ...]],
+    rows: Counter[int],
+    had: dict[str, tuple[int, int]],
+    kept: dict[str, list[int]] | None = None,
+) -> int:
+    """Hold one change against what it should take; the bytes that travelled.
+
+    Loads are the shares, rounded; replicas that moved at most 1.2 times the least possible; rows
+    that travelled those of the replicas that moved, once each. `rows`: how many each arc has;
+    `had`: what `copied` said before. `kept`: arcs whose rows nodes had not let go of yet; whoever
+    gets one of these back takes in what has changed.
+    """
+    (answer,) = ask(ring, "members", ring.nodes[:1]).values()
+    inside = [member for member in answer["members"] if member["status"] == "in"]
+    assert {member["node"] for member in inside} == {*ring.nodes}
+    members = {member["node"]: (member["zone"], member["weight"]) for member in inside}
+    quota, loads = Quota(members, 3, len(after)), Counter(n for names in after for n in names)
+    assert {zone for zone, _ in members.values()} == {*ZONES}
+    assert all(len({members[name][0] for name in names}) == 3 for names in after)
+    assert all(quota.low[name] <= loads[name] <= quota.high[name] for name in members), loads
+    moves, least = moved(before, after), least_moves(before, members, 3)
+    assert least <= moves <= 1.2 * least
+
+    pairs = zip(before, after, strict=True)
+    gained = [(arc, name) for arc, (old, new) in enumerate(pairs) for name in {*new} - {*old}]
+    due = sum(rows[arc] for arc, _ in gained)
+    spared = sum(rows[arc] for arc, name in gained if arc in (kept or {}).get(name, ()))
+    now = copied(ring)
+    came, size = (sum(now[name][at] - had[name][at] for name in now) for at in (0, 1))
+    print(
+        f"{len(members)} nodes: {moves} replicas moved, at least {least} had to; {came:,} rows "
+        f"travelled, {due:,} had to ({spared:,} of them may have been there), {size:,} bytes; "
+        f"loads {sorted(loads.values())}"
+    )
+    # Beyond these there are the few keys of the load, written while they travel.
+    assert 0.99 * (due - spared) <= came <= 1.01 * due + 20 * len(members)
+    return size
+
+
+def test_a_ring_of_cities_grows_from_five_to_eight_and_shrinks_to_four() -> None:
+    five_to_eight_to_four(records.load(2_000).cities, 64)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_a_ring_of_all_cities_grows_from_five_to_eight_and_shrinks_to_four() -> None:
+    five_to_eight_to_four(records.load(34_000).cities, 256)
+
+
+# --- A node that was removed while it was away ------------------------------------------------
+
+
+@pytest.mark.parametrize("disk", ["with its disk", "without its disk"])
+def test_a_node_that_was_away_and_removed_is_told_so_and_owns_nothing(disk: str) -> None:
+    keys = [f"k{at}" for at in range(40)]
+    with local(nodes=5) as ring, ring.client() as kv:
+        kv.put_many(dict.fromkeys(keys, "before"), raise_on_error=True)
+        ring.partition({"n5"})
+        told = alone(ring, "n5", keys)
+        with pytest.raises(ChangeFailed, match="leave"):  # the verb for a node that lives
+            ring.remove("n4")
+        assert soon(lambda: ring._ask_status(["n1"], 2.0)["n1"]["peers"]["n5"] == "down")
+        ring.remove("n5", timeout=CHANGE_S)
+        ring.kill("n5")
+        if disk == "without its disk":
+            for file in sorted((ring.path / "n5" / "data").iterdir()):
+                file.unlink()
+        ring.heal()
+        ring.start("n5")
+        assert soon(lambda: "was removed from the ring" in closed(ring, "n5"))
+        check_whole(ring)
+        for answer in ask(ring, "members", [*ring.nodes, "n5"]).values():
+            (mine,) = [member for member in answer["members"] if member["node"] == "n5"]
+            assert (mine["status"], mine["replicas"]) == ("removed", 0)
+        with ring.client(via="n5") as there, pytest.raises(dynamo.QuorumUnavailable):
+            there.get(keys[0], timeout=1)
+        if disk == "with its disk":
+            assert soon(lambda: not ask(ring, "roots", ["n5"])["n5"]["roots"]), "it keeps rows"
+            ring.wait_converged(REST_S)
+            found = {key: kv.read(key, r="all").siblings for key in told}
+            assert {key: told[key] in values for key, values in found.items()} == dict.fromkeys(
+                told, True
+            )
+
+
+def alone(ring: Ring, name: str, keys: list[str]) -> dict[str, str]:
+    """Write at a node that reaches nobody, with w=1: what it acknowledged, by key."""
+    told = {}
+    with ring.client(via=name, timeout=3) as kv:
+        for key in keys:
+            with suppress(dynamo.OperationError):  # refused: that is an answer, too
+                kv.put(key, f"{key} on its side", w=1, context=None)
+                told[key] = f"{key} on its side"
+    table = owners(ring)
+    assert any(name in table[arc_of(full_key(b"default", key.encode()), 64)] for key in told)
+    return told
+
+
+def closed(ring: Ring, name: str) -> str:
+    return str(ask(ring, "members", [name]).get(name, {}).get("closed", ""))
+
+
+# --- Clients -----------------------------------------------------------------------------------
+
+
+def test_a_client_outlives_every_node_that_it_knew(tmp_path: Path) -> None:
+    """The whole ring is replaced, node by node, under a client that was told of one."""
+    with (
+        local(nodes=3, path=tmp_path, durability="interval") as ring,
+        dynamo.connect(ring.url_of("n1"), timeout=10) as kv,
+    ):
+        kv.put_many({f"k{at}": at for at in range(100)}, raise_on_error=True)
+        newcomers = [ring.add_node() for _ in range(3)]
+        ring.change(joins(*newcomers), CHANGE_S)
+        for name in ("n1", "n2", "n3"):
+            ring.leave(name, timeout=CHANGE_S)
+            assert kv.get("k7") == 7
+            kv["k7"] = 7
+        assert ring.nodes == newcomers
+        assert len(kv.get_many([f"k{at}" for at in range(100)], r="all").found) == 100
+        wanted = sorted(str(ring._process(name).client) for name in newcomers)
+        assert soon(lambda: kv["k7"] == 7 and sorted(kv._core.engine.addresses()) == wanted, 5)
+    with local(nodes=3, path=tmp_path, durability="interval") as ring, ring.client() as kv:
+        assert ring.nodes == newcomers
+        assert len(kv.get_many([f"k{at}" for at in range(100)]).found) == 100
+
+
+def test_a_ring_on_a_path_grows_again_after_it_has_shrunk(tmp_path: Path) -> None:
+    """A node that has left keeps its name for ever; it was given to the next one."""
+    with local(nodes=3, path=tmp_path, durability="interval") as ring:
+        newcomer = ring.add_node()
+        ring.change([{"verb": "join", "node": newcomer}, {"verb": "leave", "node": "n1"}], CHANGE_S)
+        assert ring.nodes == ["n2", "n3", "n4"]
+    with local(nodes=3, path=tmp_path, durability="interval") as ring, ring.client() as kv:
+        assert ring.add_node() == "n5"
+        ring.change(joins("n5"), CHANGE_S)
+        kv["k"] = 1
+        ring.kill("n3")
+        ring.remove("n3", timeout=CHANGE_S)  # at once: the others may not have noticed yet
+        assert kv["k"] == 1
+        assert ring.nodes == ["n2", "n4", "n5"]
+
+
+def test_scans_that_go_on_while_arcs_move_give_every_key_once() -> None:
+    keys = {f"k{at}" for at in range(1_500)}
+    over = threading.Event()
+    found: list[list[str]] = []
+    errors: list[BaseException] = []
+
+    def walk(kv: dynamo.Client) -> None:
+        try:
+            while not over.is_set():
+                found.append([str(entry.key) for entry in kv.scan()])
+        except BaseException as error:
+            errors.append(error)
+
+    with local(nodes=4, partitions=256, transfer_arcs=2) as ring, ring.client(timeout=10) as kv:
+        kv.put_many(dict.fromkeys(keys, 1), raise_on_error=True)
+        threads = [threading.Thread(target=walk, args=(kv,)) for _ in range(2)]
+        for thread in threads:
+            thread.start()
+        newcomer = ring.add_node()
+        ring.change(joins(newcomer), CHANGE_S)
+        ring.leave("n1", timeout=CHANGE_S)
+        over.set()
+        for thread in threads:
+            thread.join(60)
+            assert not thread.is_alive()
+    assert errors == []
+    assert len(found) >= 2
+    for names in found:
+        assert len(names) == len(keys)
+        assert set(names) == keys
