@@ -1,16 +1,8 @@
-"""A ring is brought from one version to another, node by node, under load, and back again.
+"""Data, clients and nodes of every supported release work with this checkout.
+
+To run a rolling upgrade from any commit and print its results:
 
     python -m tests.compatibility.test_upgrade REVISION
-        from that commit to this checkout, with figures
-    python -m pytest tests/compatibility/test_upgrade.py -m slow
-
-While it lasts nodes of both versions serve together: calls succeed, nothing acknowledged is lost,
-and what only the newer ones know of (here properties of a bucket) bothers nobody. `test_versions`
-has what makes that possible.
-
-Clients are brought up to date in their own time. So a quick test has nodes and clients of the first
-release and of this checkout side by side, on one key. Others open what that release has written
-(see `release1`), and upgrade a small ring of it.
 """
 
 from __future__ import annotations
@@ -32,9 +24,9 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
 from dynamo.server.admin import Admin
 from dynamo.server.config import Address
-from tests.support import release1
+from tests.support import ROOT, release1
 from tests.support.release1 import FIRST_RELEASE
-from tests.support.releases import HERE, code_of, environment
+from tests.support.releases import RELEASES, code_of, environment, unpack
 from tests.support.ringload import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
@@ -66,8 +58,31 @@ def ends_ms(ring: Any, key: str) -> int:
 
 def test_what_the_first_release_left_on_disks_is_there_and_goes_on(tmp_path: Path) -> None:
     with tarfile.open(release1.PACKED) as packed:
-        packed.extractall(tmp_path, filter="data")
-    with dynamo.local(nodes=4, path=tmp_path / "ring", partitions=8) as ring:
+        unpack(packed, tmp_path)
+    check_stored_ring(tmp_path / "ring")
+
+
+@pytest.fixture(params=RELEASES)
+def old(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The code of each earlier release."""
+    return code_of(RELEASES[request.param], tmp_path / "code")
+
+
+@pytest.mark.thorough
+def test_data_and_hints_written_by_an_earlier_release_open_whole(old: Path, tmp_path: Path) -> None:
+    release1.write(environment(old), tmp_path / "ring")
+    check_stored_ring(tmp_path / "ring")
+
+
+@pytest.mark.thorough
+def test_a_rolling_upgrade_and_a_partial_downgrade_lose_nothing(
+    old: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    there_and_back(old, monkeypatch)
+
+
+def check_stored_ring(path: Path) -> None:
+    with dynamo.local(nodes=4, path=path, partitions=8) as ring:
         ring.wait_converged(timeout=60)
         assert ring.status()["hints"] == 0, "n3 has what it missed"
         for name in ring.nodes:
@@ -89,7 +104,7 @@ def there_and_back(old: Path, patch: pytest.MonkeyPatch) -> Load:
 
     run(old)
     with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=10) as load:
-        run(HERE)
+        run(ROOT)
         for count, name in enumerate(ring.nodes):
             ring.stop(name)
             ring.start(name)
@@ -156,25 +171,24 @@ class Client:
 
 @pytest.fixture(params=[("n1",), ("n2", "n3")], ids=["mostly old", "mostly new"])
 def sides(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    request: pytest.FixtureRequest, old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Client, Client]]:
-    """A client of the first release and one of today, of a ring of which some nodes are new."""
-    old = code_of(FIRST_RELEASE, tmp_path)
+    """An old and a current client of a partly upgraded ring."""
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with dynamo.local(nodes=3, durability="memory") as ring:
-        monkeypatch.setattr(processes, "_environment", lambda: environment(HERE))
+        monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
         for name in request.param:
             ring.stop(name)
             ring.start(name)
         ring.wait_converged(timeout=60)
-        clients = Client(old, ring.url), Client(HERE, ring.url)
+        clients = Client(old, ring.url), Client(ROOT, ring.url)
         yield clients
         for client in clients:
             client.close()
 
 
 @pytest.mark.thorough
-def test_clients_and_nodes_of_the_first_release_and_of_today_share_a_key(
+def test_old_and_current_clients_and_nodes_share_a_key(
     sides: tuple[Client, Client],
 ) -> None:
     old, new = sides
@@ -216,7 +230,7 @@ def test_a_ring_is_upgraded_under_load_and_no_counter_is_harmed(
         dynamo.local(nodes=3, durability="interval") as ring,
         Load(ring, KEYS[:5], clients=4) as load,
     ):
-        monkeypatch.setattr(processes, "_environment", lambda: environment(HERE))
+        monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
         for name in ring.nodes:
             ring.stop(name)
             ring.start(name)

@@ -39,7 +39,7 @@ PROPERTIES = {"conflicts": "newest", "w": "all"}
 
 WRITE = """
 import sys, time, dynamo
-from tests.support.release1 import AGES_S, PROPERTIES
+from release1 import AGES_S, PROPERTIES
 
 with dynamo.local(nodes=4, path=sys.argv[1], partitions=8) as ring:
     kv = ring.client()
@@ -78,7 +78,7 @@ with dynamo.local(nodes=4, path=sys.argv[1], partitions=8) as ring:
 SEND = """
 import json, sys
 import msgspec
-from tests.support.hand import Hand
+from hand import Hand
 from dynamo.core import messages as m
 from dynamo.core.convergent import COUNTER, INCREMENT
 
@@ -130,19 +130,23 @@ json.dump(
 """
 
 
+def write(environment: dict[str, str], data: Path) -> None:
+    """Store WRITTEN in a new ring at `data`, using the release that `environment` selects."""
+    path = {"PYTHONPATH": f"{environment['PYTHONPATH']}:{PACKED.parent}"}
+    subprocess.run([sys.executable, "-c", WRITE, str(data)], env=environment | path, check=True)
+
+
 def make() -> None:
     from tests.support.releases import code_of, environment
 
     with tempfile.TemporaryDirectory() as folder:
         code, data = code_of(FIRST_RELEASE, Path(folder) / "code"), Path(folder) / "ring"
-        hand = ["git", "-C", str(PACKED.parent), "show", f"{FIRST_RELEASE}:./hand.py"]
+        hand = ["git", "-C", str(PACKED.parent), "show", f"{FIRST_RELEASE}:tests/hand.py"]
         (code / "hand.py").write_bytes(subprocess.check_output(hand))  # which suits that code
-        where = {"PYTHONPATH": f"{code}:{PACKED.parent}"}
-        command = [sys.executable, "-c", WRITE, str(data)]
-        subprocess.run(command, env=environment(code) | where, check=True)
+        write(environment(code), data)
         command = [sys.executable, "-c", SEND]
         sent = subprocess.run(
-            command, env=environment(code) | where, check=True, text=True, stdout=subprocess.PIPE
+            command, env=environment(code), check=True, text=True, stdout=subprocess.PIPE
         )
         FRAMES.write_text(sent.stdout + "\n")
         with tarfile.open(PACKED, "w:xz") as packed:

@@ -10,20 +10,29 @@ from pathlib import Path
 
 import pytest
 
-HERE = Path(__file__).resolve().parents[2]
+from tests.support import ROOT
+
+# The commits whose programs and data every later release supports.
+RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1"}
+
+
+def unpack(archive: tarfile.TarFile, folder: Path) -> None:
+    """Extract one of our own archives. Python has extraction filters only from 3.11.4."""
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)
+    archive.extractall(folder)
 
 
 def code_of(revision: str, folder: Path) -> Path:
     """The package as it was at a commit, in a folder of its own."""
-    command = ["git", "-C", str(HERE), "archive", revision, "dynamo"]
+    command = ["git", "-C", str(ROOT), "archive", revision, "dynamo"]
     packed = subprocess.run(command, capture_output=True)
     if packed.returncode:
         pytest.skip(f"there is no {revision} here: {packed.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
-        files.extractall(folder, filter="data")
+        unpack(files, folder)
     return folder
 
 
 def environment(code: Path) -> dict[str, str]:
-    """That of a process which runs that code, and not what lies in the current directory."""
+    """The environment of a process that imports `code` instead of the checkout."""
     return {**os.environ, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
