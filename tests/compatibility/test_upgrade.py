@@ -131,6 +131,9 @@ def carry_out(call, key, value):
         return bool(kv.put(key, value))
     if call == "add":
         return kv.modify(key, lambda held: [*held, value], [])
+    if call == "resolve":
+        kv.read(key)
+        return bool(kv.put(key, value))
     if call == "blind":
         return bool(kv.put(key, value, context=None))
     return kv.read(key).siblings
@@ -215,7 +218,7 @@ def test_old_and_current_clients_and_nodes_share_a_key(
             assert new("put", key, item) is True, "never refused because of siblings"
         found = old("read", key)
         assert {"L", "R", 2} <= set(found), "and nobody has read them"
-        assert old("put", key, "both") is True
+        assert old("resolve", key, "both") is True
         assert new("read", key) == ["both"]
 
 
