@@ -80,17 +80,6 @@ IN = int(zmq.POLLIN)
 MORE = int(zmq.RCVMORE)
 NO_TAG = bytes(8)  # a client that has not yet learnt its ring
 
-# Malformed's sentences by how they begin, as names for counters; anything else is "shape".
-_REASONS = {
-    "shorter": "short",
-    "not a dynamo": "foreign",
-    "protocol version": "version",
-    "checksum": "checksum",
-    "undecodable": "body",
-    "frame of another": "cluster",
-    "unexpected kind": "kind",
-}
-
 
 class StartError(Exception):
     """The node cannot start; the sentence says why and what to do."""
@@ -390,7 +379,7 @@ class Server:
         try:
             sender, boot, sent_ms, messages = decode_frame(frame, self._tag, FROM_PEER)
         except Malformed as error:
-            self._refuse("peer", "", str(error), now_ms)
+            self._refuse("peer", error.reason, str(error), now_ms)
             return
         claims = only_claims(messages)
         if not claims and not self._peers.may_speak(sender):
@@ -418,7 +407,7 @@ class Server:
         try:
             sender, boot, sent_ms, messages = self._decode_client(frame)
         except Malformed as error:
-            self._refuse("client", "", str(error), now_ms)
+            self._refuse("client", error.reason, str(error), now_ms)
             return
         born_ms = now_ms - self._client_ages.age_ms(sender[:64], boot, sent_ms, now_ms)
         self._timing.asked(client, messages, born_ms, now_ms)
@@ -450,15 +439,12 @@ class Server:
         try:
             return decode_frame(frame, self._tag, FROM_CLIENT)
         except Malformed as error:
-            if not str(error).startswith("frame of another"):
+            if error.reason != "cluster":
                 raise
         return decode_frame(frame, NO_TAG, FROM_CLIENT)
 
     def _refuse(self, port: str, reason: str, text: str, now_ms: int) -> None:
         """Count bytes that will not do, and say so now and then."""
-        if not reason:
-            found = (name for start, name in _REASONS.items() if text.startswith(start))
-            reason = next(found, "shape")
         self._stats[f"refused_{reason}"] += 1
         self._quiet.say(f"refused a frame: {text}", f"{port} {reason}", now_ms)
 

@@ -8,7 +8,15 @@ import msgspec
 
 
 class Malformed(Exception):
-    """Bytes from outside that are not what they must be: counted and dropped, never fatal."""
+    """Invalid bytes from a peer or client. They are counted and dropped, and are never fatal.
+
+    `reason` is machine-readable and names the counter: "short", "foreign", "version", "checksum",
+    "body", "cluster" or "kind" for an invalid frame, and "shape" for anything else.
+    """
+
+    def __init__(self, *args: object, reason: str = "shape") -> None:
+        super().__init__(*args)
+        self.reason = reason
 
 
 class Message(msgspec.Struct, array_like=True, gc=False):

@@ -78,21 +78,21 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
     for anything that is not a whole, intact frame of this cluster with known kinds in shape.
     """
     if len(frame) < _HEAD.size:
-        raise Malformed("shorter than a frame header")
+        raise Malformed("shorter than a frame header", reason="short")
     magic, version, _, crc = _HEAD.unpack_from(frame)
     if magic != MAGIC:
-        raise Malformed("not a dynamo frame")
+        raise Malformed("not a dynamo frame", reason="foreign")
     if version != VERSION:
-        raise Malformed(f"protocol version {version}; this side speaks {VERSION}")
+        raise Malformed(f"protocol version {version}; this side speaks {VERSION}", reason="version")
     body = frame[_HEAD.size :]
     if crc32(body) != crc:
-        raise Malformed("checksum mismatch")
+        raise Malformed("checksum mismatch", reason="checksum")
     try:
         theirs, sender, boot, sent_ms, messages = _decoders_of(allowed)[0](body)
     except _UNREADABLE:
         theirs, sender, boot, sent_ms, messages = _one_by_one(body, tag, allowed)
     if tag and theirs != tag:
-        raise Malformed("frame of another cluster")
+        raise Malformed("frame of another cluster", reason="cluster")
     return sender, boot, sent_ms, messages
 
 
@@ -101,14 +101,14 @@ def _one_by_one(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, in
     try:
         theirs, sender, boot, sent_ms, packed = _decode_raw(body)
         if tag and theirs != tag:
-            raise Malformed("frame of another cluster")
+            raise Malformed("frame of another cluster", reason="cluster")
         numbers = [_number_of(_decode(one)) for one in packed]
     except _UNREADABLE as error:
-        raise Malformed(f"undecodable body: {error}") from None
+        raise Malformed(f"undecodable body: {error}", reason="body") from None
     known = [(number, one) for number, one in zip(numbers, packed, strict=True) if number in KINDS]
     for number, _ in known:
         if KINDS[number] not in allowed:
-            raise Malformed(f"unexpected kind {KINDS[number].__name__}")
+            raise Malformed(f"unexpected kind {KINDS[number].__name__}", reason="kind")
     return theirs, sender, boot, sent_ms, [unpack(one, allowed) for _, one in known]
 
 
