@@ -20,6 +20,7 @@ Read `promises.oracle` first: it says what the rest is for.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from dynamo import sources
@@ -57,12 +58,12 @@ __all__ = [
     "tell",
 ]
 
+# Public aliases of names in the test kit, which is built on top of this package because it needs
+# threads and the environment. The simulator itself never uses them.
+_ALIASES = {"Ring": "dynamo.testing.simring", "seeds": "dynamo.testing.seeding"}
+
 
 def __getattr__(name: str) -> Any:
-    # Clients that block need threads, and `seeds` the environment: both belong to the world, which
-    # this package does not see. They live above it, and are fetched when somebody asks.
-    if name not in ("Ring", "seeds"):
+    if name not in _ALIASES:
         raise AttributeError(f"module 'dynamo.sim' has no attribute {name!r}")
-    import dynamo.testing
-
-    return getattr(dynamo.testing, name)
+    return getattr(import_module(_ALIASES[name]), name)
