@@ -20,9 +20,10 @@ from dynamo.core.values.records import seal_record
 from dynamo.sim.campaigns.sometimes import GROUPS, SOMETIMES, missed
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
-from dynamo.sim.hardware.machine import Disk, PowerCut
+from dynamo.sim.hardware.machine import Disk, Host, PowerCut
 from dynamo.sim.hardware.network import Network, Weather, across
 from dynamo.sim.promises import disk_judges, lasting
+from dynamo.sim.promises.judge import Changes, Judge
 from dynamo.sim.promises.lasting import Lasting
 from dynamo.sim.promises.oracle import FAIL, OK, Oracle
 from dynamo.sim.runs import verdict
@@ -542,3 +543,19 @@ def test_a_node_that_lost_what_it_knew_of_a_bucket_is_excused_while_it_does() ->
     assert not judge.excuses(world.now_ms)
     del world.hosts["n2"].node.cluster.properties[lasting.BUCKET.hex()]
     assert judge.excuses(world.now_ms)
+
+
+def test_tell_committed_reports_a_batch_to_the_judges() -> None:
+    seen = []
+
+    class Recorder(Judge):
+        spaces = (OBJECTS,)
+
+        def committed(self, host: Host, first: Changes) -> None:
+            seen.append((host.name, first))
+
+    world = Bench().world
+    world.judges = [Recorder(world)]
+    world.tell_committed(world.hosts["n1"], [(OBJECTS, SKEY, None), (OBJECTS, SKEY, b"draft")])
+    world.tell_committed(world.hosts["n2"], [(META, b"other", None)])
+    assert seen == [("n1", {(OBJECTS, SKEY): None})]

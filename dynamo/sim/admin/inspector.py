@@ -100,12 +100,13 @@ class Inspector(Asker):
             self._world.oracle.accuse("I5", b"", f"{node} says {what} {said}, and it is {there}")
 
     def receive(self, now_ms: int, frame: Frame) -> None:
-        for message in frame[3]:
+        for message in frame.body:
             asked = self._asked.pop(message.req, None)
             if asked is not None:
                 said = msgspec.json.decode(message.body)
                 self.answers[asked] = said
-                self._world.mark(f"asked about {asked[1].split()[0]}")
+                _, question = asked
+                self._world.mark(f"asked about {question.split()[0]}")
 
 
 def inspector_of(world: World) -> Inspector:

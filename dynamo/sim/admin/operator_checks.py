@@ -201,7 +201,7 @@ class People(Asker):
         self._world.oracle.accuse("I10", b"", f"at rest {self.node} {what}")
 
     def receive(self, now_ms: int, frame: Frame) -> None:
-        for message in frame[3]:
+        for message in frame.body:
             what, meant = self._open.pop(message.req)
             done = (
                 message.done

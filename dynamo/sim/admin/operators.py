@@ -145,7 +145,7 @@ class Operator:
     # --- as the world sees it -------------------------------------------------------------------
 
     def receive(self, now_ms: int, frame: Frame) -> None:
-        for message in frame[3]:
+        for message in frame.body:
             if message.req != self._req or not self._todo:
                 continue
             if isinstance(message, m.Changed):

@@ -268,7 +268,8 @@ class Farm:
             return _failed(job, CRASHED, f"its process ended by itself: {worker.stop(ended=True)}")
         outcome = msgspec.json.decode(line, type=Outcome)
         if first is not None:
-            return _compared(first[0], first[1].hash_seed, outcome, worker.hash_seed)
+            earlier, earlier_worker = first
+            return _compared(earlier, earlier_worker.hash_seed, outcome, worker.hash_seed)
         if job.twice and not outcome.failure:
             self._again.append((job, outcome, worker))
             return None
@@ -296,11 +297,11 @@ def _compared(first: Outcome, hash_seed: int, second: Outcome, other: int) -> Ou
     first.twice = True
     if (first.digest, first.events) != (second.digest, second.events):
         first.failure = DIFFERS
-        first.violations = [
-            ("I16", "", f"PYTHONHASHSEED={hash_seed} gave {first.events} events and digest "
-             f"{first.digest}, PYTHONHASHSEED={other} {second.events} and {second.digest}")
-        ]  # fmt: skip
-        first.story = first.violations[0][2]
+        first.story = (
+            f"PYTHONHASHSEED={hash_seed} gave {first.events} events and digest "
+            f"{first.digest}, PYTHONHASHSEED={other} {second.events} and {second.digest}"
+        )
+        first.violations = [("I16", "", first.story)]
     return first
 
 

@@ -201,8 +201,9 @@ class Crowd:
             self.now_ms, _, name, frame = heappop(heap)
             talker = self.talkers[name]
             if frame is not None:
-                for message in frame[1]:
-                    talker.hear(frame[0], message, self.now_ms)
+                sender, messages = frame
+                for message in messages:
+                    talker.hear(sender, message, self.now_ms)
             elif talker.timer_ms != self.now_ms:
                 continue
             talker.gossip.run(self.now_ms)
@@ -242,9 +243,9 @@ class Crowd:
             self.frame_bytes_max = max(self.frame_bytes_max, len(frame))
             name = self._addresses.get(receiver, receiver)
             if name in self.talkers and self._rng.random() >= self.loss:
-                opened = frames.decode_frame(frame, TAG, m.FROM_PEER)
+                sender, _, _, messages = frames.decode_frame(frame, TAG, m.FROM_PEER)
                 delay_ms = self._rng.randint(*DELAY_MS)
-                self._post(self.now_ms + delay_ms, name, (opened[0], opened[3]))
+                self._post(self.now_ms + delay_ms, name, (sender, messages))
 
 
 def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5) -> Figures:

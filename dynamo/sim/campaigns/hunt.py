@@ -147,7 +147,10 @@ class Hunt:
 
 
 def _text(quarry: Quarry) -> str | None:
-    return quarry.caught.violations[0][2] if quarry.caught is not None else None
+    if quarry.caught is None:
+        return None
+    _, _, text = quarry.caught.violations[0]
+    return text
 
 
 def _order(number: str) -> tuple[str, int]:

@@ -136,16 +136,17 @@ class Tally:
         """The table at the end of a campaign: what, and how much of it."""
         faults = ", ".join(f"{kind} {count:,}" for kind, count in self.faults.items()) or "none"
         ops = ", ".join(f"{count:,} {status}" for status, count in self.ops.items())
+        speed = f"{self.events_per_s:,.0f} events/s and {self.speed:,.0f} x life per core"
+        if self.speed_of(5):
+            speed += f", {self.speed_of(5):,.0f} x with five nodes"
         rows = [
             ("seeds", f"{self.seeds:,}, {self.twice:,} of them twice, in two processes"),
             ("failed", self._failed()),
             ("simulated", f"{self.hours:,.2f} hours, {self.events:,} events"),
-            ("speed", f"{self.events_per_s:,.0f} events/s and {self.speed:,.0f} x life per core"),
+            ("speed", speed),
             ("operations", f"{self.ops_checked:,} checked: {ops}"),
             ("faults", f"{sum(self.faults.values()):,} injected: {faults}"),
         ]
-        if self.speed_of(5):
-            rows[3] = (rows[3][0], f"{rows[3][1]}, {self.speed_of(5):,.0f} x with five nodes")
         if self.sometimes:
             rows.append(("rare states", self._reached()))
         return rows

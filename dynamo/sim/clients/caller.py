@@ -49,7 +49,7 @@ class Caller:
     # --- as the world sees it -------------------------------------------------------------------
 
     def receive(self, now_ms: int, frame: Frame) -> None:
-        self.engine.handle(now_ms, self.world.address_of[frame[0]], frame[3], TAG)
+        self.engine.handle(now_ms, self.world.address_of[frame.sender], frame.body, TAG)
         self._report()
 
     def wake(self, now_ms: int) -> None:

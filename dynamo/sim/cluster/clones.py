@@ -153,11 +153,11 @@ class Clones:
     def answer(self, alias: str, client: Endpoint, frame: Frame) -> None:
         """Tell a client what a clone says, as from the address that it had asked: that of the
         node, or the clone's own."""
-        for message in frame[3]:
+        for message in frame.body:
             asked = (client.name, message.req) in self._by_node
             self._by_node.pop((client.name, message.req), None)
             sender = self.names[alias] if asked else alias
-            client.receive(self._world.now_ms, (sender, *frame[1:3], [message], frame[4]))
+            client.receive(self._world.now_ms, frame._replace(sender=sender, body=[message]))
 
     def stepped(self, host: Host, node: Node) -> None:
         """Look whether two of one name serve by now."""

@@ -33,6 +33,7 @@ from dynamo.core.node import Node
 from dynamo.sim.cluster.attended import Attended
 from dynamo.sim.cluster.census import CLUSTER, Census
 from dynamo.sim.cluster.clones import Clones
+from dynamo.sim.cluster.losses import Losses
 from dynamo.sim.hardware.agenda import Agenda
 from dynamo.sim.hardware.endpoint import Endpoint
 from dynamo.sim.hardware.machine import (
@@ -40,13 +41,16 @@ from dynamo.sim.hardware.machine import (
     BEFORE_COMMIT,
     NEVER_MS,
     WHILE_SENDING,
+    Change,
     Disk,
     Host,
     PowerCut,
+    Snapshot,
 )
 from dynamo.sim.hardware.network import Delivery, Frame, Network
 from dynamo.sim.promises.acks import Acks
 from dynamo.sim.promises.disk_judges import JUDGES, Broken, note_broken
+from dynamo.sim.promises.judge import Judge, Watched
 from dynamo.sim.promises.oracle import Oracle
 from dynamo.sim.promises.rest import unsettled
 from dynamo.sim.promises.trace import Trace
@@ -57,7 +61,7 @@ WALL_ORIGIN_MS = 1_600_000_000_000
 CHECK_EVERY = 8  # steps; what a table holds too much it still holds a few steps later
 
 
-class World(Attended):
+class World:
     """Hosts, clients and network under one virtual clock."""
 
     def __init__(
@@ -79,10 +83,9 @@ class World(Attended):
         self._drift = dict(zip(names, drift, strict=False))
         self.hosts = {name: self._host(name) for name in names}
         self.clones = Clones(self)
-        self.clients: dict[str, Endpoint] = {}
-        # As nodes know clients: by a token, which is their name in bytes.
-        self._tokens: dict[str, bytes] = {}
-        self._named: dict[bytes, str] = {}
+        self._losses = Losses(self, self._new_disk)
+        self._attended = Attended(self, self._transmit, notice_lost)
+        self.clients = self._attended.clients
         self.uids: dict[bytes, str] = {}  # put id -> the write it belongs to
         self.payloads: dict[bytes, str] = {}  # the same, where a payload does not name its write
         self.thawed_ms = -NEVER_MS  # when a clock that had stood still last went on
@@ -110,7 +113,6 @@ class World(Attended):
         self._agenda = Agenda()
         self._called: list[Host] = []  # hosts that have their turn at the end of this moment
         self._delivery = self._deliver
-        self._wakes: dict[str, int] = {}
         self._trace = Trace()
 
     def _host(self, name: str) -> Host:
@@ -211,7 +213,7 @@ class World(Attended):
         if self._encode_frames:
             body = frames.encode_frame(TAG, sender, boot, sent_ms, messages)
         life = 0 if again or target not in self.hosts else self.hosts[target].lives
-        frame = (sender, boot, sent_ms, body, life)
+        frame = Frame(sender, boot, sent_ms, body, life)
         delay_ms = self.network.plain_delay_ms(source, target)
         if delay_ms >= 0:
             self._agenda.add(self.now_ms + delay_ms, self._delivery, (source, target, frame))
@@ -220,8 +222,9 @@ class World(Attended):
 
     def post(self, deliveries: list[Delivery]) -> None:
         """Put what the network will deliver into the future."""
-        for delivery in deliveries:
-            self._agenda.add(delivery[0], self._delivery, delivery[1:])
+        for at_ms, source, target, frame in deliveries:
+            # Callers may pass a frame as a plain tuple.
+            self._agenda.add(at_ms, self._delivery, (source, target, Frame(*frame)))
 
     def _deliver(self, source: str, target: str, frame: Frame) -> None:
         host = self.hosts.get(target) or self.clones.hosts.get(target)
@@ -234,7 +237,7 @@ class World(Attended):
                 else:
                     client.receive(self.now_ms, opened)
                 self.attend(client)
-        elif host.node is not None and frame[4] in (0, host.lives):
+        elif host.node is not None and frame.life in (0, host.lives):
             host.queue.append((source, frame))
             if not host.called:
                 host.called = True
@@ -246,7 +249,7 @@ class World(Attended):
 
     def _open(self, frame: Frame, allowed: Any) -> Frame | None:
         try:
-            return (*frames.decode_frame(frame[3], TAG, allowed), 0)
+            return Frame(*frames.decode_frame(frame.body, TAG, allowed))
         except m.Malformed:  # as the server does: count it, drop it
             self.mark("malformed frame dropped")
             return None
@@ -414,7 +417,7 @@ class World(Attended):
     def _inbox(self, host: Host, clock_ms: int) -> list[tuple[Any, Message, int]]:
         inbox: list[tuple[Any, Message, int]] = []
         queue, host.queue = host.queue, []
-        tokens, age_ms = self._tokens, host.ages.age_ms
+        tokens, age_ms = self._attended.tokens, host.ages.age_ms
         for source, frame in queue:
             token: Any = tokens.get(source)
             if self._encode_frames:
@@ -459,7 +462,7 @@ class World(Attended):
             return
         batches: dict[str, list[Message]] = {}
         once: dict[str, None] = {}  # to whom a client's request is forwarded
-        named, clones = self._named, self.clones
+        named, clones = self._attended.names, self.clones
         for target, message in outbox:
             if type(target) is bytes:
                 target = named[target]
@@ -518,6 +521,75 @@ class World(Attended):
             self._trace.note(self.now_ms, event)
         if self.logging:
             self.log.append((self.now_ms, *event))
+
+    # --- clients ----------------------------------------------------------------------------------
+
+    def add(self, client: Endpoint) -> None:
+        """Register a client."""
+        self._attended.add(client)
+
+    def attend(self, client: Endpoint) -> None:
+        """Send the client's outgoing messages and schedule its next timer."""
+        self._attended.attend(client)
+
+    def tell_clients(self, name: str, up: bool) -> None:
+        """Notify clients that a node started or exited. Sockets do not report partitions."""
+        self._attended.tell_clients(name, up)
+
+    # --- disk faults ------------------------------------------------------------------------------
+
+    def note_loss(self, name: str) -> None:
+        """Record that a disk lost data, so that its node is not blamed for missing rows."""
+        self._losses.note_loss(name)
+
+    def wipe(self, name: str) -> None:
+        """Kill the node and replace its disk with an empty one. The host keeps its name."""
+        self._losses.wipe(name)
+
+    def forsake(self, name: str) -> None:
+        """Lose a host and its disk permanently."""
+        self._losses.forsake(name)
+
+    def lose_power(self, name: str, kept: int) -> int:
+        """Cut the power, keeping only `kept` unsynced batches. Return the number lost."""
+        return self._losses.lose_power(name, kept)
+
+    def forget(self, name: str, space: int, skey: bytes) -> None:
+        """Kill the node and silently remove one row from its disk."""
+        self._losses.forget(name, space, skey)
+
+    def rot(self, name: str, space: int, skey: bytes, at: int, bits: int) -> None:
+        """Corrupt one byte of a stored record."""
+        self._losses.rot(name, space, skey, at, bits)
+
+    def block(self, name: str, space: int, start: bytes, end: bytes | None, compacts: str) -> None:
+        """Make a range of rows unreadable. See `Disk` for `compacts`."""
+        self._losses.block(name, space, start, end, compacts)
+
+    def take_back(self, name: str, snapshot: Snapshot, told: bool) -> None:
+        """Kill the node and roll its disk back. With `told`, it sees an unclean shutdown."""
+        self._losses.take_back(name, snapshot, told)
+
+    # --- judges -----------------------------------------------------------------------------------
+
+    @property
+    def judges(self) -> list[Judge]:
+        """The invariant checkers that observe this world. Assign a list to replace them."""
+        return self._watched.judges
+
+    @judges.setter
+    def judges(self, judges: list[Judge]) -> None:
+        self._watched = Watched(judges)
+        self.on_step = self._watched.on_step
+        self.on_answer = self._watched.on_answer
+
+    def tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
+        """Report a write batch to the judges. `kept` says whether it was committed."""
+        self._watched.tell_batch(host, changes, kept)
+
+    def tell_committed(self, host: Host, changes: list[Change]) -> None:
+        """Report a committed write batch to the judges."""
+        self.tell_batch(host, changes, kept=True)
 
     # --- the ring as a whole ----------------------------------------------------------------------
 

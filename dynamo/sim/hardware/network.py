@@ -26,11 +26,19 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-# Sender, boot, sent_ms on the sender's clock, messages or bytes, and for which life of its receiver
-# it is: 0 for any.
-Frame = tuple[str, int, int, Any, int]
+
+class Frame(NamedTuple):
+    """A batch of messages in transit."""
+
+    sender: str
+    boot: int
+    sent_ms: int  # on the sender's clock
+    body: Any  # a list of messages, or bytes if the run encodes frames
+    life: int = 0  # the run of the receiving process that it is addressed to; 0 for any
+
+
 Delivery = tuple[int, str, str, Frame]  # at_ms, from, to, frame
 
 
@@ -99,8 +107,10 @@ class Network:
         if weather.loss and draw() < weather.loss:
             counts["lost"] += 1
             return found
-        if weather.corrupt and type(frame[3]) is bytes and draw() < weather.corrupt:
-            frame = self._corrupted(frame)
+        if weather.corrupt:
+            frame = Frame(*frame)  # callers may pass a plain tuple
+            if type(frame.body) is bytes and draw() < weather.corrupt:
+                frame = self._corrupted(frame)
         found.append((now_ms + self._delay_ms(source, target), source, target, frame))
         if again and weather.double and draw() < weather.double:
             counts["doubled"] += 1
@@ -121,12 +131,12 @@ class Network:
 
     def _corrupted(self, frame: Frame) -> Frame:
         self.counts["corrupted"] += 1
-        body = bytearray(frame[3])
+        body = bytearray(frame.body)
         for _ in range(self._rng.randrange(1, 4)):
             body[self._rng.randrange(len(body))] ^= self._rng.randrange(1, 256)
-        if body == frame[3]:
+        if body == frame.body:
             body.pop()  # the changes met in one byte and undid each other
-        return (*frame[:3], bytes(body), frame[4])
+        return frame._replace(body=bytes(body))
 
     def _replay(self, now_ms: int, source: str, target: str, frame: Frame) -> list[Delivery]:
         kept = self._kept

@@ -70,20 +70,14 @@ class Judge:
 
 
 class Watched:
-    """What has judges, and tells them. Most of them listen to one thing only, and each of these
-    happens thousands of times in a run: so nobody is told of what it does not listen to."""
+    """Dispatches the events of a world to its judges.
 
-    on_step: list[Callable[..., None]]
-    on_answer: list[Callable[..., None]]
+    Each kind of event occurs thousands of times in a run and most judges handle only one kind, so
+    an event is passed only to the judges that override its method.
+    """
 
-    @property
-    def judges(self) -> list[Judge]:
-        """Who watches from the side."""
-        return self._judges
-
-    @judges.setter
-    def judges(self, judges: list[Judge]) -> None:
-        self._judges = judges
+    def __init__(self, judges: list[Judge]) -> None:
+        self.judges = judges
         self._on_commit: dict[int, list[Callable[..., None]]] = {}  # spaces, as bits -> who listens
         self._on_drafts = _listeners(judges, "drafted")
         self.on_step = _listeners(judges, "stepped")
@@ -107,7 +101,7 @@ class Watched:
         if listeners is None:
             listeners = self._on_commit[touched] = [
                 judge.committed
-                for judge in self._judges
+                for judge in self.judges
                 if any(touched >> space & 1 for space in judge.spaces)
             ]
         for committed in listeners:

@@ -42,7 +42,7 @@ class Registers(Judge):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         # Per arc every version that was switched to: (version, owners before, owners after).
-        self._chains: dict[int, dict[int, tuple[tuple[str, ...], tuple[str, ...]]]] = {}
+        self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # arc -> version -> new owners
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, key), before in first.items():
@@ -85,13 +85,13 @@ class Registers(Judge):
         if ver in chain:
             return
         last = max(chain, default=0)
-        owners = chain[last][1] if chain else self.world.census.first[arc]
+        owners = chain[last] if chain else self.world.census.first[arc]
         if ver < last or cur != owners:
             self.oracle.accuse(
                 "I10", b"", f"{host.name} switches arc {arc} from {cur} to {coming}, and {owners} "
                 f"owned it since version {last}",
             )  # fmt: skip
-        chain[ver] = (cur, coming)
+        chain[ver] = coming
 
     def at_rest(self) -> None:
         census = self.world.census
