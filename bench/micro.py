@@ -34,6 +34,7 @@ from dynamo.core.values import context, dvv
 from dynamo.core.values.records import intact, seal_record
 from dynamo.storage.memory import MemoryStore
 from dynamo.storage.rocks import RocksStore
+from dynamo.testing import FakeClient
 
 BATCH = 64  # requests that one step of a node finds in its inbox
 REPEATS = 5
@@ -132,6 +133,8 @@ def _elapsed(call: Callable[[], Any], calls: int, clock: Clock) -> float:
 def pieces() -> list[Piece]:
     return [
         *_ring_pieces(),
+        *_planner_pieces(),
+        *_fake_pieces(),
         *_clock_pieces(),
         *_frame_pieces(),
         *_commit_pieces(),
@@ -156,6 +159,27 @@ def _ring_pieces() -> list[Piece]:
         ("record: checksum of 100 B", 1, lambda: seal_record(skey, PAYLOAD)),
         ("record: verify 100 B", 1, lambda: intact(skey, record)),
     ]
+
+
+def _planner_pieces() -> list[Piece]:
+    large = {f"n{i}": ("", 1) for i in range(100)}
+    grown = large | {"n100": ("", 1)}
+    huge = {f"n{i}": (f"z{i % 5}", 1 + i % 3) for i in range(1000)}
+    table = planner.plan([()] * 1024, large, 3)
+    return [
+        ("planner: bootstrap 100 nodes", 1, lambda: planner.plan([()] * 1024, large, 3)),
+        ("planner: add a node to 100", 1, lambda: planner.plan(table, grown, 3)),
+        ("planner: bootstrap 1,000 nodes", 1, lambda: planner.plan([()] * 4096, huge, 3)),
+    ]
+
+
+def _fake_pieces() -> list[Piece]:
+    def fill() -> None:
+        with FakeClient() as fake:
+            for number in range(100):
+                fake[f"k{number}"] = number
+
+    return [("fake client: put", 100, fill)]
 
 
 def _clock_pieces() -> list[Piece]:

@@ -441,13 +441,6 @@ def test_a_closed_fake_refuses_as_a_client_does() -> None:
         fake.get("k")
 
 
-def test_a_fake_costs_microseconds(fake: FakeClient) -> None:
-    began = time.perf_counter()
-    for number in range(500):
-        fake[f"k{number}"] = number
-    assert time.perf_counter() - began < 2  # measured: 0.02
-
-
 def test_the_asyncio_twin_is_told_the_same_things() -> None:
     async def scenario() -> None:
         async with FakeAsyncClient(merge=dynamo.merge.union) as fake:

@@ -8,7 +8,6 @@ bounds that any planner obeys.
 from __future__ import annotations
 
 import random
-import time
 from collections import Counter
 from collections.abc import Iterator
 
@@ -255,24 +254,6 @@ def test_one_big_and_one_small_zone_share_an_arc_two_to_one() -> None:
 def test_what_cannot_be_planned_is_refused(members: Members, n: int, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         plan(empty(4), members, n)
-
-
-def test_a_large_ring_is_planned_in_time() -> None:
-    """Ten times over the measured 25 ms and 5 ms, for machines that are busy."""
-    began = time.process_time()
-    table = plan(empty(1024), flat(100), 3)
-    booted = time.process_time()
-    plan(table, flat(101), 3)
-    assert booted - began < 0.5
-    assert time.process_time() - booted < 0.5
-
-
-def test_a_huge_ring_is_bootstrapped_in_time() -> None:
-    """Measured 0.1 to 0.3 s."""
-    members = {f"n{i}": (f"z{i % 5}", 1 + i % 3) for i in range(1000)}
-    began = time.process_time()
-    plan(empty(4096), members, 3)
-    assert time.process_time() - began < 5
 
 
 def test_ties_tell_owner_lists_apart() -> None:
