@@ -1,8 +1,7 @@
-"""Names that modules had in earlier releases. Programs that import one get the module of today.
+"""Import paths of earlier releases, mapped to the current modules.
 
-`dynamo/__init__.py` asks here for what Python finds nowhere else, so this costs nothing before. A
-module that has only gone into a package beside it, one of its parent's `PACKAGES`, is found without
-an entry here.
+`dynamo/__init__.py` consults this module only after a normal import has failed. A module that moved
+into one of its parent's `PACKAGES` under the same name needs no entry.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from importlib.util import find_spec
 from types import CodeType, ModuleType
 from typing import Any
 
-# Where a module is now, beginning from the package that had it.
+# The current location of each module, relative to its original package.
 RENAMED = {
     "dynamo": {
         "localcopy": "embedded.copies", "locallife": "embedded.life",
@@ -55,13 +54,24 @@ RENAMED = {
 }  # fmt: skip
 
 
-# What such a module had under another name: where it is now, in the module of today if not said.
+# Renamed or moved contents of those modules. An undotted target is in the same module.
 CONTENTS = {
+    "dynamo.cli.checks": {"SKEW_S": "dynamo.cli.watch.nodechecks.SKEW_S"},
+    "dynamo.cli.survey": {
+        "STYLES": "dynamo.cli.watch.verdict.STYLES",
+        "Verdict": "dynamo.legacy.Verdict",
+        "verdict": "dynamo.legacy.verdict",
+    },
+    "dynamo.client.codec": {
+        "DEPTH_MAX": "dynamo.client.encoding.values.DEPTH_MAX",
+        "joined": "dynamo.client.calls.answers.joined",
+    },
     "dynamo.client.session": {"Session": "Engine"},
     "dynamo.client.surface": {"Surface": "Operations"},
     "dynamo.core.accounts": {"Account": "Explanation"},
     "dynamo.core.ballots": {
         "fence": "move_quorum",
+        "lesson": "dynamo.legacy.lesson",
         "levels": "dynamo.core.quorum.levels.of_ring",
     },
     "dynamo.core.barriers": {"Barriers": "Marks"},
@@ -83,22 +93,27 @@ CONTENTS = {
             "MAGIC",
             "VERSION",
             "Ages",
+            "Frame",
             "_encode",
             "decode_frame",
             "encode_frame",
             "frame_tag",
             "only_claims",
         )
-    },
+    }
+    | {"NAMES": "dynamo.legacy.NAMES", "check": "dynamo.legacy.check"},
     "dynamo.core.orphans": {"Orphans": "RowHandover"},
     "dynamo.core.requests": {
         "Forward": "dynamo.core.coordinator.forwarding.Forward",
+        "as_fields": "dynamo.legacy.as_fields",
         "share": "dynamo.core.quorum.levels.level",
     },
     "dynamo.core.roster": {"Roster": "ClusterState"},
     "dynamo.core.sharing": {"Sharing": "PeerProgress"},
     "dynamo.core.superseded": {"Superseded": "PutIds"},
     "dynamo.core.walks": {"Walks": "MerkleDiff"},
+    "dynamo.localring": {"HOST": "dynamo.embedded.shape.HOST"},
+    "dynamo.processes": {"reap_at_exit": "dynamo.legacy.reap_at_exit"},
     "dynamo.server.doors": {"Doors": "ConnectionLimit"},
     "dynamo.server.intake": {"Intake": "Admission"},
     "dynamo.server.outlets": {"ClientOutlets": "ClientQueues", "PeerOutlet": "PeerQueue"},
@@ -107,23 +122,23 @@ CONTENTS = {
 
 
 class _Loader:
-    """Gives the module of today instead of a new one."""
+    """Returns the current module instead of creating a new one."""
 
     def __init__(self, home: str) -> None:
         self._home = home
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """The usual one, which `exec_module` replaces."""
+        """Use the default module, which `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
         found = sys.modules[module.__name__] = import_module(self._home)
         for name, now in CONTENTS.get(module.__name__, {}).items():
             home, _, thing = now.rpartition(".")
-            if name not in vars(found):  # never in the place of something of today
+            if name not in vars(found):  # never shadow a current name
                 setattr(found, name, getattr(import_module(home) if home else found, thing))
 
     def get_code(self, name: str) -> CodeType | None:
-        """For `python -m`."""
+        """Return the module's code, so that `python -m` accepts the old path."""
         spec = find_spec(self._home)
         loader: Any = spec and spec.loader
         code: CodeType | None = loader.get_code(self._home)
@@ -131,7 +146,7 @@ class _Loader:
 
 
 def spec_of(name: str) -> ModuleSpec | None:
-    """What stands for an old name; None for one that stands for nothing."""
+    """Return the import spec for an old module path, or None if the path is unknown."""
     parent, _, module = name.rpartition(".")
     if now := RENAMED.get(parent, {}).get(module):
         homes = [f"{parent}.{now}"]

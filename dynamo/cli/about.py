@@ -6,6 +6,7 @@ import click
 
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.main import COMPLETE
+from dynamo.cli.version import version as version  # its import path in 0.1.0
 
 _WHERE = {
     "bash": 'eval "$(dynamo completion bash)"        in ~/.bashrc',

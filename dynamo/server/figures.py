@@ -278,3 +278,8 @@ def _spans(labels: dict[str, str], found: Durations) -> list[Any]:
         total += count
         buckets.append([f"{bound_ms / 1000:g}" if bound_ms else "+Inf", total])
     return [labels, buckets, found.total_ms / 1000]
+
+
+def version() -> str:
+    """Return the package version."""
+    return VERSION

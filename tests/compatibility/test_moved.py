@@ -1,10 +1,12 @@
-"""Programs of the first release find every module that they import, and it is the one of today."""
+"""Modules, functions and classes of earlier releases can be imported by their original paths."""
 
 from __future__ import annotations
 
+import ast
 import sys
 from dataclasses import replace
 from importlib import import_module
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +14,7 @@ from dynamo.moved import CONTENTS
 from dynamo.sim.campaigns.farm import Farm
 from dynamo.sim.campaigns.jobs import Job
 from dynamo.sim.runs.profiles import short
+from tests.support.releases import RELEASES, code_of
 
 FIRST_RELEASE = {
     "dynamo": """
@@ -124,3 +127,37 @@ def test_what_a_module_had_under_another_name_is_found_there_too():
             assert getattr(module, thing) is found, f"{name}.{thing}: something else has this name"
     assert import_module("dynamo.core.roster").Roster.__name__ == "ClusterState"
     assert import_module("dynamo.core.config").quorum(3) == 2
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_function_and_class_of_an_earlier_release_can_be_imported(release, tmp_path):
+    missing, checked = [], 0
+    for path in sorted(code_of(RELEASES[release], tmp_path).rglob("*.py")):
+        if path.stem in ("__main__", "builder"):
+            continue
+        name = ".".join(path.relative_to(tmp_path).with_suffix("").parts).removesuffix(".__init__")
+        module = import_module(name)
+        for node in ast.parse(path.read_text("utf-8")).body:
+            if not getattr(node, "name", "_").startswith("_"):
+                checked += 1
+                if not hasattr(module, node.name):
+                    missing.append(f"{name}.{node.name}")
+    assert checked > 500
+    assert missing == []
+
+
+def test_message_helpers_of_the_first_release_keep_their_results():
+    messages = import_module("dynamo.core.messages")
+    register = import_module("dynamo.core.ring").Register(3, 0, 1, ("a",), ("b",))
+    fields = import_module("dynamo.core.ballots").lesson(7, 2, register)
+    assert fields == (7, 2, 3, 0, 1, ["a"], ["b"])
+    assert messages.NAMES[messages.PUT_OK] == "PUT_OK"
+    assert messages.check([messages.REGISTER, *fields]) == (messages.REGISTER, *fields)
+    with pytest.raises(messages.Malformed):
+        messages.check([messages.REGISTER, *fields], [messages.PUT])
+
+
+def test_reap_at_exit_kills_processes_and_removes_their_directory(tmp_path):
+    owner, process = Mock(), Mock()
+    import_module("dynamo.processes").reap_at_exit(owner, {"n1": process}, tmp_path)()
+    assert (process.kill.call_count, tmp_path.exists()) == (1, False)

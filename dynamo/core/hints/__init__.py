@@ -1,4 +1,12 @@
-"""Hinted handoff: writes kept for owners who could not be reached, and brought to them.
+"""Hinted handoff: writes stored for unreachable replicas and delivered when they return.
 
-Begin with `hints`, then `hint_delivery`.
+Read `hints` first, then `hint_delivery`.
 """
+
+from importlib import import_module
+from typing import Any
+
+
+def __getattr__(name: str) -> Any:
+    """Provide the names of `hints.py`, which release 0.1.0 imports from this path."""
+    return getattr(import_module(f"{__name__}.hints"), name)

@@ -1,0 +1,85 @@
+"""Functions of release 0.1.0 that have no direct successor.
+
+Nothing in the package calls them. `moved` makes them importable from their original modules.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from dynamo.core.base import frames, messages
+from dynamo.core.cluster.ring import Register
+
+if TYPE_CHECKING:
+    from dynamo.cli.common.survey import Survey
+    from dynamo.embedded.processes import NodeProcess
+
+NAMES = {
+    number: "".join(f"_{x}" if x.isupper() else x for x in kind.__name__)[1:].upper()
+    for number, kind in messages.KINDS.items()
+}
+
+
+def check(message: Any, allowed: Iterable[Any] = messages.KINDS) -> tuple[Any, ...]:
+    """Return the known fields of a message given as a sequence, or raise `Malformed`."""
+    kinds = frozenset(messages.KINDS.get(kind, kind) for kind in allowed)
+    decoded = frames.unpack(msgspec.msgpack.encode(message), kinds)
+    return tuple(message[: 1 + len(decoded.__struct_fields__)])
+
+
+def as_fields(register: Register) -> tuple[int, int, int, list[str], list[str]]:
+    """Return a partition's ownership record as message fields."""
+    return (*register[:3], list(register.cur), list(register.next))
+
+
+def lesson(req: int, arc: int, register: Register) -> tuple[Any, ...]:
+    """Return the fields of a REGISTER message."""
+    return (req, arc, *as_fields(register))
+
+
+def reap_at_exit(
+    owner: object, processes: Mapping[str, NodeProcess], temporary: Path | None
+) -> weakref.finalize[..., Any]:
+    """Kill `processes` and remove `temporary` when `owner` is collected or Python exits."""
+    parent = os.getpid()
+
+    def reap() -> None:
+        if os.getpid() == parent:
+            for process in processes.values():
+                process.kill()
+            if temporary is not None:
+                shutil.rmtree(temporary, ignore_errors=True)
+
+    return weakref.finalize(owner, reap)
+
+
+class Verdict(NamedTuple):
+    """The health level of a ring, a one-sentence summary, and each problem."""
+
+    level: str
+    sentence: str
+    problems: list[str]
+
+
+def verdict(found: Survey, changes: Sequence[str] = (), closed: Sequence[str] = ()) -> Verdict:
+    """Assess a survey, given membership changes in progress and members that refuse requests."""
+    from dynamo.cli.watch import findings
+    from dynamo.cli.watch.membership import Membership
+    from dynamo.cli.watch.verdict import verdict as assess
+
+    class Given(Membership):
+        def changes(self) -> list[str]:
+            return list(changes)
+
+        def closed(self) -> list[str]:
+            return list(closed)
+
+    result = assess(findings.Facts(found, Given({}, {}, [])))
+    return Verdict(result.level, result.sentence, [each.what for each in result.findings])
