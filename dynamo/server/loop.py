@@ -182,7 +182,7 @@ class Server:
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.HANDSHAKE_IVL, 5_000)
         # Who is gone with its machine is noticed by the kernel, and who merely answers nothing by
-        # the core's probes (`peers`, P3); never by ZeroMQ's heartbeats (see `wires`).
+        # the core's probes (`peers`, PC3); never by ZeroMQ's heartbeats (see `wires`).
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
         socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, 2)
         socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, 1)

@@ -9,20 +9,20 @@ A node with the tag of the cluster and a name may speak, member or not. What str
 what those hear that were removed, the core decides message by message: a removed node under load
 has a REPLICATE in every frame, and refused as a whole none of them would tell it of its removal.
 
-  P1  Queues beyond the cluster state are few, and so are the lives remembered of strangers: a
+  PC1 Queues beyond the cluster state are few, and so are the lives remembered of strangers: a
       process with the secret can invent names, and must not be able to fill the memory with them.
-  P2  A blocked node is blocked under its name and under its address, before and after it joins.
-  P3  A peer that answers no probe is reached anew every `REOPEN_MS`, whether the socket takes
+  PC2 A blocked node is blocked under its name and under its address, before and after it joins.
+  PC3 A peer that answers no probe is reached anew every `REOPEN_MS`, whether the socket takes
       frames or not, and also if the peer is heard. ZeroMQ gives up for ever on a peer whose
       greeting it does not understand, for which one flipped bit on the wire is enough. And
       something in between may keep a connection open and have lost its other end; heartbeats,
       which would tell, are out of the question (see `loop`).
-  P4  A peer that speaks in a new life is reached at once, and not with the past. ZeroMQ tries a
+  PC4 A peer that speaks in a new life is reached at once, and not with the past. ZeroMQ tries a
       node that was away once a second only. Meanwhile the others take it for up, since they hear
       it; what they send it would wait, answers to its own questions included, and then come in one
       long step, with writes that have long got their stand-ins.
-  P5  A host name is looked up beside the loop and beside ZeroMQ, whose only I/O thread would stand
-      still for it. One that leads elsewhere later is followed by P3.
+  PC5 A host name is looked up beside the loop and beside ZeroMQ, whose only I/O thread would stand
+      still for it. One that leads elsewhere later is followed by PC3.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class Peers:
         return queue
 
     def _find(self) -> None:
-        """Connect by where host names lead, as soon as that is known (P5)."""
+        """Connect by where host names lead, as soon as that is known (PC5)."""
         for socket, place in list(self._named.items()):
             found = shared().look(str(place), SEARCH_MS).place
             if found:
@@ -194,7 +194,7 @@ class Peers:
 
     def _visit(self, addressee: str, now_ms: int) -> PeerQueue | None:
         visit = self._visits.get(addressee)
-        if visit is not None and now_ms - visit.queue.since_ms >= VISIT_MS:  # P3
+        if visit is not None and now_ms - visit.queue.since_ms >= VISIT_MS:  # PC3
             self._close(self._visits.pop(addressee).queue)
             visit = None
         if visit is None:
@@ -203,14 +203,14 @@ class Peers:
                 return None
             visit = self._visits[addressee] = _Visit(self._open(addressee, place))
             visit.queue.since_ms = now_ms
-            if len(self._visits) > VISITS_MAX:  # P1
+            if len(self._visits) > VISITS_MAX:  # PC1
                 self._close(self._visits.popitem(last=False)[1].queue)
         self._visits.move_to_end(addressee)
         visit.used_ms = now_ms
         return visit.queue
 
     def _renew(self, now_ms: int) -> None:
-        """Reach those anew that answer nothing (P3)."""
+        """Reach those anew that answer nothing (PC3)."""
         for name, queue in list(self._queues.items()):
             mute_ms = self._mute_since_ms(name)
             if queue.since_ms < 0:
@@ -234,7 +234,7 @@ class Peers:
             self._poll_again()
 
     def retry(self, socket: zmq.Socket[bytes], now_ms: int) -> None:
-        """A polled socket takes frames again, unless it was replaced since the poll (P4)."""
+        """A polled socket takes frames again, unless it was replaced since the poll (PC4)."""
         if socket in self._waiting:
             self._waiting[socket].retry(now_ms)
 
@@ -260,7 +260,7 @@ class Peers:
         self.polled = [(socket, OUT) for socket in self._waiting]
 
     def block(self, names: frozenset[str]) -> None:
-        """Nothing goes to these, and nothing of theirs is taken in, until told otherwise (P2)."""
+        """Nothing goes to these, and nothing of theirs is taken in, until told otherwise (PC2)."""
         self.blocked = names
         for queue in self._waiting.values():
             if queue.name in names:
@@ -289,7 +289,7 @@ class Peers:
         return False
 
     def _meet_anew(self, sender: str, again: bool) -> None:
-        """A process speaks for the first time; `again`: after another one of this name (P4)."""
+        """A process speaks for the first time; `again`: after another one of this name (PC4)."""
         queue = self._queues.get(sender)
         if queue is None:
             return
@@ -306,6 +306,6 @@ class Peers:
     def _remember(self, stranger: str, life: _Life) -> _Life:
         self._strangers[stranger] = life
         self._strangers.move_to_end(stranger)
-        if len(self._strangers) > STRANGERS_MAX:  # P1
+        if len(self._strangers) > STRANGERS_MAX:  # PC1
             self._strangers.popitem(last=False)
         return life

@@ -14,7 +14,7 @@ Nodes whose own keys were revoked have no say: they take the keys of their like,
 
 A node that runs hears of it sooner: the list of keys is part of the ring, and comes to it over the
 connections of the others. If that fails, they answer nothing that it asks, so it reaches them anew
-(`peers`, P3), and is told then.
+(`peers`, PC3), and is told then.
 
 After a start the node is closed until the first answer is there, for a bounded time and only while
 one may still come. Mostly it would not serve before that anyway (`rollback`).

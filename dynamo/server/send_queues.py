@@ -3,12 +3,12 @@
 ZeroMQ's own limit counts messages, so a thousand of them may be a gigabyte, and a frame that it
 took may still be lost without a word. Hence here:
 
-  O1  Every send is non-blocking, and every receiver has a backlog bounded in bytes. Past the bound
+  SQ1 Every send is non-blocking, and every receiver has a backlog bounded in bytes. Past the bound
       new frames are dropped and counted: their senders have deadlines, and the oldest frames, which
       are next to go, are not worth less than the newest.
-  O2  A frame waits at most a bounded time. What an unreachable peer gets when it comes back must
+  SQ2 A frame waits at most a bounded time. What an unreachable peer gets when it comes back must
       not be the past.
-  O3  Frames leave in the order in which they were given.
+  SQ3 Frames leave in the order in which they were given.
 
 Nothing here is retried beyond that: answers, deadlines, hints and exchange cover every loss.
 """
@@ -87,7 +87,7 @@ class Backlog:
         self.frames: deque[tuple[int, bytes]] = deque()
 
     def add(self, frame: bytes, now_ms: int) -> None:
-        """Keep a frame, or drop it if there is no room (O1)."""
+        """Keep a frame, or drop it if there is no room (SQ1)."""
         self.expire(now_ms)
         if self.bytes_held + len(frame) > self.bytes_max and self.frames:
             self.stats["frames_dropped_full"] += 1
@@ -96,7 +96,7 @@ class Backlog:
         self.bytes_held += len(frame)
 
     def expire(self, now_ms: int) -> None:
-        """Drop what has waited too long (O2)."""
+        """Drop what has waited too long (SQ2)."""
         while self.frames and now_ms - self.frames[0][0] > self.hold_ms:
             self.pop()
             self.stats["frames_dropped_late"] += 1

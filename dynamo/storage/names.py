@@ -4,11 +4,11 @@ ZeroMQ looks a name up in the one thread that does all its work, so a name serve
 gone, stops every connection of the process. Here each search has a thread of its own, for which
 nobody waits, and ZeroMQ is given addresses.
 
-  N1  `look` never blocks. It tells what is known, and whoever needs more calls it again.
-  N2  There is one search at a time for an address, and an answer is shared by the whole process.
-  N3  A search cannot be cancelled. One that takes longer than `PATIENCE_MS` is told as a failure,
+ DNS1 `look` never blocks. It tells what is known, and whoever needs more calls it again.
+ DNS2 There is one search at a time for an address, and an answer is shared by the whole process.
+ DNS3 A search cannot be cancelled. One that takes longer than `PATIENCE_MS` is told as a failure,
       and no longer keeps others from beginning; what it finds in the end still counts.
-  N4  A forked child has none of its parent's threads, and begins with nothing.
+ DNS4 A forked child has none of its parent's threads, and begins with nothing.
 
 A name may have several addresses, of which not all may answer: `localhost` is often ::1 as well. So
 they are tried, all at once, and the first that takes a connection is the one.

@@ -1,6 +1,6 @@
 """The session alone: virtual time, answers made by hand, no sockets and no sleeps.
 
-Invariants S1-S4 are those of `dynamo/client/protocol/session.py`.
+Invariants CL1-CL4 are those of `dynamo/client/protocol/engine.py`.
 """
 
 from __future__ import annotations
@@ -231,7 +231,7 @@ def test_the_same_version_with_other_addresses_is_taken_and_an_older_one_is_not(
 
 
 def test_a_silent_put_goes_to_the_next_owners_with_one_id_and_rising_attempts() -> None:
-    """S2. Time is shared out: 900 ms over three tries."""
+    """CL2. Time is shared out: 900 ms over three tries."""
     desk = Desk()
     desk.put()
     seen = [(desk.now - 1_000, *pair) for pair in desk.sent()]
@@ -342,7 +342,7 @@ def test_two_puts_have_different_ids() -> None:
 
 
 def test_an_operation_ends_exactly_at_its_deadline() -> None:
-    """S1."""
+    """CL1."""
     desk = Desk()
     op = desk.put(timeout_ms=777)
     while not op.done:
@@ -357,7 +357,7 @@ def test_an_operation_ends_exactly_at_its_deadline() -> None:
 
 
 def test_late_answers_are_dropped_by_number_and_never_reach_the_next_caller() -> None:
-    """S3, and riak-python-client #425: asked for X, given Y's value."""
+    """CL3, and riak-python-client #425: asked for X, given Y's value."""
     desk = Desk()
     first = desk.get(timeout_ms=20)
     req = desk.sent()[0][1].req
@@ -372,7 +372,7 @@ def test_late_answers_are_dropped_by_number_and_never_reach_the_next_caller() ->
 
 
 def test_an_answer_from_another_node_than_the_one_asked_does_not_count() -> None:
-    """S3."""
+    """CL3."""
     desk = Desk()
     desk.get()
     (_, message) = desk.sent()[0]
@@ -1028,7 +1028,7 @@ def run_a_history(seed: int) -> str:
                 desk.answer(address, m.GetOk(message.req, b"", [], []))
         desk.wait(rng.randrange(12))
         for op in desk.ended():
-            assert op.ended_ms <= max(op.deadline_ms, op.started_ms)  # S1
+            assert op.ended_ms <= max(op.deadline_ms, op.started_ms)  # CL1
             lines.append(f"{desk.now} {op!r} {op.error!r} {op.maybe_applied}")
     desk.wait(1_000)
     assert desk.session.in_flight == 0
@@ -1042,7 +1042,7 @@ def test_random_histories_end_every_operation_once_and_in_time() -> None:
 
 
 def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
-    """S4: the simulator replays by seed, in another process."""
+    """CL4: the simulator replays by seed, in another process."""
     program = (
         "import tests.client.test_client_session as t, zlib; "
         "print(zlib.crc32(t.run_a_history(7).encode()))"
@@ -1109,7 +1109,7 @@ def test_an_update_that_does_as_much_twice_as_once_goes_elsewhere_like_any_put()
     found += tries(desk)
     assert [(address, message.attempt) for address, message in found] == [(A1, 0), (A2, 1)]
     assert found[0][1].put_id == found[1][1].put_id, (
-        "under the same id, for owners that know it (S2)"
+        "under the same id, for owners that know it (CL2)"
     )
     assert doubled(op), "so what was taken out may be back"
 

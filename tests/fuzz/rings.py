@@ -127,7 +127,7 @@ ANSWERS = {
 
 
 def answer(seed: bytes, sequences: int) -> bool:
-    """A client whose nodes answer anything. Each of its requests ends by its deadline (S1)."""
+    """A client whose nodes answer anything. Each of its requests ends by its deadline (CL1)."""
     rng = random.Random(seed)
     session, now = Engine(("10.0.0.1:7001",), rng), 1_000
     for i in range(sequences):
@@ -145,7 +145,7 @@ def answer(seed: bytes, sequences: int) -> bool:
                 session.handle(now, address, [each for each in replies if each is not None], TAG)
             now += 1 + rng.randrange(20)
             session.tick(now)
-        assert all(op.done for op in ops), "S1"
+        assert all(op.done for op in ops), "CL1"
         assert len(session.take_completed()) == 2
     return True
 

@@ -52,7 +52,7 @@ def open_peers(context: zmq.Context[zmq.Socket[bytes]], port: int, retry_ms: int
 
 
 def test_a_peer_whose_greeting_was_garbled_once_is_reached_again() -> None:
-    """P3: ZeroMQ itself never tries again."""
+    """PC3: ZeroMQ itself never tries again."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as garbler:
         port = garbler.getsockname()[1]
@@ -70,7 +70,7 @@ def test_a_peer_whose_greeting_was_garbled_once_is_reached_again() -> None:
 
 
 def test_a_peer_that_speaks_in_a_new_life_is_reached_at_once() -> None:
-    """P4: ZeroMQ itself would try again in ten minutes here."""
+    """PC4: ZeroMQ itself would try again in ten minutes here."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as first:
         port = first.getsockname()[1]

@@ -228,7 +228,7 @@ def test_a_client_that_dies_while_its_frames_wait_does_not_take_the_node_along(
 def test_a_peer_that_answers_nothing_is_reached_anew_though_the_socket_takes_frames(
     rig: Rig,
 ) -> None:
-    """P3: whoever is in between may have lost the other end."""
+    """PC3: whoever is in between may have lost the other end."""
     rig.connected()
     peers, mute_ms = rig.server._peers, loop.monotonic_ms() + 60_000
     first = peers.queue("n2", mute_ms)
@@ -569,7 +569,7 @@ def test_an_address_that_is_none_does_no_harm(rig: Rig, host: str) -> None:
 
 
 def test_outlets_beyond_the_roster_are_few(rig: Rig) -> None:
-    """P1."""
+    """PC1."""
     for port in range(40_000, 40_000 + 3 * visiting.VISITS_MAX):
         rig.node.outbox.append((f"@127.0.0.1:{port}", GOSSIP))
     rig.server.turn(0)
@@ -593,7 +593,7 @@ def test_a_stranger_with_the_tag_is_heard_and_one_without_is_not(rig: Rig) -> No
 
 
 def test_ghosts_are_told_through_joining_and_leaving(rig: Rig) -> None:
-    """P1. A life that was heard as a stranger's is an earlier one of the member's, too."""
+    """PC1. A life that was heard as a stranger's is an earlier one of the member's, too."""
     push, cluster = rig.peer_out(), rig.node.cluster
 
     def say(boot: int, seq: int, sender: str = "n3") -> None:
@@ -622,7 +622,7 @@ def test_ghosts_are_told_through_joining_and_leaving(rig: Rig) -> None:
 
 
 def test_who_is_blocked_is_blocked_before_and_after_it_joins(faulty: Rig) -> None:
-    """P2."""
+    """PC2."""
     rig, place, push = faulty, Place(faulty), faulty.peer_out()
     client = rig.client()
     client.send(from_client(m.Faults(5, 1000, ["n3"])))

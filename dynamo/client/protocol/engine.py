@@ -22,11 +22,11 @@ copies ask their owners at once (see `direct_reads`). A node that has left the r
 new, its answers still count, and it is forgotten when none is waited for (`let_go`).
 
 Invariants
-  S1  An operation ends exactly once, and not after its deadline.
-  S2  All tries of a put carry its one id, in all its rounds (see `overwrite`); the attempt number
+  CL1 An operation ends exactly once, and not after its deadline.
+  CL2 All tries of a put carry its one id, in all its rounds (see `overwrite`); the attempt number
       counts the tries handed over before, unless they are known to have done nothing.
-  S3  An answer counts only from the node asked, under the try's number, while the operation runs.
-  S4  Same calls, same times, same random source: same frames. No clock, no hash order.
+  CL3 An answer counts only from the node asked, under the try's number, while the operation runs.
+  CL4 Same calls, same times, same random source: same frames. No clock, no hash order.
 """
 
 from __future__ import annotations
@@ -217,7 +217,7 @@ class Engine:
         for message in messages:
             item = node.waiting.pop(message.req, None)
             if item is None:
-                self.stats["late"] += 1  # S3
+                self.stats["late"] += 1  # CL3
                 continue
             op = item.op
             if op is None:
@@ -409,7 +409,7 @@ class Engine:
     def end(
         self, now_ms: int, op: Op, answer: Message | None = None, error: DynamoError | None = None
     ) -> None:
-        assert not op.done  # S1
+        assert not op.done  # CL1
         if op.kind is m.Put:
             op.uncertain = op.maybe_applied
         op.done = True
