@@ -1,53 +1,58 @@
-"""Everything that a user of dynamo may catch.
+"""The exceptions that the client raises.
 
     DynamoError                          .timeout .retryable .maybe_applied .hint .trace
-    ├─ ConfigurationError (ValueError)   a setting that can never work
-    ├─ ConnectionFailed (ConnectionError)        nobody reachable; .seeds says why, one by one
+    ├─ ConfigurationError (ValueError)   an invalid setting
+    ├─ ConnectionFailed (ConnectionError)    no node is reachable; .seeds has the reasons
     ├─ OperationError                    .op .key .required .received .asked .alive
     │   │                                .coordinator .elapsed
-    │   ├─ QuorumUnavailable             too few live replicas known; nothing was done
-    │   │  └─ ScanUnavailable            a scan met too few owners; .arc .cursor
-    │   ├─ QuorumTimeout (TimeoutError)  too few answers in time; a write may have been applied
-    │   ├─ StaleRead (TimeoutError)      only from sessions: nothing as new as was seen before
-    │   ├─ Overtaken (TimeoutError)      others were quicker than a `modify`, each time
-    │   ├─ AccessDenied (PermissionError)    the key is unknown, or not given for this
-    │   ├─ Overloaded                    shed at once; .retry_after
-    │   ├─ DiskFull                      a node is short of disk space
-    │   ├─ KeyMissing (KeyError)         only from kv[k]
-    │   ├─ KeyInvalid (ValueError)       empty, or not UTF-8; ├─ KeyTooLong
+    │   ├─ QuorumUnavailable             too few replicas are up; nothing was done
+    │   │  └─ ScanUnavailable            the same during a scan; .arc .cursor
+    │   ├─ QuorumTimeout (TimeoutError)  too few responses in time; a write may have been applied
+    │   │  └─ DeadlineExceeded           the time was spent in this process, not on the nodes
+    │   ├─ StaleRead (TimeoutError)      a session found only data older than it has seen
+    │   ├─ Overtaken (TimeoutError)      concurrent writes beat every attempt of a `modify`
+    │   ├─ AccessDenied (PermissionError)    the access key is unknown or lacks permission
+    │   ├─ Overloaded                    rejected to shed load; .retry_after
+    │   ├─ DiskFull                      a node is low on disk space
+    │   ├─ KeyMissing (KeyError)         the key has no value
+    │   ├─ KeyInvalid (ValueError)       empty, or not UTF-8
+    │   │  └─ KeyTooLong
     │   ├─ ValueTooLarge (ValueError)
-    │   ├─ TooManySiblings               blind puts have piled up
-    │   ├─ BadContext (ValueError)       made for another key or another cluster
-    │   └─ WrongType (TypeError)         a key, value or context of a type that cannot be one
+    │   ├─ TooManySiblings               blind puts have reached the sibling limit
+    │   ├─ BadContext (ValueError)       the context belongs to another key or cluster
+    │   └─ WrongType (TypeError)         a key, value or context has an unsupported type
     ├─ ConflictError                     .key .siblings .context .resolve()
     ├─ BatchError (ExceptionGroup)       .failed
     ├─ CodecError (ValueError)           .key .codec
     ├─ NotConverged (TimeoutError)       .arcs .nodes
-    ├─ NoSuchCall (AttributeError)       one that other stores have; says what to use instead
+    ├─ NoSuchCall (AttributeError)       a method of other stores; names the alternative
     └─ ProtocolError, ClientClosed, ClientForked
 
-Each inherits the built-in that a caller would expect and shadows none. Every message is a sentence
-with numbers; `maybe_applied` is True exactly when a write may have happened although the call
-failed.
+Each class inherits the built-in exception that a caller would expect, and none shadows one.
+`maybe_applied` is True exactly when a write may have happened although the call failed.
 
-They go from process to process as they are. Python would make an error again by calling its class
-with `args`, which are the message alone; `multiprocessing.Pool.map` waits for ever for one that
-cannot be made.
+Pickling keeps an error's attributes. Rebuilding it from its class and `args`, as Celery's JSON
+serializer does, keeps the message, the hint text and `maybe_applied`; other attributes get their
+defaults. Every class must therefore accept a message as its only argument.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
-    from dynamo.client.calls.trace import Trace
     from dynamo.client.causality.context import Context
+    from dynamo.client.traces import Trace
+
+# Carries `maybe_applied` in `args`, which is all that some task queues keep of an error.
+MAYBE_APPLIED = "It may have been applied"
+_ARGS = vars(BaseException)["args"]  # the arguments as given, without the hint
 
 
 class Here:
-    """A function that belongs to this process: copied it stays, pickled it becomes None."""
+    """A process-local function: it survives copying, and becomes None when pickled."""
 
     __slots__ = ("_function",)
 
@@ -72,14 +77,14 @@ def _nothing() -> None:
 
 
 def _made_again(kind: type[DynamoError], given: tuple[Any, ...], args: tuple[Any, ...]) -> Any:
-    """An error as it was, but for its attributes, which whoever copies or unpickles it sets."""
+    """Recreate an error without calling `__init__`. Copy and pickle restore its attributes."""
     error = kind.__new__(kind, *given)
     error.args = args
     return error
 
 
 def portable(failed: Mapping[Any, Exception]) -> dict[Any, Exception]:
-    """Errors by key that can be made again elsewhere; those of strangers that cannot, as text."""
+    """Make errors safe to pickle, replacing third-party ones that are not with their text."""
     found = dict(failed)
     for key, error in failed.items():
         if not isinstance(error, DynamoError):
@@ -91,9 +96,11 @@ def portable(failed: Mapping[Any, Exception]) -> dict[Any, Exception]:
 
 
 class DynamoError(Exception):
-    """The root. `timeout`: time ran out. `retryable`: the same call may work later.
+    """The base class of all dynamo errors.
 
-    `trace`: what was done until then, of a call with `explain=True`.
+    `timeout` is True if time ran out, `retryable` if the same call may succeed later, and
+    `maybe_applied` if a write may have happened. With `explain=True`, `trace` holds the steps up to
+    the failure.
     """
 
     timeout = False
@@ -103,22 +110,39 @@ class DynamoError(Exception):
     trace: Trace | None = None
 
     def __init__(
-        self, message: str = "", *, hint: str | None = None, maybe_applied: bool = False
+        self, message: str = "", *, hint: str | None = None, maybe_applied: bool | None = None
     ) -> None:
         super().__init__(message)
         self.hint = hint
+        if maybe_applied is None:
+            maybe_applied = f". {MAYBE_APPLIED}" in str(message)
         self.maybe_applied = maybe_applied
 
     def __str__(self) -> str:
-        text = str(self.args[0]) if self.args else ""
+        given = _ARGS.__get__(self)
+        text = str(given[0]) if given else ""
         return f"{text}. {self.hint}" if self.hint else text
 
+    @property
+    def args(self) -> tuple[Any, ...]:
+        """The full message, from which `type(error)(*error.args)` rebuilds the error."""
+        given: tuple[Any, ...] = _ARGS.__get__(self)
+        text = DynamoError.__str__(self)
+        if self.maybe_applied and f". {MAYBE_APPLIED}" not in text:
+            text += f". {MAYBE_APPLIED}"
+        return (text, *given[1:]) if self.hint or self.maybe_applied else given
+
+    @args.setter
+    def args(self, given: tuple[Any, ...]) -> None:
+        _ARGS.__set__(self, given)
+
     def __reduce__(self) -> Any:
-        return _made_again, (type(self), self.args, self.args), self.__dict__
+        given = _ARGS.__get__(self)
+        return _made_again, (type(self), given, given), self.__dict__
 
 
 class ConfigurationError(DynamoError, ValueError):
-    """A setting that can never work: the text says which, and what is allowed."""
+    """A setting is invalid. The message names it and the allowed values."""
 
 
 class ConnectionFailed(DynamoError, ConnectionError):
@@ -126,16 +150,16 @@ class ConnectionFailed(DynamoError, ConnectionError):
 
     retryable = True
 
-    def __init__(self, message: str, seeds: Mapping[str, str], **more: Any) -> None:
+    def __init__(self, message: str, seeds: Mapping[str, str] | None = None, **more: Any) -> None:
         super().__init__(message, **more)
-        self.seeds = dict(seeds)
+        self.seeds = dict(seeds or {})
 
 
 class OperationError(DynamoError):
-    """One get, put or delete that failed, with the numbers.
+    """A get, put or delete failed.
 
-    `required` answers of `asked` nodes were needed, `received` came; `alive` nodes were known to
-    be up, where that was the reason. `coordinator` is the node that reported, "" if none did.
+    It needed `required` responses from `asked` nodes and got `received`. If too few nodes were up,
+    `alive` is their number. `coordinator` is the node that reported the failure, or "" if none did.
     `elapsed` is in seconds.
     """
 
@@ -165,13 +189,13 @@ class OperationError(DynamoError):
 
 
 class QuorumUnavailable(OperationError):
-    """Too few live replicas are known. Nothing was done."""
+    """Too few replicas are up for the consistency level. Nothing was done."""
 
     retryable = True
 
 
 class ScanUnavailable(QuorumUnavailable):
-    """A scan cannot go on: too few owners of `arc` answer. Later: `scan(..., after=cursor)`."""
+    """Too few replicas of partition `arc` responded. Resume with `scan(..., after=cursor)`."""
 
     def __init__(self, message: str, *, arc: int = -1, cursor: str = "", **more: Any) -> None:
         super().__init__(message, **more)
@@ -180,33 +204,43 @@ class ScanUnavailable(QuorumUnavailable):
 
 
 class QuorumTimeout(OperationError, TimeoutError):
-    """Too few answers by the deadline. A write may have been applied, or may yet appear."""
+    """Too few replicas responded in time. A write may have been applied, or may appear later."""
 
     timeout = True
     retryable = True
 
 
+class DeadlineExceeded(QuorumTimeout):
+    """The timeout was used up in this process, not by waiting for nodes.
+
+    Typical causes are a slow `modify` function, a blocked event loop and an expired `deadline`
+    block. It is a `QuorumTimeout` so that one handler catches both.
+    """
+
+
 class StaleRead(OperationError, TimeoutError):
-    """By the deadline a session was shown nothing as new as what it had written or read."""
+    """A session timed out waiting for data at least as new as its earlier reads and writes."""
 
     timeout = True
     retryable = True
 
 
 class Overtaken(OperationError, TimeoutError):
-    """Others changed the key each time before a `modify` could; unless `maybe_applied`, nothing
-    was stored."""
+    """Concurrent writes changed the key before every attempt of a `modify`.
+
+    Nothing was stored unless `maybe_applied` is True.
+    """
 
     timeout = True
     retryable = True
 
 
 class AccessDenied(OperationError, PermissionError):
-    """The ring does not know this client's key, or the key is not given for this. Nothing done."""
+    """The access key is unknown or does not permit this operation. Nothing was done."""
 
 
 class Overloaded(OperationError):
-    """Shed at once by a node, or by this client's own limits. Wait `retry_after` seconds."""
+    """A node or the client rejected the request to shed load. Wait `retry_after` seconds."""
 
     retryable = True
 
@@ -216,44 +250,44 @@ class Overloaded(OperationError):
 
 
 class DiskFull(OperationError):
-    """A node is short of disk space and takes no new values. Reads and deletes work."""
+    """A node is low on disk space and rejects new values. Reads and deletes still work."""
 
     retryable = True
 
 
 class KeyMissing(OperationError, KeyError):
-    """kv[key] of a key that has no value."""
+    """The key has no value. Raised by `kv[key]` and by other calls that require one."""
 
 
 class KeyInvalid(OperationError, ValueError):
-    """A key that cannot be one: empty, or not expressible in UTF-8."""
+    """The key is empty or cannot be encoded as UTF-8."""
 
 
 class KeyTooLong(KeyInvalid):
-    """A key beyond the ring's limit."""
+    """The key exceeds the ring's `key_bytes_max`."""
 
 
 class ValueTooLarge(OperationError, ValueError):
-    """An encoded value beyond the ring's limit."""
+    """The encoded value exceeds the ring's size limit."""
 
 
 class TooManySiblings(OperationError):
-    """The key has so many concurrent values that a blind put is refused. Read and resolve."""
+    """A blind put was rejected because the key has too many siblings. Read and resolve them."""
 
 
 class BadContext(OperationError, ValueError):
-    """A context that was made for another key or another cluster."""
+    """The context belongs to another key or another cluster."""
 
 
 class WrongType(OperationError, TypeError):
-    """A key, value or context of a type that cannot be one."""
+    """A key, value or context has a type that the operation does not support."""
 
 
 class ConflictError(DynamoError):
-    """Several values are current and no merge function decides between them.
+    """The key has concurrent values and no merge function resolves them.
 
-    `siblings` are those values, newest first. Decide, then `error.resolve(value)` writes the
-    answer over exactly these (await it with the asyncio client).
+    `siblings` holds the values, newest first. `error.resolve(value)` replaces exactly these (await
+    it with the asyncio client).
     """
 
     _resolve: Here | None
@@ -262,27 +296,27 @@ class ConflictError(DynamoError):
         self,
         message: str,
         *,
-        key: str | bytes,
-        siblings: Sequence[Any],
-        context: Context,
+        key: str | bytes = "",
+        siblings: Sequence[Any] = (),
+        context: Context | None = None,
         resolve: Callable[[Any, float | None], Any] | None = None,
         **more: Any,
     ) -> None:
         super().__init__(message, **more)
         self.key = key
         self.siblings = list(siblings)
-        self.context = context
+        self.context = cast("Context", context)  # None only when rebuilt from `args`
         self._resolve = None if resolve is None else Here(resolve)
 
     def resolve(self, value: Any, *, ttl: float | None = None) -> Any:
-        """Write `value` in place of the siblings. Values that arrived since stay.
+        """Replace the siblings with `value`. Values written since the read are kept.
 
-        `ttl`: else it ends with the last of them, if all of them end.
+        Without `ttl`, the value expires with the last sibling, provided that all of them expire.
         """
         if self._resolve is None:
             raise ConfigurationError(
-                "this conflict is not attached to a client, as after its way from another process: "
-                "write your answer with put(error.key, value, context=error.context)"
+                "this conflict is not attached to a client, probably because it came from another "
+                "process: resolve it with put(error.key, value, context=error.context)"
             )
         return self._resolve(value, ttl)
 
@@ -290,21 +324,26 @@ class ConflictError(DynamoError):
 class BatchError(DynamoError, ExceptionGroup[Exception]):
     """Some keys of a batch failed. `failed` maps each of them to its error."""
 
-    def __new__(cls, message: str, failed: Mapping[Hashable, Exception]) -> BatchError:
-        self = super().__new__(cls, message, list(failed.values()))
-        self.failed = dict(failed)
+    def __new__(
+        cls, message: str, failed: Mapping[Hashable, Exception] | None = None
+    ) -> BatchError:
+        # An exception group cannot be empty, even when it is rebuilt from `args`.
+        members = list(failed.values()) if failed else [DynamoError(message)]
+        self = super().__new__(cls, message, members)
+        self.failed = dict(failed or {})
         return self
 
     failed: dict[Any, Exception]
 
-    def __init__(self, message: str, failed: Mapping[Hashable, Exception]) -> None:
+    def __init__(self, message: str, failed: Mapping[Hashable, Exception] | None = None) -> None:
         super().__init__(message)
-        self.maybe_applied = any(getattr(e, "maybe_applied", False) for e in failed.values())
+        if failed:
+            self.maybe_applied = any(getattr(e, "maybe_applied", False) for e in failed.values())
 
     def __reduce__(self) -> Any:
         failed = portable(self.failed)
         state = {**self.__dict__, "failed": failed}
-        return _made_again, (type(self), (self.message, failed), self.args), state
+        return _made_again, (type(self), (self.message, failed), _ARGS.__get__(self)), state
 
     def derive(self, excs: Sequence[Exception]) -> BatchError:  # type: ignore[override]
         chosen = {key: error for key, error in self.failed.items() if error in excs}
@@ -323,7 +362,7 @@ class CodecError(DynamoError, ValueError):
 
 
 class NotConverged(DynamoError, TimeoutError):
-    """Replicas still differ, or hints are still owed, after the time given."""
+    """The timeout passed while replicas still differed or hints were still pending."""
 
     timeout = True
     retryable = True
@@ -337,20 +376,20 @@ class NotConverged(DynamoError, TimeoutError):
 
 
 class NoSuchCall(DynamoError, AttributeError):
-    """A call that other stores have. The text says what to use instead."""
+    """The method exists in other stores but not here. The message names the alternative."""
 
 
 class ProtocolError(DynamoError):
-    """The node speaks another version of the protocol."""
+    """The node uses an incompatible protocol version."""
 
-    def __init__(self, message: str, *, ours: int, theirs: int, **more: Any) -> None:
+    def __init__(self, message: str, *, ours: int = 0, theirs: int = 0, **more: Any) -> None:
         super().__init__(message, **more)
         self.ours = ours
         self.theirs = theirs
 
 
 class ClientClosed(DynamoError, RuntimeError):
-    """The client was closed, or closed while the call was under way."""
+    """The client was closed before or during the call."""
 
 
 class ClientForked(DynamoError, RuntimeError):

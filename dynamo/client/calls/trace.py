@@ -16,57 +16,16 @@ Clocks are not compared: what a coordinator did is counted from the moment in wh
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import CLIENT, Op
+from dynamo.client.traces import Step as Step
+from dynamo.client.traces import Trace as Trace
 from dynamo.core.base import messages as m
 
 R = TypeVar("R")
-
-
-class Step(NamedTuple):
-    """What `node` did, `at` seconds after the call began; "client" is the caller's own client."""
-
-    at: float
-    node: str
-    what: str
-
-
-class Trace(NamedTuple):
-    """How a call was served, by names of nodes. `str(trace)` is for people, a line a step.
-
-    `coordinator`: the node that answered this client, "" if none did; `answered`: whose answers
-    count; `asked`: whom this client asked, in order; `elapsed`: seconds. Only with `explain=True`:
-    the `owners` of the key, those `behind`, which are given what they lacked, and the `steps`.
-    """
-
-    coordinator: str
-    answered: list[str]
-    asked: list[str]
-    elapsed: float
-    owners: tuple[str, ...] = ()
-    behind: tuple[str, ...] = ()
-    steps: tuple[Step, ...] = ()
-
-    def __str__(self) -> str:
-        text = f"failed after {_ms(self.elapsed)}"
-        if self.answered:
-            text = f"answered after {_ms(self.elapsed)} by {_listed(self.answered)}"
-        if self.owners:
-            text += f"; the owners are {_listed(self.owners)}"
-        return "\n".join([text, *(f"{_ms(at):>9}  {node} {what}" for at, node, what in self.steps)])
-
-
-def _ms(seconds: float) -> str:
-    return f"{seconds * 1000:,.0f} ms"
-
-
-def _listed(names: Iterable[str]) -> str:
-    *others, last = names
-    return f"{', '.join(others)} and {last}" if others else last
 
 
 def summary(op: Op, answered: list[str]) -> Trace:
