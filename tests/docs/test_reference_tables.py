@@ -1,0 +1,74 @@
+"""The configuration reference and the table of hard limits agree with the code."""
+
+from __future__ import annotations
+
+import pkgutil
+import re
+import tomllib
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dynamo.core.base.config import Config
+from dynamo.server import config
+from tests.support.pages import DOCS
+
+UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+
+
+def rows(page: str, heading: str) -> list[list[str]]:
+    """Return the cells of all table rows under a second-level heading, without header rows."""
+    section = (DOCS / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return [row.split(" | ") for row in re.findall(r"^\| (.*) \|$(?!\n\|-)", section, re.MULTILINE)]
+
+
+def number(text: str) -> int:
+    """Parse a quantity such as "1,024 bytes", "4 MiB" or "2^62 - 1"."""
+    found = re.fullmatch(r"([\d,]+)(?:\^(\d+))?(?: - (\d+))?(?: (\w+))?", text)
+    assert found, f"not a quantity: {text}"
+    base, power, less, unit = found.groups()
+    return (int(base.replace(",", "")) ** int(power or 1) - int(less or 0)) * UNITS.get(unit, 1)
+
+
+LIMITS = {row[0]: (number(row[1]), row[3]) for row in rows("limits.md", "Hard limits")}
+SECTIONS = {f"[{name}]": kind for name, kind in config._SECTIONS.items()}
+SECTIONS["[[members]]"] = config.MemberSection
+
+
+@pytest.mark.parametrize("section", SECTIONS)
+def test_every_setting_is_documented_with_its_default(section: str) -> None:
+    documented = {
+        name.strip("`"): text if text == "required" else tomllib.loads(f"x={text[1:-1]}")["x"]
+        for name, text, _ in rows("configuration.md", f"`{section}`")
+    }
+    kind = SECTIONS[section]
+    required = {field.name: "required" for field in msgspec.structs.fields(kind) if field.required}
+    assert documented == msgspec.structs.asdict(kind(**required))
+
+
+@pytest.mark.parametrize(
+    "limit", [name for name in LIMITS if not LIMITS[name][1].endswith("check")]
+)
+def test_a_documented_limit_equals_its_setting_or_constant(limit: str) -> None:
+    documented, source = LIMITS[limit]
+    module, _, name = source.strip("`").rpartition(".")
+    holder = pkgutil.resolve_name(f"dynamo.{module}") if module else Config()
+    assert documented == getattr(holder, name)
+
+
+def test_the_configuration_check_enforces_the_documented_limits(tmp_path: Path) -> None:
+    path = tmp_path / "n1.toml"
+    path.write_text('[node]\nname = "n1"\n[cluster]\nseeds = ["127.0.0.1:7102"]\n')
+    n, partitions, length = (
+        most for most, source in LIMITS.values() if source == "configuration check"
+    )
+    for variable, allowed, rejected in (
+        ("DYNAMO_CLUSTER_N", n, n + 1),
+        ("DYNAMO_CLUSTER_PARTITIONS", partitions, partitions * 2),
+        ("DYNAMO_NODE_NAME", "x" * length, "x" * (length + 1)),
+        ("DYNAMO_CLUSTER_NAME", "x" * length, "x" * (length + 1)),
+    ):
+        config.load(path, {variable: str(allowed)}, make=False)
+        with pytest.raises(config.ConfigError):
+            config.load(path, {variable: str(rejected)}, make=False)
