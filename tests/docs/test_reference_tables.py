@@ -11,6 +11,8 @@ import msgspec
 import pytest
 
 from dynamo.core.base.config import Config
+from dynamo.core.cluster import access
+from dynamo.core.cluster.verbs import Refusal
 from dynamo.server import config
 from tests.support.pages import DOCS
 
@@ -72,3 +74,10 @@ def test_the_configuration_check_enforces_the_documented_limits(tmp_path: Path) 
         config.load(path, {variable: str(allowed)}, make=False)
         with pytest.raises(config.ConfigError):
             config.load(path, {variable: str(rejected)}, make=False)
+
+
+def test_the_grant_check_enforces_the_documented_prefix_length() -> None:
+    prefix = "x" * LIMITS["key prefix in a grant"][0]
+    assert access._grants([["read", "carts", prefix]]) == (("read", "carts", prefix),)
+    with pytest.raises(Refusal):
+        access._grants([["read", "carts", prefix + "x"]])
