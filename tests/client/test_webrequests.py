@@ -6,11 +6,14 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from types import ModuleType
 from typing import Any
 
 import pytest
-from flask import Flask
+from flask import Flask, stream_with_context
+from flask.sessions import SecureCookieSessionInterface
+from werkzeug.routing import BaseConverter
 
 import dynamo
 from dynamo.client.causality import callers, webrequests
@@ -179,3 +182,49 @@ def test_a_flask_that_is_still_being_imported_does_no_harm(monkeypatch: Any) -> 
     monkeypatch.setitem(sys.modules, "flask", ModuleType("flask"))
     webrequests.join()
     assert callers.entered() is None
+
+
+@pytest.mark.parametrize("in_app_context", [False, True])
+@pytest.mark.parametrize("write_in", ["view", "save_session", "stream"])
+@pytest.mark.parametrize("read_in", ["open_session", "converter", "view"])
+def test_a_read_in_any_phase_of_a_flask_request_protects_its_write(
+    read_in: str, write_in: str, in_app_context: bool
+) -> None:
+    kv, app = FakeClient(), Flask("shop")
+    kv["k"] = "old"
+
+    def phase(name: str) -> str:
+        if name == read_in:
+            assert kv["k"] == "old"
+            with dynamo.request():
+                kv["k"] = "theirs"
+        if name == write_in:
+            kv["k"] = "mine"
+        return name
+
+    class Sessions(SecureCookieSessionInterface):
+        def open_session(self, *_: Any) -> Any:
+            phase("open_session")
+            return self.session_class()
+
+        def save_session(self, *_: Any) -> None:
+            phase("save_session")
+
+    class Converter(BaseConverter):
+        def to_python(self, value: str) -> str:
+            # Flask matches the URL again when a streamed body restores the request context.
+            return phase(unmatched.pop()) if unmatched else value
+
+    unmatched = ["converter"]
+    app.session_interface = Sessions()
+    app.url_map.converters["item"] = Converter
+
+    @app.get("/<item:name>")
+    def view(name: str) -> Any:
+        phase("view")
+        return stream_with_context(phase(part) for part in ["stream"])
+
+    with app.app_context() if in_app_context else nullcontext():
+        assert app.test_client().get("/tea").text == "stream"
+    assert callers.entered() is None
+    assert sorted(kv.read("k").siblings) == ["mine", "theirs"]

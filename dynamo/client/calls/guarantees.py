@@ -90,7 +90,7 @@ class Floors(Memory):
     __slots__ = ("floors",)
 
     def __init__(self, limit: int) -> None:
-        super().__init__(limit, freed_in_children(threading.Lock()))
+        super().__init__(limit, freed_in_children(threading.RLock()))
         self.floors: dict[bytes, Versions] = {}  # least recently raised first
 
     def read(
@@ -124,7 +124,7 @@ class Floors(Memory):
                 for actor in {**floor, **versions}
             }
             while len(self.floors) > self._limit:
-                del self.floors[next(iter(self.floors))]
+                self.floors.pop(next(iter(self.floors)), None)
 
     def lacks(self, key: bytes, versions: Versions) -> bool:
         """Whether somebody who knows only `versions` of a key is behind this session."""
@@ -135,7 +135,7 @@ class Floors(Memory):
         """What was seen of it is nowhere any more."""
         with self._lock:
             self.floors.pop(key, None)
-            self._keys.pop(key, None)
+            self._drop(key)
 
     def held(self) -> _Held:
         """Everything, for a token. The context of a key that was only written covers nothing."""

@@ -35,7 +35,7 @@ class Callers:
     __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "common", "loop")
 
     def __init__(self) -> None:
-        self.common = Common(freed_in_children(threading.Lock()))
+        self.common = Common(freed_in_children(threading.RLock()))
         self._threads = threading.local()
         # By the number of the task, which ends before another one can have it.
         self._tasks: dict[int, tuple[ref[Any], Own]] = {}
@@ -48,9 +48,9 @@ class Callers:
         if UNHOOKED and len(sys.modules) != self._modules:
             self._modules = len(sys.modules)
             _hook()
-        entered = _entered.get()
-        if entered is not None:
-            return entered.request.memory(self)
+        here = _current() if FINDERS else _entered.get()
+        if here is not None:
+            return here.request.memory(self)
         events = sys.modules.get("asyncio.events")  # a program without asyncio does not pay for it
         if events is not None:
             loop = self.loop or events._get_running_loop()  # which is a system call
@@ -87,9 +87,11 @@ class request:  # noqa: N801 - used as a statement
 
     __slots__ = ("_lock", "_memories")
 
+    _is_implicit = False  # whether a framework hook created it
+
     def __init__(self) -> None:
         self._memories: dict[Callers, Memory] = {}
-        self._lock = freed_in_children(threading.Lock())
+        self._lock = freed_in_children(threading.RLock())
 
     def memory(self, callers: Callers) -> Memory:
         """What it has seen through one client."""
@@ -97,7 +99,7 @@ class request:  # noqa: N801 - used as a statement
         if memory is None:
             with self._lock:
                 memory = self._memories.setdefault(
-                    callers, Memory(lock=freed_in_children(threading.Lock()))
+                    callers, Memory(lock=self._lock, archive=callers.common.archive)
                 )
         return memory
 
@@ -129,6 +131,17 @@ def entered() -> Entered | None:
     return _entered.get()
 
 
+def _current() -> Entered | None:
+    """Like `entered`, but also find a request that its framework has not signalled yet."""
+    here = _entered.get()
+    if here is None or here.request._is_implicit:
+        for find in FINDERS:
+            found = find()
+            if found is not None:
+                return Entered(found, None)
+    return here
+
+
 def leave() -> None:
     """Go back to what was around the request that runs here."""
     inner = _entered.get()
@@ -143,7 +156,7 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
 
     Outside of a request it changes nothing.
     """
-    here = _entered.get()
+    here = _current()
 
     @wraps(function)
     def run(*args: P.args, **named: P.kwargs) -> R:
@@ -160,7 +173,8 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
 # --- frameworks that tell when a request begins ---------------------------------------------------
 
 UNHOOKED = ["flask", "django.core.signals"]  # modules that have not been met yet
-_hooking = freed_in_children(threading.Lock())
+FINDERS: list[Callable[[], request | None]] = []  # each returns a framework's current request
+_hooking = freed_in_children(threading.RLock())
 
 
 def _hook() -> None:

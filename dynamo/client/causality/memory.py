@@ -26,10 +26,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 
-KEYS_MAX = 10_000
+from dynamo.client.causality.archive import Archive
+
+KEYS_MAX = 10_000  # per cache; older reads move to the archive
+SHARED = 0  # the caller number under which `Common` archives its keys
 ALONE_MS = 30_000  # what a thread or task has seen counts for it alone for so long
 SEEN_MIN = 100  # keys, before a thread or task looks for some that it may forget
 DOUBTS_MAX, DOUBTS_OF_KEY, DOUBT_BYTES_MAX = 100, 8, 64 << 10
@@ -38,7 +42,7 @@ DOUBTS_MAX, DOUBTS_OF_KEY, DOUBT_BYTES_MAX = 100, 8, 64 << 10
 moment: Callable[[], int] = count(1).__next__
 
 
-class Seen(msgspec.Struct, eq=False, gc=False):
+class Seen(msgspec.Struct, eq=False, gc=False, array_like=True):
     """What one caller has seen of a key."""
 
     context: bytes
@@ -47,6 +51,16 @@ class Seen(msgspec.Struct, eq=False, gc=False):
     at_ms: int
     ended: int  # which `moment` it was
     era: int = 0  # of the key, where callers are together (see `Common`)
+    caller: int = SHARED  # the number of the thread or task
+
+
+_pack = msgspec.msgpack.Encoder().encode
+_unpack = msgspec.msgpack.Decoder(Seen).decode
+
+
+def _archived(archive: Archive, caller: int, key: bytes) -> Seen | None:
+    data = archive.get(caller, key)
+    return _unpack(data) if data else None
 
 
 def after_read(held: Seen | None, began: int, context: bytes, now_ms: int, era: int = 0) -> Seen:
@@ -60,32 +74,45 @@ def after_read(held: Seen | None, began: int, context: bytes, now_ms: int, era: 
 class Memory:
     """What one caller has seen, least recently used first; of `limit` keys at most."""
 
-    __slots__ = ("_keys", "_limit", "_lock")
+    __slots__ = ("_caller", "_keys", "_limit", "_lock", "_overflow", "archive")
 
     tells = False  # whether it also notes what the client was told
 
     def __init__(
-        self, limit: int = KEYS_MAX, lock: AbstractContextManager[Any] | None = None
+        self,
+        limit: int = KEYS_MAX,
+        lock: AbstractContextManager[Any] | None = None,
+        archive: Archive | None = None,
     ) -> None:
         """`lock`: for a memory that threads share."""
         # Not a dict: taking the first of a dict walks over all that were taken before (6 us here).
         self._keys: OrderedDict[bytes, Seen] = OrderedDict()
         self._limit = limit
         self._lock = nullcontext() if lock is None else lock
+        self._caller = moment()
+        self.archive = archive
+        self._overflow: Archive | None = None  # `archive`, once this memory has written to it
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
         """What was seen of a full key, or None."""
-        return self._keys.get(key)
+        seen = self._keys.get(key)
+        if seen is None and self._overflow is not None:
+            return _archived(self._overflow, self._caller, key)
+        return seen
+
+    def has_forgotten(self, key: bytes) -> bool:
+        """Whether the caller may have read the key although `get` knows of no read."""
+        return self._overflow is not None and self._overflow.was_evicted(self._caller, key)
 
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
     ) -> None:
         """A read that began at `began` delivered so many values under `context` to the caller."""
         with self._lock:
-            self._keep(key, after_read(self._keys.get(key), began, context, now_ms))
+            self._keep(key, after_read(self.get(key), began, context, now_ms))
 
     def put(
         self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
@@ -95,7 +122,7 @@ class Memory:
         `is_read`: over what its caller had read, wherever that was.
         """
         with self._lock:
-            held = self._keys.get(key)
+            held = self.get(key)
             is_read = is_read or (held is not None and held.is_read)
             self._keep(key, Seen(context, is_read, True, now_ms, moment()))
 
@@ -109,14 +136,23 @@ class Memory:
         delete would leave the update standing.)
         """
         with self._lock:
-            self._keys.pop(key, None)
+            self._drop(key)
+
+    def _drop(self, key: bytes) -> None:
+        self._keys.pop(key, None)
+        if self._overflow is not None:
+            self._overflow.put(self._caller, key, b"")
 
     def _keep(self, key: bytes, seen: Seen) -> None:
         keys = self._keys
         keys[key] = seen
         keys.move_to_end(key)
         if len(keys) > self._limit:
-            keys.popitem(last=False)
+            oldest, evicted = next(iter(keys.items()))
+            if evicted.is_read and self.archive is not None:
+                self._overflow = self.archive
+                self.archive.put(self._caller, oldest, _pack(evicted))
+            keys.pop(oldest, None)  # last, because `get` takes no lock
 
 
 class Known:
@@ -124,17 +160,17 @@ class Known:
 
     __slots__ = ("era", "is_read", "latest", "told")
 
-    def __init__(self) -> None:
-        self.era = moment()  # what callers have seen before does not count
-        self.latest: Seen | None = None  # by whoever touched it last
-        self.is_read = False  # by any of them
+    def __init__(self, archived: Seen | None = None) -> None:
+        self.era = moment() if archived is None else archived.era  # other eras are obsolete
+        self.latest = archived  # of the caller that used the key last
+        self.is_read = archived is not None  # by any caller
         self.told = b""  # the last context that came with one value at most, else b""
 
 
 class Common:
     """What the threads and tasks of one client have seen, and what nodes have told it."""
 
-    __slots__ = ("_doubts", "_keys", "_limit", "_lock")
+    __slots__ = ("_doubts", "_keys", "_limit", "_lock", "archive", "is_shared", "overflowed")
 
     def __init__(self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX) -> None:
         self._keys: OrderedDict[bytes, Known] = OrderedDict()
@@ -142,6 +178,10 @@ class Common:
         self._doubts: OrderedDict[bytes, tuple[bytes, ...]] = OrderedDict()
         self._limit = limit
         self._lock = lock
+        self.archive = Archive(lock)
+        self.is_shared = False  # whether any caller has used a key that another one had read
+        # Threads and tasks whose own caches have dropped recent reads, by caller number.
+        self.overflowed: WeakValueDictionary[int, Own] = WeakValueDictionary()
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -150,12 +190,23 @@ class Common:
         keys = self._keys
         known = keys.get(key)
         if known is None:
-            known = keys[key] = Known()
+            known = keys[key] = Known(_archived(self.archive, SHARED, key))
             if len(keys) > self._limit:
-                keys.popitem(last=False)
+                oldest, evicted = keys.popitem(last=False)
+                if evicted.is_read:
+                    self.archive.put(SHARED, oldest, _pack(evicted.latest))
         else:
             keys.move_to_end(key)
         return known
+
+    def _find(self, key: bytes) -> Known | None:
+        """Look a key up without moving it into the cache."""
+        known = self._keys.get(key)
+        if known is not None:
+            return known
+        with self._lock:  # another thread may be moving it
+            archived = _archived(self.archive, SHARED, key)
+            return self._keys.get(key) or (None if archived is None else Known(archived))
 
     # --- what nodes have told -----------------------------------------------------------------
 
@@ -190,32 +241,59 @@ class Common:
     def are_own(self, key: bytes, payload: bytes, values: list[Any]) -> bool:
         """Whether these are the value just put, and others of this client that were in doubt."""
         own = self._doubts.get(key)
-        return own is not None and all(value[1] in (payload, *own) for value in values)
+        return own is not None and all(held in (payload, *own) for _, held, *_ in values)
 
 
 class Own(Memory):
     """What one thread or task has seen; of keys that it has left alone, what any of them has."""
 
-    __slots__ = ("_common", "_seen", "_seen_max")
+    __slots__ = ("__weakref__", "_common", "_seen", "_seen_max")
 
     tells = True
 
     def __init__(self, common: Common) -> None:
         self._common = common
+        self._caller = moment()
+        self._overflow = None
         self._seen: dict[bytes, Seen] = {}
         self._seen_max = SEEN_MIN
 
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
         """What counts for its next put."""
-        known = self._common._keys.get(key)
+        known = self._common._find(key)
         if known is None or known.latest is None:
             return None
-        own, latest = self._seen.get(key), known.latest
-        if own is not None and own.era == known.era and now_ms - own.at_ms < ALONE_MS:
+        own, latest = self._own(key, known), known.latest
+        if own is not None and now_ms - own.at_ms < ALONE_MS:
             return own
         if latest.is_read is known.is_read:
             return latest
         return msgspec.structs.replace(latest, is_read=known.is_read)
+
+    def has_forgotten(self, key: bytes) -> bool:
+        """See `Memory.has_forgotten`."""
+        return self._common.archive.was_evicted(SHARED, key)
+
+    def _own(self, key: bytes, known: Known) -> Seen | None:
+        """What this thread or task itself saw last."""
+        latest = known.latest
+        if latest is None or latest.caller == self._caller:
+            return latest
+        own = self._seen.get(key)
+        if own is None and self._overflow is not None:
+            own = _archived(self._overflow, self._caller, key)
+        return own if own is not None and own.era == known.era else None
+
+    def _record(self, key: bytes, known: Known, seen: Seen) -> None:
+        """Make `seen` the latest, archiving the previous one if its caller has no other copy."""
+        common, last = self._common, known.latest
+        if last is not None and last.caller != self._caller and last.is_read:
+            common.is_shared = True
+            other = common.overflowed.get(last.caller) if common.overflowed else None
+            if other is not None and key not in other._seen and seen.at_ms - last.at_ms < ALONE_MS:
+                common.archive.put(last.caller, key, _pack(last))
+        seen.caller = self._caller
+        known.latest = self._seen[key] = seen
 
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
@@ -224,11 +302,9 @@ class Own(Memory):
         common = self._common
         with common._lock:
             known = common._of(key)
-            held = self._seen.get(key)
-            if held is not None and held.era != known.era:
-                held = None
+            held = self._own(key, known)
             seen = after_read(held, began, context, now_ms, known.era)
-            known.latest = self._seen[key] = seen
+            self._record(key, known, seen)
             known.is_read = True
             known.told = context if values < 2 else b""
         if len(self._seen) > self._seen_max:
@@ -241,11 +317,11 @@ class Own(Memory):
         common = self._common
         with common._lock:
             known = common._of(key)
-            held = self._seen.get(key)
-            if held is not None and held.era == known.era:
+            held = self._own(key, known)
+            if held is not None:
                 is_read = is_read or held.is_read
             seen = Seen(context, is_read, True, now_ms, moment(), known.era)
-            known.latest = self._seen[key] = seen
+            self._record(key, known, seen)
             known.is_read = known.is_read or is_read
             known.told = context if values < 2 else b""
         if len(self._seen) > self._seen_max:
@@ -256,10 +332,21 @@ class Own(Memory):
         common = self._common
         with common._lock:
             common._keys.pop(key, None)
+            common.archive.put(SHARED, key, b"")
 
     def _tidy(self, now_ms: int) -> None:
         """Let go of what counts no more, and of the oldest beyond `KEYS_MAX`."""
-        lately = [(k, seen) for k, seen in self._seen.items() if now_ms - seen.at_ms < ALONE_MS]
-        lately.sort(key=lambda item: item[1].ended)
-        self._seen = dict(lately[-KEYS_MAX:])
+        common = self._common
+        with common._lock:
+            held = self._seen.copy()  # a signal handler may call the client meanwhile
+            recent = [item for item in held.items() if now_ms - item[1].at_ms < ALONE_MS]
+            recent.sort(key=lambda item: item[1].ended)
+            if len(recent) > KEYS_MAX:
+                self._overflow = common.archive
+                common.overflowed[self._caller] = self
+            for key, seen in recent[:-KEYS_MAX]:
+                known = common._find(key) if seen.is_read and common.is_shared else None
+                if known and known.latest and known.latest.caller != self._caller:
+                    common.archive.put(self._caller, key, _pack(seen))
+            self._seen = dict(recent[-KEYS_MAX:])
         self._seen_max = 2 * max(SEEN_MIN, len(self._seen))

@@ -18,6 +18,8 @@ from typing import Any
 
 from dynamo.client.causality import callers
 
+_SCOPE = "_dynamo_request"
+
 
 def per_request(app: Callable[..., Any]) -> Callable[..., Any]:
     """A WSGI or ASGI application that handles each request as a `dynamo.request` of its own."""
@@ -99,6 +101,23 @@ class _Signalled(callers.request):
 
     __slots__ = ()
 
+    _is_implicit = True
+
+
+def _flask_request() -> callers.request | None:
+    """The scope of the current Flask request, created on first use.
+
+    It is stored on Flask's request object because the signals do not span the whole request:
+    `open_session` and URL converters run before them, and a streamed body runs after them.
+    """
+    flask: Any = sys.modules.get("flask")
+    is_inside = getattr(flask, "has_request_context", None)
+    if is_inside is None or not is_inside():
+        return None
+    attributes = vars(flask.request._get_current_object())
+    scope: callers.request = attributes.get(_SCOPE) or attributes.setdefault(_SCOPE, _Signalled())
+    return scope
+
 
 def _begin(*_: Any, **__: Any) -> None:
     here = callers.entered()
@@ -106,7 +125,7 @@ def _begin(*_: Any, **__: Any) -> None:
         if type(here.request) is not _Signalled:
             return  # `per_request` or a block around it
         callers.leave()
-    _Signalled().__enter__()
+    (_flask_request() or _Signalled()).__enter__()
 
 
 def _end(*_: Any, **__: Any) -> None:
@@ -121,6 +140,8 @@ def hook(name: str) -> bool:
     ends = "request_tearing_down" if name == "flask" else "request_finished"
     if not hasattr(module, "request_started") or not hasattr(module, ends):
         return False
+    if name == "flask":
+        callers.FINDERS.append(_flask_request)
     with suppress(RuntimeError):  # an old Flask without signals
         module.request_started.connect(_begin, weak=False)
         getattr(module, ends).connect(_end, weak=False)
@@ -129,6 +150,5 @@ def hook(name: str) -> bool:
 
 def join() -> None:
     """Begin the request that runs here if it began before anybody heard of it."""
-    is_inside = getattr(sys.modules.get("flask"), "has_request_context", None)
-    if is_inside is not None and is_inside() and callers.entered() is None:
+    if callers.entered() is None and _flask_request() is not None:
         _begin()

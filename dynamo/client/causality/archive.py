@@ -1,0 +1,99 @@
+"""Compact storage, within a byte budget, for the contexts that overflow the caches in `memory`.
+
+A cached context takes several hundred bytes of Python objects. Here it is a packed record in one
+of many byte strings, called pages, and its size does not depend on the length of the key:
+
+    record = digest of caller and key, 12 bytes | length, 3 bytes | data
+
+The digest selects the page. Over budget, the page being written drops its oldest records, so
+eviction is roughly oldest first and never pauses the client. Evicted digests go into a Bloom
+filter, which lets a write tell a forgotten read from a key that was never read. The filter is never
+cleared: it can report a key wrongly, but cannot miss one.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from hashlib import blake2b
+from struct import Struct
+from typing import Any
+
+BYTES_DEFAULT = 128 << 20
+PAGE_BYTES = 4096  # on average, when the budget is used up
+PAGE_OVERHEAD = 128  # the bytes object and its dictionary entry
+FILTER_SHARE = 8  # the Bloom filter gets one eighth of the budget
+_DIGEST, _LENGTH = 12, 3
+_HEAD = _DIGEST + _LENGTH
+_hashes = Struct("<III").unpack
+
+
+class Archive:
+    """Maps a caller's number and a full key to bytes. One client's threads share it."""
+
+    __slots__ = ("_evicted", "_lock", "_page_count", "_pages", "_room", "_used", "budget")
+
+    def __init__(self, lock: AbstractContextManager[Any]) -> None:
+        self._lock = lock
+        self._pages: dict[int, bytes] = {}
+        self._evicted = bytearray()  # the Bloom filter, allocated by the first eviction
+        self._used = 0
+        self.set_budget(BYTES_DEFAULT)
+
+    def set_budget(self, budget: int) -> None:
+        """Set the size limit in bytes. The first record fixes the layout, and so the limit."""
+        if not self._pages:
+            self.budget = budget
+            self._page_count = max(budget // PAGE_BYTES, 1)
+            self._room = budget - budget // FILTER_SHARE - self._page_count * PAGE_OVERHEAD
+
+    def get(self, caller: int, key: bytes) -> bytes:
+        """Return the stored data, or b"" if there is none."""
+        if not self._pages:
+            return b""
+        digest = _digest(caller, key)
+        page = self._pages.get(self._page_of(digest), b"")
+        start = page.find(digest)
+        return b"" if start < 0 else page[start + _HEAD : _end(page, start)]
+
+    def put(self, caller: int, key: bytes, data: bytes) -> None:
+        """Store `data` as the newest record. Empty data removes the record."""
+        if not data and not self._pages:
+            return
+        digest = _digest(caller, key)
+        number = self._page_of(digest)
+        with self._lock:
+            page = self._pages.get(number, b"")
+            before, start = len(page), page.find(digest)
+            if start >= 0:
+                page = page[:start] + page[_end(page, start) :]
+            if data:
+                page += digest + len(data).to_bytes(_LENGTH, "big") + data
+            while page and self._used - before + len(page) > self._room:
+                self._note_evicted(page[:_DIGEST])
+                page = page[_end(page, 0) :]
+            self._used += len(page) - before
+            self._pages[number] = page
+
+    def was_evicted(self, caller: int, key: bytes) -> bool:
+        """Whether a record may have been evicted. False is certain."""
+        bits = self._evicted
+        return bool(bits) and all(
+            bits[(bit >> 3) % len(bits)] & 1 << (bit & 7) for bit in _hashes(_digest(caller, key))
+        )
+
+    def _note_evicted(self, digest: bytes) -> None:
+        bits = self._evicted = self._evicted or bytearray(max(self.budget // FILTER_SHARE, 1))
+        for bit in _hashes(digest):
+            bits[(bit >> 3) % len(bits)] |= 1 << (bit & 7)
+
+    def _page_of(self, digest: bytes) -> int:
+        return int.from_bytes(digest, "big") % self._page_count
+
+
+def _digest(caller: int, key: bytes) -> bytes:
+    return blake2b(caller.to_bytes(8, "big") + key, digest_size=_DIGEST).digest()
+
+
+def _end(page: bytes, start: int) -> int:
+    """The offset just past the record at `start`."""
+    return start + _HEAD + int.from_bytes(page[start + _DIGEST : start + _HEAD], "big")
