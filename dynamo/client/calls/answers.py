@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
-from dynamo.core.values import convergent
+from dynamo.core.values import convergent, packed
 
 
 def answered(op: Op) -> Any:
@@ -39,12 +39,12 @@ def joined(values: list[Any]) -> list[Any]:
     try:
         for value in values:
             if value[1][:1] == convergent.CONVERGENT:
-                state = convergent.decode(value[1])
+                state = packed.decode(value[1])
                 kinds.setdefault(state.kind, []).append((value[0], state))
+        merged = [
+            [found[0][0], packed.encode(packed.merge(state for _, state in found))]
+            for found in kinds.values()
+        ]
     except Malformed:
-        return values  # whoever decodes them says what is wrong
-    merged = [
-        [found[0][0], convergent.encode(convergent.merge(state for _, state in found))]
-        for found in kinds.values()
-    ]
+        return values  # decoding them reports the error
     return sorted([*merged, *plain], key=lambda value: -value[0])

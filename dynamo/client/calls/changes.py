@@ -24,6 +24,7 @@ from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, 
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import convergent as cv
+from dynamo.core.values import packed
 
 R = TypeVar("R")
 Change = list[Any]  # an operation of `core.convergent`; of a remove, the element as it is
@@ -33,6 +34,8 @@ Put = Callable[[list[Change]], R]
 # What is held in sets and registers is always written so: equal elements need equal bytes, and a
 # node has to put them together without knowing the codec of the bucket.
 PLAIN = Coder()
+# A low estimate of how many changes of one update a node applies per millisecond.
+CHANGES_PER_MS = 100
 
 
 class Changes(Generic[R]):
@@ -194,14 +197,18 @@ def update(
         return
     full, until, context = view._full(key), view._until(None), b""
     if any(change[1] == cv.REMOVE for change in changes):
-        state, context = yield from _read(view, key, full, until, kind)
-        changes = [named for change in changes for named in _naming(state, change)]
+        stored, context = yield from _read(view, key, full, until, kind)
+        removes = _Removes(packed.decode(stored), len(changes))
+        changes = [named for change in changes for named in removes.named(change)]
         if not any(change[1] != cv.REMOVE or change[3] for change in changes):
             return  # there is nothing of it to be seen
     payload = msgspec.msgpack.encode([kind, changes])
     tail = (*view._put_tail(None, None, None, None, ttl, m.UPDATE), payload)
     op = Op(m.Put, full, until, tail, context=context, tries=view._options.tries)
-    op.once = not cv.repeatable(changes)
+    # A node that is still applying a large batch looks unresponsive. Sending the batch to the
+    # other replicas would keep all of them busy at once.
+    outlasts_try = len(changes) // CHANGES_PER_MS > view._options.timeout_ms // view._options.tries
+    op.once = outlasts_try or not cv.repeatable(changes)
     yield op
     view._memory().updated(full, answered(op).context)
 
@@ -210,8 +217,8 @@ def value(view: Operations[Any], key: Key, kind: int) -> Flow[Any]:
     """The value of a key of that type, or what it begins with."""
     full = view._full(key)
     memory, began = view._memory(), moment()
-    state, context = yield from _read(view, key, full, view._until(None), kind)
-    found = _shown(key, state)
+    stored, context = yield from _read(view, key, full, view._until(None), kind)
+    found = _shown(key, cv.decode(stored))
     memory.read(full, began, context, view._now())
     return found
 
@@ -229,39 +236,58 @@ def _shown(key: Key, state: cv.State) -> Any:
 
 def _read(
     view: Operations[Any], key: Key, full: bytes, until: int, kind: int
-) -> Flow[tuple[cv.State, bytes]]:
+) -> Flow[tuple[bytes, bytes]]:
+    """The stored payload of a key that must have this type, and its context."""
     op = view._get_op(full, until, None, None, None)
     yield op
     op = yield from view._fresh(full, op)
     answer: m.GetOk = answered(op)
-    state = cv.State(kind)
+    payload = packed.encode(packed.empty(kind))
     for _, payload, *_ in answer.values:
-        what = "a plain value"
-        if payload[:1] == cv.CONVERGENT:
-            state = cv.decode(payload)
-            what = f"a {cv.NAMES[state.kind]}"
-        if state.kind != kind or payload[:1] != cv.CONVERGENT:
+        found = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
+        if found != kind:
+            what = f"a {cv.NAMES[found]}" if found else "a plain value"
             raise WrongType(f"{key!r} holds {what}, and not a {cv.NAMES[kind]}", op="get", key=key)
-    return state, answer.context
+    return payload, answer.context
 
 
-def _naming(state: cv.State, change: Change) -> list[Change]:
-    """A remove with the adds that there are to be seen of its element."""
-    path, verb, *rest = change
-    if verb != cv.REMOVE:
-        return [change]
-    store = state.store
-    for below in path:
-        store = store.get(below, {})
-    if (path[-1][0] if path else state.kind) != cv.SET:
-        return [[path, verb, b"", _flat(store)]]
-    # As Python finds it: 1 and 1.0 are one. And as it is, for what the same block has added.
-    found = {held for held in store if PLAIN.decode("", held) == rest[0]} | {_element(rest[0])}
-    return [[path, verb, held, _flat(store.get(held, {}))] for held in sorted(found)]
+class _Removes:
+    """Completes removes with the dots of the additions that the client has read."""
 
+    def __init__(self, state: packed.Packed, count: int) -> None:
+        self._tree = packed.Tree(state, count)
+        self._indexes: dict[packed.Branch, dict[Hashable, list[bytes]]] = {}
 
-def _flat(leaf: cv.Leaf) -> list[Any]:
-    return [part for dot in sorted(leaf) for part in dot]
+    def named(self, change: Change) -> list[Change]:
+        path, verb, *rest = change
+        if verb != cv.REMOVE:
+            return [change]
+        parent, field = self._tree.find(path)
+        if field[0] != cv.SET:
+            return [[path, verb, b"", self._dots(parent.get(field))]]
+        elements = parent.open(field)
+        found = self._encodings(elements, *rest)
+        return [[path, verb, held, self._dots(elements.get(held))] for held in found]
+
+    def _encodings(self, elements: packed.Branch, element: Hashable) -> list[bytes]:
+        """The stored elements that equal `element` in Python, where 1 == 1.0 == True.
+
+        Its own encoding is always included, because the same block may have added it.
+        """
+        own = _element(element)
+        if type(element) in (str, bytes):  # equal to no other type
+            return [own]
+        if elements not in self._indexes:
+            index = self._indexes[elements] = {}
+            for held in elements.stored_keys():
+                try:
+                    index.setdefault(PLAIN.decode("", held), []).append(held)
+                except TypeError:
+                    continue  # unhashable, so written by another program and not equal
+        return sorted({own, *self._indexes[elements].get(PLAIN.decode("", own), ())})
+
+    def _dots(self, leaf: packed.Stored) -> list[Any]:
+        return [part for dot in self._tree.leaves.expand(cv.FLAG, leaf) for part in dot]
 
 
 def check_codec(view: Operations[Any]) -> None:

@@ -35,8 +35,8 @@ import msgspec
 
 from dynamo.core.base.messages import BAD_CONTEXT, DELETE, INVALID, TOO_LARGE, WRONG_TYPE, Malformed
 from dynamo.core.coordinator.requests import Refused
-from dynamo.core.values import convergent, dvv
-from dynamo.core.values.convergent import NAMES, Mismatch, OutOfBounds, State, Unseen
+from dynamo.core.values import convergent, dvv, packed
+from dynamo.core.values.convergent import NAMES, Mismatch, OutOfBounds, Unseen
 
 _unpack = msgspec.msgpack.Decoder().decode
 
@@ -65,7 +65,7 @@ class Update:
         self._context = context  # what the client has seen; only removes mind
         self._shown = shown
         self._held: dict[bytes, None] = {}
-        self._base = State(self.kind)
+        self._base = packed.empty(self.kind)
         self.size_max = size_max
 
     def over(self, clock: dvv.Clock) -> dvv.Context:
@@ -81,25 +81,23 @@ class Update:
                 )
             if payload != self._made:
                 self._held[payload] = None
-        known = State(self.kind, dvv.context_of(clock))
         try:
-            states = [convergent.decode(payload) for payload in self._held]
-            base = convergent.merge([State(self.kind), *states])
-        except Mismatch:
-            held = NAMES.get(states[0].kind)
-            raise Refused(
-                WRONG_TYPE, f"the key holds a {held}, and not a {NAMES[self.kind]}"
-            ) from None
+            states = [packed.decode(payload) for payload in self._held]
+            for state in states:
+                if state.kind != self.kind:
+                    held, wanted = NAMES[state.kind], NAMES[self.kind]
+                    raise Refused(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
+            base = packed.merge(states or [packed.empty(self.kind)])
+            covered = convergent.both(base.known, dvv.context_of(clock))
+            self._base = packed.with_known(base, covered)
         except Malformed as error:
             raise Refused(WRONG_TYPE, str(error)) from None
-        covered = convergent.both(base.known, known.known)
-        self._base = State(self.kind, covered, base.removed, base.store)
         return covered
 
     def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """The value that is minted as (actor, n)."""
         try:
-            made = convergent.apply(self._base, self._ops, actor, n, value[2], self._context)
+            made = packed.apply(self._base, self._ops, actor, n, value[2], self._context)
         except Mismatch as error:
             raise Refused(WRONG_TYPE, str(error)) from None
         except Unseen as error:
@@ -108,7 +106,9 @@ class Update:
             raise Refused(TOO_LARGE, str(error)) from None
         except Malformed as error:
             raise Refused(INVALID, str(error)) from None
-        payload = convergent.encode(made)
+        # Decoded lists are many times larger than the payload: do not keep them during replication.
+        self._base = packed.empty(self.kind)
+        payload = packed.encode(made)
         if len(payload) > self.size_max:
             raise Refused(
                 TOO_LARGE,
@@ -126,7 +126,7 @@ def check_plain(payload: bytes, flags: int) -> int:
     if payload[:1] != convergent.CONVERGENT:
         return 0
     try:
-        convergent.decode(payload)
+        convergent.validate(payload)
     except Malformed as error:
         raise Refused(INVALID, str(error)) from None
     return dvv.MERGES
@@ -135,7 +135,7 @@ def check_plain(payload: bytes, flags: int) -> int:
 def refuse_plain(value: dvv.Value, shown: list[dvv.Value]) -> None:
     """Refuse a plain value where there are only convergent ones: it would undo them in passing."""
     if not value[1] and shown and all(other[1] & dvv.MERGES for other in shown):
-        kind = NAMES[convergent.decode(shown[0][4]).kind]
+        kind = NAMES[convergent.kind_of(shown[0][4])]
         raise Refused(
             WRONG_TYPE,
             f"the key holds a {kind}, which a plain value cannot replace: delete it first",

@@ -25,6 +25,8 @@ the `i`: what else came with the same row dot is still to come, and stays.
 On disk and on the wire a state is CONVERGENT and msgpack [type, [actor, n, ...], removed, store],
 everything sorted, actors of dots by their place. Equal states have equal bytes.
 
+This module is the specification. Nodes and clients update and merge with `packed`, which is faster.
+
 Invariants
   T1  Merge is commutative, associative, idempotent; equal states have equal bytes.
   T2  Whatever a state knows and does not hold was removed, replaced or deleted.
@@ -52,7 +54,7 @@ TIME_MAX = (1 << 64) - 1  # of a register, in ms: what the encoding can say
 
 # What an operation does: [path, verb, argument, ...], see `apply`.
 INCREMENT, ADD, REMOVE, WRITE, ENABLE = 1, 2, 3, 4, 5
-_VERBS = {
+VERBS = {
     COUNTER: (INCREMENT,),
     SET: (ADD, REMOVE),
     REGISTER: (WRITE,),
@@ -68,15 +70,17 @@ Dot = tuple[bytes, int, int]
 Leaf = dict[Dot, tuple[Any, ...]]
 Store = dict[Any, Any]  # a leaf, or stores by element or by field
 
-# The types of what stands beside a dot in a leaf.
-_FIELDS: dict[int, tuple[type, ...]] = {
-    COUNTER: (int,),
-    SET: (),
-    REGISTER: (int, bytes),
-    FLAG: (),
+# The types of one entry of a stored leaf: its dot, then its fields.
+LEAF_TYPES: dict[int, tuple[type, ...]] = {
+    COUNTER: (int, int, int, int),
+    REGISTER: (int, int, int, int, bytes),
+    FLAG: (int, int, int),
 }
+# What processing an arbitrary msgpack document can raise.
+UNREADABLE = (TypeError, ValueError, LookupError, msgspec.DecodeError, RecursionError)
 _pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder().decode
+_unpack = msgspec.msgpack.Decoder(tuple[int, list[Any], list[Any], msgspec.Raw]).decode
+_unpack_list = msgspec.msgpack.Decoder(list[Any]).decode
 
 
 class Mismatch(Exception):
@@ -125,7 +129,7 @@ def _join(a: State, b: State) -> State:
     if a.kind != b.kind:
         raise Mismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
     known = both(a.known, b.known)
-    removed = _unknown(a.removed | b.removed, known)
+    removed = unknown(a.removed | b.removed, known)
     return State(a.kind, known, removed, _join_stores(a.kind, a, a.store, b, b.store))
 
 
@@ -134,13 +138,14 @@ def both(a: Context, b: Context) -> Context:
     return {actor: max(a.get(actor, 0), b.get(actor, 0)) for actor in {**a, **b}}
 
 
-def _unknown(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
+def unknown(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
+    """The dots that `known` does not cover."""
     return frozenset(dot for dot in dots if dot[1] > known.get(dot[0], 0))
 
 
 def _join_stores(kind: int, a: State, mine: Store, b: State, theirs: Store) -> Store:
     if kind not in (SET, MAP):
-        return _join_leaves(a, mine, b, theirs)
+        return join_leaves(a, mine, b, theirs)
     found: Store = {}
     for key in {**mine, **theirs}:
         below = key[0] if kind == MAP else FLAG
@@ -150,7 +155,8 @@ def _join_stores(kind: int, a: State, mine: Store, b: State, theirs: Store) -> S
     return found
 
 
-def _join_leaves(a: State, mine: Leaf, b: State, theirs: Leaf) -> Leaf:
+def join_leaves(a: State, mine: Leaf, b: State, theirs: Leaf) -> Leaf:
+    """Merge two leaves: keep a dot unless the other state knows it and has dropped it."""
     found = {dot: fields for dot, fields in mine.items() if dot in theirs or not b.knows(dot)}
     for dot, fields in theirs.items():
         if dot in found:
@@ -181,21 +187,32 @@ def apply(state: State, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Cont
     try:
         for i, (path, verb, *rest) in enumerate(ops):
             kind, below = _find(state.kind, store, path)
-            if verb not in _VERBS[kind]:
+            if verb not in VERBS[kind]:
                 raise Malformed(f"operation {verb!r} on a {NAMES[kind]}")
             if verb == REMOVE:
                 element, dots = rest
                 leaf = below.get(element, {}) if kind == SET else below
-                unseen += _remove(leaf, dots, seen, (actor, n))
+                unseen += remove_from(leaf, dots, seen, (actor, n))
             else:
-                _put(below, verb, (actor, n, i), wall_ms, *rest)
+                put_into(below, verb, (actor, n, i), wall_ms, *rest)
     except (TypeError, ValueError, KeyError, RecursionError) as error:
         # The last one: what could just be decoded is too deep to be named in a sentence.
         raise Malformed(f"not an operation: {type(error).__name__}") from None
-    if _unknown(unseen, both(state.known, seen)):
-        raise Unseen("a remove of what its context does not cover")
-    removed = _unknown([*state.removed, *unseen], known)
+    check_seen(unseen, state.known, seen)
+    removed = unknown([*state.removed, *unseen], known)
     return State(state.kind, known, removed, _pruned(state.kind, store))
+
+
+def check_seen(dots: list[Dot], known: Context, seen: Context) -> None:
+    """Raise `Unseen` if a remove names dots that neither the state nor its client knows."""
+    if dots and unknown(dots, both(known, seen)):
+        raise Unseen("a remove names additions that its context does not cover")
+
+
+def check_depth(path: Any) -> None:
+    """Raise `OutOfBounds` if a path is too long."""
+    if len(path) > DEPTH_MAX:
+        raise OutOfBounds(f"maps may be nested {DEPTH_MAX} deep, not {len(path)}")
 
 
 def repeatable(ops: Any) -> bool:
@@ -217,8 +234,7 @@ def _pruned(kind: int, store: Store) -> Store:
 
 
 def _find(kind: int, store: Store, path: Any) -> tuple[int, Store]:
-    if len(path) > DEPTH_MAX:
-        raise OutOfBounds(f"maps may be nested {DEPTH_MAX} deep, not {len(path)}")
+    check_depth(path)
     for below, name in path:
         if kind != MAP or below not in NAMES or type(name) is not str:
             raise Malformed("a path that leads nowhere")
@@ -229,7 +245,8 @@ def _find(kind: int, store: Store, path: Any) -> tuple[int, Store]:
     return kind, store
 
 
-def _put(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"") -> None:
+def put_into(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"") -> None:
+    """Apply any operation except a remove, in place."""
     fits = type(argument) is (int if verb == INCREMENT else bytes)
     if not fits:
         raise Malformed("an argument of the wrong type")
@@ -253,7 +270,7 @@ def _put(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"") -
         leaf[dot] = ()
 
 
-def _remove(leaf: Leaf, flat: list[Any], seen: Context, batch: tuple[bytes, int]) -> list[Dot]:
+def remove_from(leaf: Leaf, flat: list[Any], seen: Context, batch: tuple[bytes, int]) -> list[Dot]:
     """Take out what was seen, and what came before in the same batch; return the dots."""
     dots = [_dot(*flat[at : at + 3]) for at in range(0, len(flat), 3)]
     for dot in list(leaf):
@@ -295,62 +312,144 @@ def _value(kind: int, store: Store, decode: Callable[[bytes], Any]) -> Any:
 
 def encode(state: State) -> bytes:
     """The payload that stores a state, with its tag."""
-    actors = sorted(state.known)
-    places = {actor: place for place, actor in enumerate(actors)}
-    known = [part for actor in actors for part in (actor, state.known[actor])]
-    removed = [part for dot in sorted(state.removed) for part in dot]
-    packed = _packed(state.kind, state.store, places)
-    return CONVERGENT + _pack([state.kind, known, removed, packed])
+    known = dict(sorted(state.known.items()))
+    places = {actor: place for place, actor in enumerate(known)}
+    return join_payload(state.kind, known, state.removed, _packed(state.kind, state.store, places))
+
+
+def join_payload(
+    kind: int, known: Context, removed: frozenset[Dot], store: list[Any] | msgspec.Raw
+) -> bytes:
+    """Build a payload around a store that is already in the stored form."""
+    vector = [part for entry in known.items() for part in entry]
+    dots = [part for dot in sorted(removed) for part in dot]
+    return CONVERGENT + _pack([kind, vector, dots, store])
 
 
 def _packed(kind: int, store: Store, places: dict[bytes, int]) -> list[Any]:
     if kind == SET:
-        return [x for key in sorted(store) for x in (key, _packed(FLAG, store[key], places))]
+        return [x for key in sorted(store) for x in (key, pack_leaf(store[key], places))]
     if kind == MAP:
         return [x for key in sorted(store) for x in (*key, _packed(key[0], store[key], places))]
-    dots = sorted(store)
-    return [x for dot in dots for x in (places[dot[0]], dot[1], dot[2], *store[dot])]
+    return pack_leaf(store, places)
+
+
+def pack_leaf(leaf: Leaf, places: dict[bytes, int]) -> list[Any]:
+    """The stored form of a leaf. `places` gives the index of each actor."""
+    flat: list[Any] = []
+    for (actor, n, i), fields in sorted(leaf.items()):
+        flat += (places[actor], n, i, *fields)
+    return flat
 
 
 def decode(payload: bytes) -> State:
-    """The state in a payload. Raises `Malformed` for what is none."""
+    """Decode and validate a whole payload. Raises `Malformed`."""
+    kind, known, removed, store = split_payload(payload)
+    packed = unpack_store(store)
+    try:
+        return State(kind, known, removed, _unpacked(kind, packed, [*known.items()], DEPTH_MAX))
+    except UNREADABLE as error:
+        raise invalid(error) from None
+
+
+def split_payload(payload: bytes) -> tuple[int, Context, frozenset[Dot], msgspec.Raw]:
+    """The inverse of `join_payload`. Raises `Malformed`, but does not validate the store."""
     try:
         if payload[:1] != CONVERGENT:
-            raise ValueError("another tag")
-        kind, flat, removed, packed = _unpack(payload[1:])
-        known = dict(zip(flat[::2], flat[1::2], strict=True))
+            raise ValueError("wrong tag")
+        kind, vector, removed, store = _unpack(memoryview(payload)[1:])
+        if kind not in NAMES:
+            raise ValueError("unknown type")
+        known = dict(zip(vector[::2], vector[1::2], strict=True))
         for actor, n in known.items():
             _dot(actor, n, 0)
         dots = frozenset(_dot(*removed[at : at + 3]) for at in range(0, len(removed), 3))
-        store = _unpacked(kind, packed, [*known.items()], DEPTH_MAX)
-    except (
-        TypeError, ValueError, KeyError, IndexError, msgspec.DecodeError, RecursionError,
-    ) as error:  # fmt: skip
-        raise Malformed(f"not a convergent value: {error}") from None
-    return State(kind, known, dots, store)
+    except UNREADABLE as error:
+        raise invalid(error) from None
+    return kind, known, dots, store
 
 
-def _element(key: Any) -> bytes:
-    # `bytes` of a number makes as many zeros: a few bytes from a client could fill the memory.
-    if type(key) is not bytes:
-        raise ValueError("an element that is no bytes")
-    return key
+def kind_of(payload: bytes) -> int:
+    """The type of the state in a payload, without decoding the rest. Raises `Malformed`."""
+    return split_payload(payload)[0]
+
+
+def unpack_store(store: msgspec.Raw) -> list[Any]:
+    """Decode a store into the flat lists of the stored form. Raises `Malformed`."""
+    try:
+        return _unpack_list(store)
+    except UNREADABLE as error:
+        raise invalid(error) from None
+
+
+def validate(payload: bytes) -> None:
+    """Raise `Malformed` unless a payload is valid and sorted, which `packed` relies on."""
+    kind, known, _, store = split_payload(payload)
+    try:
+        _validate(kind, unpack_store(store), [*known.items()], DEPTH_MAX)
+    except UNREADABLE as error:
+        raise invalid(error) from None
+
+
+def _validate(kind: int, packed: list[Any], known: list[tuple[bytes, int]], depth: int) -> None:
+    if type(packed) is not list or depth < 0:
+        raise ValueError("a store is not a list, or is nested too deeply")
+    if kind not in (SET, MAP):
+        unpack_leaf(kind, packed, known)
+        return
+    last = None
+    for key, below in _entries(kind, packed):
+        if last is not None and key <= last:
+            raise ValueError("entries are not in ascending order")
+        _validate(key[0] if kind == MAP else FLAG, below, known, depth - (kind == MAP))
+        last = key
+
+
+def _entries(kind: int, packed: list[Any]) -> Iterable[tuple[Any, list[Any]]]:
+    if kind == SET:
+        if set(map(type, packed[::2])) - {bytes}:
+            raise ValueError("a set element is not a byte string")
+        return zip(packed[::2], packed[1::2], strict=True)
+    if set(map(type, packed[1::3])) - {str}:
+        raise ValueError("a field name is not a string")
+    return zip(zip(packed[::3], packed[1::3], strict=True), packed[2::3], strict=True)
+
+
+def invalid(cause: Exception) -> Malformed:
+    """The error for a payload that is not a valid state."""
+    return Malformed(f"not a convergent value: {cause}")
 
 
 def _unpacked(kind: int, packed: list[Any], known: list[tuple[bytes, int]], depth: int) -> Store:
     if depth < 0:
         raise ValueError("nested too deeply")
     if kind == SET:
-        pairs = zip(packed[::2], packed[1::2], strict=True)
-        return {_element(key): _unpacked(FLAG, leaf, known, depth) for key, leaf in pairs}
+        return {key: unpack_leaf(FLAG, leaf, known) for key, leaf in _entries(kind, packed)}
     if kind == MAP:
-        parts = zip(packed[::3], packed[1::3], packed[2::3], strict=True)
-        return {(k, name): _unpacked(k, below, known, depth - 1) for k, name, below in parts}
-    types = (int, int, int, *_FIELDS[kind])
-    leaf: Leaf = {}
-    for at in range(0, len(packed), len(types)):
-        place, n, i, *fields = packed[at : at + len(types)]
-        if tuple(map(type, (place, n, i, *fields))) != types or place < 0 or n > known[place][1]:
-            raise ValueError("a change that is not known")
-        leaf[_dot(known[place][0], n, i)] = tuple(fields)
-    return leaf
+        fields = _entries(kind, packed)
+        return {key: _unpacked(key[0], below, known, depth - 1) for key, below in fields}
+    return unpack_leaf(kind, packed, known)
+
+
+def unpack_leaf(kind: int, packed: list[Any], known: list[tuple[bytes, int]]) -> Leaf:
+    """The inverse of `pack_leaf`. Raises one of `UNREADABLE` for an invalid leaf."""
+    types = LEAF_TYPES[kind]
+    width = len(types)
+    if len(packed) != width:
+        if len(packed) % width:
+            raise ValueError("a truncated leaf")
+        leaf: Leaf = {}
+        for at in range(0, len(packed), width):
+            leaf |= unpack_leaf(kind, packed[at : at + width], known)
+        return leaf
+    fields: tuple[Any, ...]
+    if kind == FLAG:  # once per set element, so worth a shortcut
+        place, n, i = packed
+        fields, typed = (), type(place) is type(n) is type(i) is int
+    else:
+        place, n, i = packed[:3]
+        fields, typed = tuple(packed[3:]), tuple(map(type, packed)) == types
+    actor, latest = known[place]
+    if not typed or place < 0 or i < 0 or not 0 < n <= latest:
+        raise ValueError("a dot is invalid or not covered by the version vector")
+    return {(actor, n, i): fields}

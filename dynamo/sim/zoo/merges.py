@@ -7,7 +7,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.routing import Node
 from dynamo.core.coordinator.requests import Requests
 from dynamo.core.coordinator.updates import Update
-from dynamo.core.values import convergent, dvv
+from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import MAP, SET, State, Store
 from dynamo.sim.zoo.entry import Plant, Shelf
 from dynamo.sim.zoo.needs import near
@@ -45,9 +45,11 @@ def only_what_is_held_is_known(plant: Plant) -> None:
     def over(self: Update, clock: dvv.Clock) -> dvv.Context:
         covered = real(self, clock)
         held: dvv.Context = {}
-        for actor, n, _ in _dots(self._base.kind, self._base.store):
+        base = convergent.decode(packed.encode(self._base))
+        for actor, n, _ in _dots(base.kind, base.store):
             held[actor] = max(held.get(actor, 0), n)
-        self._base = State(self._base.kind, held, self._base.removed, self._base.store)
+        forgetful = State(base.kind, held, base.removed, base.store)
+        self._base = packed.decode(convergent.encode(forgetful))
         return covered
 
     plant.set(Update, "over", over)
@@ -66,15 +68,21 @@ def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
 )
 def inner_maps_not_merged(plant: Plant) -> None:
     """Where two replicas have the same field, and it is a map itself, that of one is taken."""
-    real = convergent._join_stores
+    real = packed._Join.stores
 
-    def join(kind: int, a: State, mine: Store, b: State, theirs: Store) -> Store:
-        found = real(kind, a, mine, b, theirs)
-        if kind == MAP:
-            found |= {name: mine[name] for name in mine if name[0] == MAP and name in theirs}
-        return found
+    def stores(
+        self: packed._Join, kind: int, mine: packed.Flat, theirs: packed.Flat
+    ) -> packed.Flat:
+        merged = real(self, kind, mine, theirs)
+        if kind != MAP:
+            return merged
+        found, left, right = (packed.Branch(MAP, store) for store in (merged, mine, theirs))
+        found.changes = {
+            key: left.get(key) for key in left.stored_keys() if key[0] == MAP and right.get(key)
+        }
+        return packed._decoded(found.close())
 
-    plant.set(convergent, "_join_stores", join)
+    plant.set(packed._Join, "stores", stores)
 
 
 @mistake(

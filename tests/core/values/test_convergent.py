@@ -219,7 +219,7 @@ def test_an_element_is_bytes_and_a_number_does_not_fill_the_memory():
     for wrong in (b"\x05", b"\xce\xff\xff\xff\xff", b"\xa1x", b"\x91\x01"):
         broken = payload.replace(b"\xc4\x01x", wrong)
         assert broken != payload
-        with pytest.raises(Malformed, match="no bytes"):
+        with pytest.raises(Malformed, match="not a byte string"):
             cv.decode(broken)
 
 

@@ -1,0 +1,106 @@
+"""CPU cost of set and map operations by size: `python -m bench.crdts`.
+
+The script uses only the public API, so `--against PYTHON` can run it with an interpreter that has
+another release installed. The two then alternate, and each cell shows both medians.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import dynamo
+
+Costs = dict[str, tuple[float, float]]  # CPU milliseconds per call: all nodes, the client
+LOAD_BATCH = 50_000
+
+
+def nodes_cpu_s() -> float:
+    """CPU time of all threads of the child processes, which are the nodes."""
+    tasks = Path("/proc/self/task").glob("*/children")
+    pids = [pid for children in tasks for pid in children.read_text().split()]
+    threads = [stat for pid in pids for stat in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    return sum(int(stat.read_text().split()[0]) for stat in threads) / 1e9
+
+
+def cost(call: Callable[[int], Any], calls: int) -> tuple[float, float]:
+    nodes, client = nodes_cpu_s(), time.process_time()
+    for number in range(calls):
+        call(number)
+    client = time.process_time() - client
+    return (nodes_cpu_s() - nodes) * 1000 / calls, client * 1000 / calls
+
+
+def measure(size: int, calls: int) -> Costs:
+    """Load a set and a map of `size` entries into three nodes, and time each operation."""
+    names = [f"user:{number}" for number in range(size)]
+    with (
+        dynamo.local(nodes=3, durability="memory") as ring,
+        ring.client(timeout=10, tries=1, w=3) as kv,
+    ):
+        members = kv.set("members")
+
+        def increment(fields: list[str]) -> None:
+            with kv.map("visits") as visits:
+                for name in fields:
+                    visits.counter(name).increment()
+
+        found = {"set: add all": cost(lambda _: members.add(*names), 1)}
+        for at in range(0, size, LOAD_BATCH):
+            increment(names[at : at + LOAD_BATCH])
+        found["set: add one"] = cost(lambda i: members.add(f"new:{i}"), calls)
+        found["set: discard one"] = cost(lambda i: members.discard(f"new:{i}"), calls)
+        found["map: change one"] = cost(lambda _: increment(names[:1]), calls)
+        found["set: read"] = cost(lambda _: members.value, calls)
+        found["set: discard 100"] = cost(lambda _: members.discard(*names[:100]), 1)
+        visits = dict.fromkeys(names, 1) | {names[0]: 1 + calls}
+        if members.value != set(names[100:]) or kv["visits"] != visits:
+            raise SystemExit("the values read back are wrong")
+    return found
+
+
+def measure_with(python: str, size: int, calls: int) -> Costs:
+    command = [python, "-I", __file__, "--json", f"--calls={calls}", str(size)]
+    found: Costs = json.loads(subprocess.check_output(command))
+    return found
+
+
+def cell(rounds: list[list[Costs]], name: str, side: int) -> str:
+    ours, *other = (
+        statistics.median(costs[name][side] for costs in release)
+        for release in zip(*rounds, strict=True)
+    )
+    return f"{other[0]:.1f} -> {ours:.1f} ({other[0] / ours:.1f}x)" if other else f"{ours:.1f}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sizes", nargs="*", type=int, default=[100, 1_000, 10_000, 100_000])
+    parser.add_argument("--calls", type=int, default=10, help="calls per measurement")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements per median")
+    parser.add_argument("--against", metavar="PYTHON", help="interpreter with another release")
+    parser.add_argument("--json", action="store_true", help="print one round of the first size")
+    args = parser.parse_args()
+    if min(*args.sizes, args.calls, args.rounds) < 1:
+        parser.error("sizes, --calls and --rounds must be at least 1")
+    if args.json:
+        print(json.dumps(measure(args.sizes[0], args.calls)))
+        return
+    pythons = [sys.executable, *([args.against] if args.against else [])]
+    print(f"{'entries':>8}  {'operation':18}{'node CPU, ms':>28}{'client CPU, ms':>28}")
+    for size in args.sizes:
+        rounds = [[measure_with(p, size, args.calls) for p in pythons] for _ in range(args.rounds)]
+        for name in rounds[0][0]:
+            cells = "".join(f"{cell(rounds, name, side):>28}" for side in (0, 1))
+            print(f"{size:>8,}  {name:18}{cells}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
