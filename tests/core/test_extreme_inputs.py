@@ -94,5 +94,5 @@ def test_the_key_after_the_last_one_is_refused(monkeypatch):
     for name in ("one", "two"):
         cluster.take(f"k/{name}", Key(1, (name.ljust(40, "x"),), (("admin", "", ""),)))
     body = {"name": "three", "do": "new", "public": "3" * 40, "allow": [["read", "", ""]]}
-    with pytest.raises(Refusal, match="no more fit"):
+    with pytest.raises(Refusal, match="access key names has been reached"):
         change_key(cluster, body)

@@ -1,5 +1,5 @@
-"""Who belongs to the ring, who owns what, who answers, and how all nodes learn of it.
+"""Cluster membership, partition ownership, failure detection and gossip.
 
-Nothing here touches rows of keys. Begin with `ring` and `items`, then `cluster_state`, the one door
-through which the cluster state changes.
+This package does not touch user data. Start with `ring` and `items`, then read `cluster_state`,
+through which every change to the cluster state passes.
 """

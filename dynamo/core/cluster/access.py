@@ -1,23 +1,23 @@
-"""Who may do what: the keys of the ring, as the door of a node asks for them.
+"""Authorization: access keys and the roles that they grant.
 
-Whoever gives keys is people; that a key was given, replaced or revoked is an item of the ring
-(`items.Key`), and so at every node as quickly as anything else. Which key a connection proved to
-have is the business of whoever has connections (`server.guard`). Here: what it is good for.
+Operators create, rotate and revoke access keys. Each is an item of the cluster state (`items.Key`)
+and spreads by gossip. `server.guard` authenticates connections; this module decides what an
+authenticated key may do.
 
-    read      GET, SCAN; STATUS of a key, and of what a process has set aside
-    write     PUT; includes read, since the answer to a write shows the values beside it
+    read      GET, SCAN; STATUS of a data key and of quarantined data
+    write     PUT; includes read, because the response to a write contains its siblings
     delete    PUT of a tombstone; includes read, for the same reason
-    metrics   STATUS of nodes and ring, without any key or value
-    admin     CHANGE, FAULTS, the list of keys; includes metrics, and no data
-    node      speaks to other nodes, under the name that the key was given to; includes no other
+    metrics   STATUS of nodes and the ring, without data keys or values
+    admin     CHANGE, FAULTS, listing access keys; includes metrics, but no access to data
+    node      node-to-node traffic under the key's name; includes no other role
 
-The first three are given for everything, a bucket, or keys of a bucket that begin alike. What was
-not given is refused. A ring whose nodes have no keys asks nobody.
+The first three can be granted globally, for a bucket, or for a key prefix in a bucket. Anything not
+granted is denied. A ring without authentication performs no checks.
 
 Invariants
-  A1  One key has one holder: a name under which nobody else can speak.
-  A2  Whatever is refused was refused before anything was done.
-  A3  There is always a key that may give others.
+  A1  Each access key has one holder, whose name no other key can use.
+  A2  A denied request has no effect.
+  A3  At least one admin key always exists.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _ADMIN_ASKS = ("keys", "exchange")
 
 
 class Rights:
-    """What the holder of a key may do; full keys that begin with any of these may be ..."""
+    """The permissions of an access key. Data roles are lists of full-key prefixes."""
 
     __slots__ = ("_begin", "_roles", "name")
 
@@ -69,16 +69,16 @@ class Rights:
         }
 
     def may(self, role: str) -> bool:
-        """Whether a role that is not of keys was given, or one that includes it."""
+        """Return whether a non-data role was granted, directly or through another role."""
         return any(other in self._roles for other in _includers(role))
 
     @property
     def is_client(self) -> bool:
-        """Whether it is good for anything that clients ask."""
+        """Return whether the key permits any client request."""
         return any(role != NODE for role in self._roles)
 
     def lacks(self, message: Message) -> str:
-        """The role that this request of a client needs and the holder has not; "" if it may."""
+        """Return the missing role for a client request, or "" if it is allowed."""
         asked = message.what if isinstance(message, m.Status) else ""
         if isinstance(message, m.Get):
             role, full = READ, message.key
@@ -100,7 +100,7 @@ class Rights:
 
 
 class Access:
-    """The cluster state's keys by their public part; follows it."""
+    """An index of access keys by public key, kept in step with the cluster state."""
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
@@ -108,7 +108,7 @@ class Access:
         self._holders: dict[str, Rights] = {}
 
     def holder(self, public: str) -> Rights | None:
-        """Who has this key; None if nobody has, or has any more."""
+        """Look up the holder of a key. Return None if it is unknown or revoked."""
         if self._seen != self._cluster.keys_seen:
             self._seen = self._cluster.keys_seen
             self._holders = {}
@@ -118,10 +118,9 @@ class Access:
         return self._holders.get(public)
 
     def is_node(self, public: str) -> bool:
-        """Whether a node of the ring has this key, one that is gone included.
+        """Return whether the key belongs to a current or former node.
 
-        A node that knows no ring yet believes whoever holds the secret of the ring: it has nobody
-        to ask (see G5).
+        A node that has no cluster state yet trusts any holder of the ring secret (see G5).
         """
         holder = self.holder(public)
         return not self._cluster.confirmed or (holder is not None and holder.may(NODE))
@@ -153,7 +152,7 @@ def _from_hex(text: str) -> bytes:
 
 
 def listed(cluster: ClusterState) -> list[Body]:
-    """All keys that were ever given, as people see them."""
+    """List all access keys for display, including revoked ones."""
     return [
         {"name": name, "publics": list(key.publics), "allow": [list(grant) for grant in key.allow]}
         for name, key in sorted(cluster.keys.items())
@@ -161,12 +160,15 @@ def listed(cluster: ClusterState) -> list[Body]:
 
 
 def change_key(cluster: ClusterState, body: Body) -> Body:
-    """Give ("new"), replace ("rotate") or revoke ("revoke", "revoke old") the key of a name."""
+    """Apply "new", "rotate", "revoke" or "revoke old" to a named access key."""
     name, verb, public = body.get("name"), body.get("do"), body.get("public", "")
     if type(name) is not str or not NAME.fullmatch(name):
-        raise Refusal(f"a key is given to a name of letters, digits, '.', '_' or '-', not {name!r}")
+        raise Refusal(
+            "the name of an access key must consist of letters, digits, '.', '_' or '-', not "
+            f"{name!r}"
+        )
     if not cluster.keys:  # the first ones come from the files of all nodes, or nobody is let in
-        raise Refusal("the nodes of this ring have no keys", "dynamo config init DIR --secure")
+        raise Refusal("this ring does not use authentication", "dynamo config init DIR --secure")
     held = cluster.keys.get(name)
     publics: tuple[str, ...]
     allow: tuple[Grant, ...]
@@ -175,7 +177,7 @@ def change_key(cluster: ClusterState, body: Body) -> Body:
         publics, allow = (_unused(cluster, public),), _grants(body.get("allow"))
         _check_name(cluster, name, allow)
     elif held is None or not held.publics:
-        raise Refusal(f"{name} has no key", "dynamo keys list")
+        raise Refusal(f"{name} has no access key", "dynamo keys list")
     elif verb == "rotate":
         publics, allow = (_unused(cluster, public), held.publics[0]), held.allow
     elif verb == "revoke old":
@@ -184,7 +186,7 @@ def change_key(cluster: ClusterState, body: Body) -> Body:
         _check_last(cluster, name)
         publics, allow = (), ()
     else:
-        raise Refusal(f"{verb!r} is nothing that can be done with a key")
+        raise Refusal(f"unknown access key operation {verb!r}")
     made = Key(held.ver + 1 if held else 1, publics, allow)
     cluster.change(f"k/{name}", made)
     return {"name": name, "publics": list(publics), "allow": [list(grant) for grant in allow]}
@@ -192,13 +194,13 @@ def change_key(cluster: ClusterState, body: Body) -> Body:
 
 def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:
     if held is not None and held.publics:
-        raise Refusal(f"{name} has a key already", f"dynamo keys rotate {name}")
+        raise Refusal(f"{name} already has an access key", f"dynamo keys rotate {name}")
     if cluster.gone(name):
-        raise Refusal(f"{name} has left the ring for good: a new node needs a new name")
+        raise Refusal(f"{name} has left the ring permanently: a new node needs a new name")
     if held is None and len(cluster.keys) >= NODES_MAX:  # those that were revoked are kept
         raise Refusal(
-            f"{NODES_MAX:,} names have had keys, and no more fit: give one to a name whose key was "
-            "revoked",
+            f"the limit of {NODES_MAX:,} access key names has been reached: reuse the name of a "
+            "revoked key",
             "dynamo keys list",
         )
 
@@ -207,36 +209,40 @@ def _check_name(cluster: ClusterState, name: str, allow: tuple[Grant, ...]) -> N
     """No client under the name of a node; and a node's key is good for nothing else."""
     is_node = any(role == NODE for role, _, _ in allow)
     if is_node and len(allow) > 1:
-        raise Refusal("the key of a node is good for nothing else: give clients keys of their own")
+        raise Refusal(
+            "a node's access key cannot have other roles: create separate keys for clients"
+        )
     if not is_node and name in cluster.records:
-        raise Refusal(f"{name} is a node: give the key another name")
+        raise Refusal(f"{name} is a node: choose another name for the access key")
 
 
 def _unused(cluster: ClusterState, public: Any) -> str:
     if type(public) is not str or len(public) != PUBLIC_CHARS or not public.isprintable():
-        raise Refusal(f"a public key has {PUBLIC_CHARS} characters")
+        raise Refusal(f"a public key must have {PUBLIC_CHARS} characters")
     for name, key in sorted(cluster.keys.items()):
         if public in key.publics:
-            raise Refusal(f"{name} has this key already: each holder needs one of its own")
+            raise Refusal(f"{name} already has this access key: each holder needs its own")
     return public
 
 
 def _grants(allow: Any) -> tuple[Grant, ...]:
     if type(allow) is not list or not 1 <= len(allow) <= GRANTS_MAX:
-        raise Refusal(f"a key is given for 1 to {GRANTS_MAX} things")
+        raise Refusal(f"an access key must have 1 to {GRANTS_MAX} grants")
     found = []
     for grant in allow:
         if type(grant) is not list or len(grant) != 3 or any(type(x) is not str for x in grant):
-            raise Refusal("a key is given for roles, each with a bucket and a beginning of keys")
+            raise Refusal("each grant must consist of a role, a bucket and a key prefix")
         role, bucket, prefix = grant
         if role not in ROLES:
-            raise Refusal(f"there is no role {role!r}: choose of {', '.join(ROLES)}")
+            raise Refusal(f"unknown role {role!r}: choose from {', '.join(ROLES)}")
         if (bucket and role not in SCOPED) or (prefix and not bucket):
-            raise Refusal(f"{role} is not given for {bucket or prefix!r} alone")
+            raise Refusal(f"the {role} role cannot be restricted to {bucket or prefix!r}")
         if len(bucket.encode()) > BUCKET_BYTES_MAX or len(prefix) > 256:
-            raise Refusal(f"no bucket and no key begins with anything as long as {bucket[:20]!r}")
+            raise Refusal(
+                f"the bucket name or key prefix is too long in the grant for {bucket[:20]!r}"
+            )
         if not (bucket + prefix).isprintable():
-            raise Refusal("buckets and beginnings of keys must be printable here")
+            raise Refusal("bucket names and key prefixes in a grant must be printable")
         found.append((role, bucket, prefix))
     return tuple(found)
 
@@ -250,6 +256,6 @@ def _check_last(cluster: ClusterState, name: str) -> None:
     ]
     if admins == [name]:
         raise Refusal(
-            f"{name} has the last key that may give others",
+            f"{name} has the last admin key: create another one first",
             "dynamo keys new NAME --allow admin",
         )

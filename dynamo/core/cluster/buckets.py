@@ -1,17 +1,17 @@
-"""Properties of buckets: how requests are served that do not say it themselves.
+"""Bucket properties: defaults and constraints for the requests to a bucket.
 
-    conflicts  siblings   concurrent values stand side by side until a client has decided
-               newest     the last write holds, see `newest`
-    type       counter, set, register, flag or map: its keys can be nothing else
-    r, w       levels of requests that name none
-    ttl_ms     after which values expire whose puts name no time
+    conflicts  siblings   concurrent values are kept until a client resolves them
+               newest     last write wins, see `newest`
+    type       counter, set, register, flag or map: every key must be this CRDT
+    r, w       default consistency levels
+    ttl_ms     default time to live
 
-They are an item of the ring (`items.Properties`), and so known to all nodes within moments. The
-node that a request comes to completes it as a client would have that knows them, before anything
-else is done; so they count for every client. A bucket without any is served as the ring is.
+Properties are an item of the cluster state (`items.Properties`) and spread by gossip. The node that
+receives a request applies them before doing anything else, so they hold for every client. A bucket
+without properties uses the ring's defaults.
 
-An item stays when all of its properties are the defaults again: it could not be told from one that
-was never heard of, and an old one would come back.
+The item is kept when all its properties are reset. A deleted item would look like one that was
+never received, and gossip would bring an older version back.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
 
 
 def properties_of(held: Known, key: bytes) -> Properties:
-    """Those of the bucket that a full key belongs to; NO_PROPERTIES if it never had any."""
+    """Return the properties of a full key's bucket, or NO_PROPERTIES."""
     return held.get(key[1 : key[0] + 1].hex(), NO_PROPERTIES)
 
 
 def completed(held: Properties, asked: m.Put | m.Get, owners: int) -> m.Put | m.Get:
-    """A request with what its client has not said; `owners`: how many its key has now."""
+    """Apply bucket defaults to a request. `owners` is the key's current replica count."""
     if isinstance(asked, m.Get):
         return replace(asked, r=asked.r or min(held.r, owners))
     expires = not asked.flags & (DELETE | UPDATE) and asked.value[:1] != convergent.CONVERGENT
@@ -60,14 +60,17 @@ def completed(held: Properties, asked: m.Put | m.Get, owners: int) -> m.Put | m.
 
 
 def mismatch(held: Properties, message: Message) -> str:
-    """Why a request is none for a bucket that has a type, or ""."""
+    """Return why a request does not match the bucket's type, or ""."""
     if not held.type or not isinstance(message, m.Put) or message.flags & DELETE:
         return ""
     kind = _type_of(message.value, message.flags)
     if kind in (held.type, None):
         return ""
     given = f"a {convergent.NAMES[kind]}" if kind else "a plain value"
-    return f"every key of the bucket is a {convergent.NAMES[held.type]}, and this is {given}"
+    return (
+        f"every key in this bucket must be a {convergent.NAMES[held.type]}, but the request is "
+        f"for {given}"
+    )
 
 
 def _type_of(payload: bytes, flags: int) -> int | None:
@@ -85,14 +88,14 @@ def _type_of(payload: bytes, flags: int) -> int | None:
 
 
 def listed(known: Known) -> list[Body]:
-    """All buckets that have properties, as `told` has them."""
+    """List the buckets that have properties, in the format of `told`."""
     return [
         told(name, held) for name, held in sorted(known.items()) if held[1:] != NO_PROPERTIES[1:]
     ]
 
 
 def told(name: str, held: Properties) -> Body:
-    """Properties as plain values for people and clients; None for no type, level or end."""
+    """Return properties as plain values, with None for an unset type, level or ttl."""
     return {
         "bucket": name,  # in hex
         "conflicts": _word(_CONFLICTS, held.conflicts),
@@ -112,16 +115,14 @@ def _level_told(value: int) -> int | str | None:
 
 
 def change_bucket(cluster: ClusterState, n: int, body: Body) -> Body:
-    """Change some properties of a bucket, and tell the ring; what it has then.
-
-    `n`: replicas of the ring.
-    """
+    """Update a bucket's properties and return the result. `n` is the replication factor."""
     name, made = changed(cluster.properties, n, body)
     held = cluster.properties.get(name)
     if made != (held or NO_PROPERTIES):
         if held is None and len(cluster.properties) >= BUCKETS_MAX:
             raise Refusal(
-                f"{BUCKETS_MAX:,} buckets have properties, or had some: change one of those"
+                f"the limit of {BUCKETS_MAX:,} buckets with properties has been reached (reset "
+                "buckets still count): reuse one of them"
             )
         cluster.change(f"p/{name}", made)
     return told(name, made)
@@ -134,11 +135,11 @@ def changed(known: Known, n: int, body: Body) -> tuple[str, Properties]:
     """
     name, wanted = _name(body.get("bucket")), body.get("set")
     if type(wanted) is not dict:
-        raise Refusal("properties are given by name, each with its value")
+        raise Refusal("properties must be a mapping of names to values")
     held = made = known.get(name, NO_PROPERTIES)
     for field, value in wanted.items():
         if field not in _READ:
-            raise Refusal(f"{field!r:.40} is no property of a bucket: there are {', '.join(_READ)}")
+            raise Refusal(f"unknown bucket property {field!r:.40}: choose from {', '.join(_READ)}")
         read = 0 if value is None else _READ[field](field, value, n)
         made = made._replace(**{field: read})
     _check_together(made)
@@ -151,14 +152,14 @@ def _name(text: Any) -> str:
     except (TypeError, ValueError):
         name = b""
     if not 1 <= len(name) <= BUCKET_BYTES_MAX:
-        raise Refusal(f"a bucket has a name of 1 to {BUCKET_BYTES_MAX} bytes, given in hex")
+        raise Refusal(f"a bucket name must have 1 to {BUCKET_BYTES_MAX} bytes and be hex-encoded")
     return name.hex()
 
 
 def _choice(words: dict[str, int]) -> Callable[[str, Any, int], int]:
     def read(field: str, value: Any, n: int) -> int:
         if type(value) is not str or value not in words:
-            raise Refusal(f"{field} is one of {', '.join(words)}, not {value!r:.40}")
+            raise Refusal(f"{field} must be one of {', '.join(words)}, not {value!r:.40}")
         return words[value]
 
     return read
@@ -168,7 +169,9 @@ def _level(field: str, value: Any, n: int) -> int:
     if type(value) is str and value in _LEVELS:
         return _LEVELS[value]
     if type(value) is not int or value < 1:
-        raise Refusal(f"{field} is a count from 1 to {n}, 'quorum' or 'all', not {value!r:.40}")
+        raise Refusal(
+            f"{field} must be a number from 1 to {n}, 'quorum' or 'all', not {value!r:.40}"
+        )
     if value > n:
         raise Refusal(f"{field}={value} can never be met: this ring keeps {n} replicas")
     return value
@@ -176,7 +179,7 @@ def _level(field: str, value: Any, n: int) -> int:
 
 def _ttl(field: str, value: Any, n: int) -> int:
     if type(value) is not int or not 1 <= value <= TTL_MS_MAX:
-        raise Refusal(f"{field} is a time above 0 in whole milliseconds, not {value!r:.40}")
+        raise Refusal(f"{field} must be a positive whole number of milliseconds, not {value!r:.40}")
     return value
 
 
@@ -194,11 +197,12 @@ def _check_together(made: Properties) -> None:
     kind = convergent.NAMES.get(made.type)
     if kind and made.conflicts == NEWEST:
         raise Refusal(
-            f"all changes of a {kind} count, so none is the newest: leave conflicts at its default",
+            f"a {kind} merges all updates, so it cannot use last write wins: leave conflicts at "
+            "its default",
             "dynamo bucket set NAME --default conflicts",
         )
     if kind and made.ttl_ms:
         raise Refusal(
-            f"a {kind} does not expire: leave ttl at its default",
+            f"a {kind} bucket cannot have a default expiry: leave ttl at its default",
             "dynamo bucket set NAME --default ttl",
         )

@@ -1,20 +1,21 @@
-"""What this node knows of the ring, item by item: the one door through which that changes.
+"""This node's view of the cluster state. Every change to that state passes through here.
 
-An item is a key and a tuple of plain values. Items merge one by one, each kind by an order of its
-own (see `items`), so any two nodes that have seen the same, in whatever order, know the same (G1).
+The state is a set of items, each a key and a tuple of plain values. Items merge individually, by an
+order defined for each kind (see `items`), so nodes that have received the same items in any order
+have the same state (G1).
 
-Everything is written down in the step that brings it. Nothing here knows of messages (`gossip`)
-or of how an arc gets from its register to its goal (`moves`).
+Each change is persisted in the step that makes it. Messages are handled in `gossip`, and partition
+transfers in `moves`.
 
 Invariants
-  G1  Merging is commutative, associative and idempotent; an item never falls in its order.
-  G2  A node that has left or was removed stays so: whatever else arrives, under whatever counter.
-  G3  An item that is malformed, or whose counter jumps by more than JUMP_MAX, is neither taken nor
-      passed on. (One flipped bit in a gossiped counter can stop a whole ring.)
-  G4  Only the node itself writes its record. What others claim of it under a counter as high as
-      its own, it refutes with a higher one.
-  G5  A store that has never been told of the ring by another node does not serve: it cannot know
-      whether the founders' table still holds. (A disk that was lost looks like a new one.)
+  G1  Merging is commutative, associative and idempotent; an item never moves back in its order.
+  G2  Leaving and removal are permanent, whatever items or counters arrive later.
+  G3  An item that is malformed, or whose counter jumps by more than JUMP_MAX, is neither accepted
+      nor forwarded. (One flipped bit in a gossiped counter can stop a whole ring.)
+  G4  Only the node itself writes its record. It refutes a different record with an equal or higher
+      counter by raising its own.
+  G5  A store does not serve until it has received the cluster state from another node, because the
+      initial ownership table may be outdated. (A replaced disk looks like a new one.)
 
 Sources: Das et al., SWIM, 2002 (incarnations); Dynamo §4.8.
 """
@@ -78,7 +79,7 @@ _digest = mmh3.mmh3_x64_128_digest
 
 
 class ClusterState:
-    """Records, wishes, registers and goals; `table` is made of them, and follows."""
+    """The items of the cluster state, and the ownership `table` derived from them."""
 
     __slots__ = (
         "_buckets", "_config", "_named", "_owned", "_returning", "_unknown_arcs", "_unsettled",
@@ -192,13 +193,13 @@ class ClusterState:
             self._set("n/" + self.name, mine._replace(incarnation=known.incarnation + 1))
 
     def surpass(self, incarnation: int) -> None:
-        """Raise the own record above one that another process with this name has spread."""
+        """Supersede a record that another process gossiped under this node's name."""
         mine = self.records[self.name]
         if incarnation >= mine.incarnation:
             self._set("n/" + self.name, mine._replace(incarnation=incarnation + 1))
 
     def confirm(self) -> None:
-        """Another node has told what it knows, and it was taken in (G5)."""
+        """Record that the cluster state has been received from another node (G5)."""
         if not self.confirmed:
             self._confirm()
             self.closed = self._why_closed()
@@ -211,12 +212,12 @@ class ClusterState:
         self.store.put(RING, b"confirmed", b"")
 
     def drain(self, on: bool) -> None:
-        """Refuse clients from now on, or no longer: people want to stop this node."""
+        """Start or stop rejecting client requests in preparation for a shutdown."""
         self.draining = on
         self._settle()
 
     def bar(self, reason: str, text: str = "") -> None:
-        """Refuse clients for a reason that no item tells: "" ends it."""
+        """Reject client requests for a reason outside the cluster state; "" clears it."""
         if text:
             self.bars[reason] = text
         else:
@@ -224,7 +225,7 @@ class ClusterState:
         self.closed = self._why_closed()
 
     def vouch(self, vouched: bool) -> None:
-        """Whether this node may take its disk for the latest that it had."""
+        """Set whether this node's disk is known not to have been rolled back."""
         self.vouched = vouched
         self.closed = self._why_closed()
 
@@ -236,33 +237,33 @@ class ClusterState:
         return OUT if wish is None else wish.status
 
     def gone(self, name: str) -> bool:
-        """Whether a node is out of the ring for good."""
+        """Return whether a node has left or been removed."""
         return self.status(name) >= LEFT
 
     def belongs(self, name: str) -> bool:
-        """Whether a node is a member of the ring, be it one that is about to leave.
+        """Return whether a node is a member, including one that is leaving.
 
-        One whose join was taken back remains one until it owns nothing: an arc that has switched to
-        it can be read and moved back only if its answers count.
+        A node whose join was aborted remains a member until it owns nothing. A partition that has
+        switched to it can be read and moved back only if its responses count.
         """
         return self.status(name) in (IN, LEAVING) or name in self._returning
 
     def forced(self, name: str) -> bool:
-        """Whether people gave up the copies of a node that is gone."""
+        """Return whether a node was force-removed, abandoning its replicas."""
         wish = self.wishes.get(name)
         return wish is not None and wish.status == REMOVED and bool(wish.flags & FORCED)
 
     def outlived(self, name: str, boot: int) -> bool:
-        """Whether the ring knows of a later life of a node than the process that calls itself so.
+        """Return whether the ring knows a later boot of a node than the `boot` in its frames.
 
-        `boot`: as in its frames. It is either long dead, or began with an old disk or an empty one,
-        and is told so as soon as it asks.
+        Such a process has exited, or started from an old or empty disk. It is informed when it
+        asks.
         """
         life = self.lives.get(name)
         return life is not None and life.number > boot >> LIFE_BITS and life.ident != boot & IDENT
 
     def peers(self) -> list[str]:
-        """Every other node that is not gone for good, member or not yet."""
+        """Return all other nodes, members or not, that have not left or been removed."""
         return [name for name in sorted(self.records) if name != self.name and not self.gone(name)]
 
     def member(self, name: str) -> Member | None:
@@ -274,7 +275,7 @@ class ClusterState:
         return Member(name, *record[1:4], record.zone, wish.weight if wish else 1)
 
     def planned(self) -> dict[str, tuple[str, int]]:
-        """What the planner may give arcs to: name -> (zone, weight) of all that are to stay."""
+        """Return name -> (zone, weight) for the nodes that may be assigned partitions."""
         return {
             name: (self.records[name].zone if name in self.records else "", wish.weight)
             for name, wish in sorted(self.wishes.items())
@@ -309,29 +310,30 @@ class ClusterState:
             return NOT_READY, f"{self.name} has not heard from another node of its ring yet"
         if not self.belongs(self.name):
             return NOT_A_MEMBER, (
-                f"{self.name} does not belong to the ring yet: stage it with `dynamo cluster join "
-                f"{self.name}` and commit"
+                f"{self.name} does not belong to the ring yet: run `dynamo cluster join "
+                f"{self.name}`, then commit the change"
             )
         if self._unknown_arcs:
-            return NOT_READY, f"{self.name} is still learning who owns what"
+            return NOT_READY, f"{self.name} is still receiving the partition ownership table"
         if not self.vouched:
-            return NOT_READY, f"{self.name} has just started and asks what others know of it"
+            return NOT_READY, (
+                f"{self.name} has just started and is checking its state with its peers"
+            )
         return None
 
     # --- changes ----------------------------------------------------------------------------------
 
     def take(self, key: Any, item: Any) -> bool:
-        """Merge one item from elsewhere; say whether it was news. Raises `Malformed`."""
+        """Merge a received item and return whether it was new. Raises `Malformed`."""
         news = self._take(key, item)
         if news and (key[0] in "nw" or self._unsettled):
             self._settle()
         return news
 
     def take_all(self, items: Iterable[Sequence[Any]]) -> tuple[int, int]:
-        """Merge pairs of key and item from elsewhere; how many were news, how many refused.
+        """Merge received (key, item) pairs. Return the numbers of new and rejected items.
 
-        One that is refused does not keep the others out: else one bad item somewhere would stop
-        all that travels with it.
+        Items are rejected individually, so one bad item cannot block the rest of its message.
         """
         learnt = refused = 0
         settled = True
@@ -365,7 +367,7 @@ class ClusterState:
         return True
 
     def adopt(self, arc: int, register: Register) -> bool:
-        """Take a register if it is above the one held (R3); say whether it was."""
+        """Adopt a register if it is newer (R3), and return whether it was."""
         if register[:3] <= self.table.registers[arc][:3]:
             return False
         self._set(f"r/{arc}", register)
@@ -376,9 +378,9 @@ class ClusterState:
         return True
 
     def change(self, key: str, item: Item) -> None:
-        """Write an item of this node's own making; it must be above the one held."""
+        """Store a locally created item, which must be newer than the current one."""
         taken = self.take(key, item)
-        assert taken, f"{key} falls"
+        assert taken, f"{key} must be newer than the stored item"
 
     def _refute(self, claimed: Record) -> bool:
         mine = self.records[self.name]
@@ -393,34 +395,34 @@ class ClusterState:
     def _parsed(self, key: Any, item: Any) -> Any:
         """The item as its kind, checked in every field (G3)."""
         if type(key) is not str or key[1:2] != "/" or key[0] not in KINDS or len(key) > KEY_MAX:
-            raise Malformed("an item of the ring under no known key")
+            raise Malformed("cluster state item has an unknown key")
         kind, rest = KINDS[key[0]], key[2:]
         if kind.of_arc:
             if not rest.isdecimal() or key != f"{key[0]}/{int(rest)}":
-                raise Malformed("an item of an arc that has no number")
+                raise Malformed("partition item has no partition number")
             if int(rest) >= self._config.partitions:
-                raise Malformed("an item of an arc that this ring has not")
+                raise Malformed("partition item is out of range for this ring")
         elif key[0] == "t":
             number = int(rest) if rest.isdecimal() else 0
             if key != f"t/{number}" or not 0 < number < COUNTER_MAX:
-                raise Malformed("a task without a number")
+                raise Malformed("task item has no number")
         elif not (BUCKET if key[0] == "p" else NAME).fullmatch(rest):
-            raise Malformed("an item without a proper name")
+            raise Malformed("cluster state item has an invalid name")
         held = self.item(key)
         try:
             if held is not None and _encode(item) == _encode(held):
                 return held  # like most of what gossip brings while many arcs move
             new = kind.parse(item)
         except (TypeError, ValueError, LookupError, AttributeError, OverflowError):
-            raise Malformed(f"an item {key[0]} of the wrong shape") from None
+            raise Malformed(f"malformed cluster state item of kind {key[0]}") from None
         if key[0] in "rg" and max(map(len, new[2 if key[0] == "g" else 3 :])) > self._config.n:
-            raise Malformed("more owners than the ring has replicas")
+            raise Malformed("more owners than the replication factor allows")
         if key[0] == "p" and max(new.r, new.w) > self._config.n:
-            raise Malformed("a level that no request can meet")
+            raise Malformed("consistency level can never be met")
         if key[0] == "t" and len(_encode(new)) > TASK_BYTES_MAX:
-            raise Malformed("a task beyond all bounds")
+            raise Malformed("task exceeds the size limits")
         if kind.counter(new) - (kind.counter(held) if held is not None else 0) > JUMP_MAX:
-            raise Malformed(f"an item {key[0]} whose counter jumps too far")
+            raise Malformed(f"the counter of an item of kind {key[0]} jumps too far")
         return new
 
     def _has_room(self, key: str) -> bool:
@@ -510,7 +512,7 @@ class ClusterState:
         return self._buckets.get(bucket, 0)
 
     def has_bucket(self, bucket: int) -> bool:
-        """Whether anything of this ring can lie in a bucket of that number."""
+        """Return whether a gossip bucket number is valid for this ring."""
         arcs = -(-self._config.partitions // BUCKET_ARCS)
         return 0 <= bucket < arcs or OTHERS <= bucket < OTHERS + OTHER_BUCKETS
 
@@ -531,7 +533,7 @@ class ClusterState:
         owned = Counter(
             n for arc in range(self._config.partitions) for n in self.table.writers(arc)
         )
-        assert +self._owned == owned, "who owns how much follows from the registers"
+        assert +self._owned == owned, "ownership counts must match the registers"
         total, rows = 0, dict(self.store.scan(RING))
         for bucket in [
             *range(-(-self._config.partitions // BUCKET_ARCS)),
@@ -539,6 +541,6 @@ class ClusterState:
         ]:
             for key in self.keys_in(bucket):
                 value = _encode(self.item(key))
-                assert rows[key.encode()] == value, "what is known is on disk"
+                assert rows[key.encode()] == value, "the state in memory must match the disk"
                 total ^= int.from_bytes(_digest(key.encode() + b"=" + value)[:8], "big") >> 1
-        assert total == self.hash, "G1: the hash is of everything known"
+        assert total == self.hash, "G1: the hash must cover every item"

@@ -1,37 +1,35 @@
-"""Who answers: this node's own opinion of its peers, from probes and from traffic.
+"""Failure detection: this node's local view of its peers, based on probes and traffic.
 
-    UP       something was heard since the last probe
-    SUSPECT  a probe went unanswered, or a frame could not be handed over; reads ask it last
-    DOWN     nothing heard for `suspicion_ms`; writes go straight to a stand-in
+    UP       a message has arrived since the last probe
+    SUSPECT  a probe timed out or a send failed; reads try this peer last
+    DOWN     silent for `suspicion_ms`; writes go directly to a fallback node
 
-The opinion picks fallbacks and the order of reads. It never changes who owns what (L1), and it is
-never told to others: a node that cannot be reached from here may be fine from there.
+The view determines fallback nodes and read order. It never changes ownership (L1) and is never
+gossiped, because a peer that is unreachable from here may be reachable from elsewhere.
 
-A peer that leaves a probe unanswered is also probed through others, once per probe:
+Each unanswered probe is followed by one round of indirect probes:
 
-    a -> b       PING              lost, or b is not there
-    a -> c, d, e PING_FOR b        `probe_helpers` peers that are UP, drawn anew each time
-    c -> b       PING              an ordinary probe, with a number of c's own
+    a -> b       PING              lost, or b is down
+    a -> c, d, e PING_FOR b        `probe_helpers` random peers that are UP
+    c -> b       PING              an ordinary probe with c's own sequence number
     b -> c       PONG
-    c -> a       PONG_FOR b        "it answered me"
+    c -> a       PONG_FOR b        reports that b responded
 
-What c says is a fact, not c's opinion: b lived when it answered. So the count of silence begins
-anew, and b stays SUSPECT. It does not become UP, because nothing shows that b can be reached from
-here. And silence on the direct road makes it DOWN after 2 x `suspicion_ms` whatever the helpers
-say. Otherwise, with the link a - b cut and everybody vouching for b, a would go on sending each
-write to b and wait for it, for as long as the cut lasts.
+PONG_FOR proves that b was alive, so the silence timer restarts. It does not prove that a can reach
+b, so b stays SUSPECT. After 2 x `suspicion_ms` without direct contact, b becomes DOWN regardless of
+indirect probes. Otherwise, a would keep sending writes to b and waiting for them for as long as
+only the link between the two is broken.
 
-A node that was itself stopped heard nothing either, so the time that passed between two of its own
-turns, beyond a probe, does not count against anybody (L2). Otherwise it would call all its peers
-dead after a pause, and answer reads from nowhere.
+A paused node receives nothing, so a gap between its own steps, beyond one probe, does not count
+against its peers (L2). Otherwise, it would mark them all DOWN after a pause and have no replicas to
+read from.
 
-Cost: up to PROBES_MAX peers are probed every `probe_ms` each. In a larger ring as many probes
-leave per `probe_ms`, evenly spread, and everybody has a turn; a suspect is probed every `probe_ms`
-all the same, since silence counts only from a probe on. A turn of this node touches only the peers
-whose time has come.
+Cost: up to PROBES_MAX peers are each probed every `probe_ms`. A larger ring sends the same number
+of probes, evenly spaced, to its peers in turn. A suspect is always probed every `probe_ms`, because
+silence is measured from a probe. Each step visits only the peers that are due.
 
-Sources: Das et al., SWIM, 2002; Dynamo §4.8; `suspicion_ms` against false verdicts: a suspicion
-longer than the longest pause that should pass decides them, a health multiplier adds nothing.
+Sources: Das et al., SWIM, 2002; Dynamo §4.8. False positives are avoided by setting `suspicion_ms`
+above the longest tolerable pause; a health multiplier adds nothing to that.
 """
 
 from __future__ import annotations
@@ -77,7 +75,7 @@ class _Peer:
 
 
 class FailureDetector:
-    """Opinions on all peers; `came_up` lists those heard again since it was last cleared."""
+    """Tracks peer liveness. `came_up` lists the peers that recovered since it was cleared."""
 
     __slots__ = (
         "_absent",
@@ -145,11 +143,11 @@ class FailureDetector:
     # --- whom to watch ------------------------------------------------------------------------
 
     def follow(self, peers: Iterable[str], now_ms: int, absent: int = 0) -> None:
-        """Watch these peers and no others from now on.
+        """Set the peers to monitor.
 
-        A new one is SUSPECT and probed at once; one that is not among them any more is forgotten,
-        and DOWN like any name that nobody ever heard of. `absent` is how many of those the owner
-        lists still mention: they count as doubts, or nobody would look before asking them.
+        A new peer starts as SUSPECT and is probed immediately. A dropped peer is DOWN, like any
+        unknown name. `absent` is the number of such names still in owner lists. They count as
+        doubts, so that callers check liveness before contacting an owner.
         """
         wanted = dict.fromkeys(peers)
         for name in [name for name in self._peers if name not in wanted]:
@@ -171,7 +169,7 @@ class FailureDetector:
     # --- opinions -----------------------------------------------------------------------------
 
     def state(self, name: str) -> str:
-        """UP, SUSPECT or DOWN. This node itself is UP, and a name that is no peer DOWN."""
+        """Return UP, SUSPECT or DOWN. This node is always UP, and an unknown name is DOWN."""
         peer = self._peers.get(name)
         if peer is not None:
             return peer.state
@@ -182,7 +180,7 @@ class FailureDetector:
         return self.state(name) is not DOWN
 
     def in_order(self, names: list[str]) -> list[str]:
-        """Those that are UP first, SUSPECT ones after, DOWN ones not at all."""
+        """Return the UP nodes followed by the SUSPECT ones, omitting DOWN nodes."""
         if not self.doubts:
             return names
         up, suspect = [], []
@@ -198,7 +196,7 @@ class FailureDetector:
         return {name: peer.state for name, peer in self._peers.items()}
 
     def silent_ms(self, now_ms: int) -> dict[str, int]:
-        """For how long nothing was heard of those that are not UP; before, since the start."""
+        """Return how long each peer that is not UP has been silent (at most since startup)."""
         return {
             name: now_ms - peer.heard_ms
             for name, peer in self._peers.items()
@@ -211,9 +209,9 @@ class FailureDetector:
         return self.clocks.at(now_ms, wall_ms)
 
     def mute_since_ms(self, name: str) -> int:
-        """Since when a peer answers no probe, be it heard or not; -1 if it does.
+        """Return since when a peer has not responded to probes, or -1 if it responds.
 
-        One that is heard and answers nothing may not hear this node: the way there may be broken.
+        If its other messages still arrive, the link to it may be broken in one direction.
         """
         peer = self._peers.get(name)
         return -1 if peer is None else peer.mute_ms
@@ -237,7 +235,7 @@ class FailureDetector:
                 peer.probe_due_ms = self._slot(now_ms + self._config.probe_ms, len(self._peers))
 
     def lost(self, name: str) -> None:
-        """A frame could not be handed over: doubt the peer now, not at the next probe."""
+        """Suspect a peer immediately, because a send to it failed."""
         peer = self._peers.get(name)
         if peer is not None and peer.state is UP:
             self._suspect(name, peer)
@@ -248,7 +246,7 @@ class FailureDetector:
         self._outbox.append((sender, m.Pong(message.seq, self.wall_ms)))
 
     def on_pong(self, sender: str, message: m.Pong, born_ms: int) -> None:
-        """Having been heard is the point, unless the probe was for somebody else."""
+        """Handle a probe response, relaying it if the probe was indirect."""
         config = self._config
         if (peer := self._peers.get(sender)) is not None:
             peer.mute_ms = -1
@@ -266,7 +264,7 @@ class FailureDetector:
                 self._outbox.append((asker, m.PongFor(seq, target)))
 
     def on_ping_for(self, sender: str, message: m.PingFor, born_ms: int) -> None:
-        """Probe somebody for a peer that had no answer."""
+        """Probe a node on behalf of a peer that could not reach it."""
         target = message.target
         if sender not in self._peers or target not in self._peers or target == sender:
             return
@@ -278,7 +276,7 @@ class FailureDetector:
         self._outbox.append((target, m.Ping(self._seq)))
 
     def on_pong_for(self, sender: str, message: m.PongFor, born_ms: int) -> None:
-        """A helper had an answer: the peer lives, though it cannot be heard here."""
+        """Handle a successful indirect probe: the peer is alive but not directly reachable."""
         peer = self._peers.get(message.target)
         if peer is not None and peer.asked_seq == message.seq and peer.probed_ms >= 0:
             peer.vouched_ms = max(peer.vouched_ms, born_ms)

@@ -1,24 +1,24 @@
-"""From what people want to who shall own what: goals, and the number under which they are written.
+"""Turns requested membership changes into goals: the target owners of each partition.
 
-Everything here is computed from the items of the cluster state and from nothing else, so whoever
-has the same items decides the same (K1). What the planner is given as the table that was:
+The only input is the cluster state, so nodes with the same items reach the same decision (K1). Two
+ownership tables are used:
 
-    present   whom reads ask now. A change is planned from it, not from the goals of a change that
-              still goes on: what has not moved yet need not move there first (measured: the work
-              of two joins that met is then that of one double join, and up to half more if not).
-    wanted    the goal of an arc, or its owners where nobody ever wanted others. A table is judged
-              by it: while arcs move, `present` is out of balance and nothing is wrong.
+    present   the replicas that currently serve reads. Changes are planned from this table and not
+              from the goals of a running change, which avoids moving data twice. (Measured: two
+              overlapping joins then cost as much as one double join, instead of up to 50% more.)
+    wanted    each partition's goal, or its owners if it has none. Balance is judged on this table,
+              because `present` is normally unbalanced during rebalancing.
 
-Replacing is renaming: the newcomer is written over the leaver before the planner sees the table,
-so exactly its places move where zone and weight are alike.
+A replacement substitutes the new node's name for the old one before planning, so only the old
+node's replicas move if zone and weight match.
 
-A number is a round above BALLOT_BITS bits of the hash of what it decides: two sides of a split that
-decide at once in one round never write different goals under one number.
+A task number is a round followed by BALLOT_BITS bits of the decision's hash. Two sides of a network
+partition that decide in the same round therefore never write different goals under one number.
 
 Invariants
-  K1  Same items, same decision.
-  K2  What was decided is never re-derived: as long as what is wanted fits the members, nothing
-      changes by itself. What is decided anew fits, so deciding twice changes nothing (P4).
+  K1  The same items lead to the same decision.
+  K2  Decisions are never recomputed: nothing changes while the wanted table fits the members. A new
+      decision fits, so deciding twice changes nothing (P4).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ REBALANCE = "rebalance"  # people asked for nothing but balance
 
 
 class Decision(NamedTuple):
-    """A change that is ready to be written down."""
+    """A planned change that is ready to commit."""
 
     id: str  # hash of everything that people decided, for this or before it
     wishes: dict[str, Wish]  # those that change
@@ -60,30 +60,30 @@ class Decision(NamedTuple):
 
     @property
     def arcs(self) -> list[int]:
-        """The arcs that have to move, now that this is wanted."""
+        """The partitions that this change moves."""
         pairs = enumerate(zip(self.before, self.owners, strict=True))
         return [arc for arc, (now, then) in pairs if {*now} != {*then}]
 
     @property
     def moves(self) -> int:
-        """Replicas that have to travel."""
+        """The replicas that this change transfers."""
         pairs = zip(self.before, self.owners, strict=True)
         return sum(name not in now for now, then in pairs for name in then)
 
 
 def present(cluster: ClusterState) -> list[Owners]:
-    """Whom reads of each arc ask now."""
+    """Return the replicas that currently serve reads, for each partition."""
     return [register.readers for register in cluster.table.registers]
 
 
 def wanted(cluster: ClusterState) -> list[Owners]:
-    """Who shall own each arc once everything has been carried out."""
+    """Return each partition's owners after all committed changes finish."""
     pairs = zip(cluster.goals, cluster.table.registers, strict=True)
     return [goal.owners if goal.ver else register.readers for goal, register in pairs]
 
 
 def members_with(cluster: ClusterState, changed: Mapping[str, Wish]) -> dict[str, tuple[str, int]]:
-    """Who is to stay, once these wishes hold: name -> (zone, weight)."""
+    """Return name -> (zone, weight) for the members that remain after these wishes apply."""
     held = {**cluster.wishes, **changed}
     return {
         name: (cluster.records[name].zone if name in cluster.records else "", wish.weight)
@@ -93,13 +93,13 @@ def members_with(cluster: ClusterState, changed: Mapping[str, Wish]) -> dict[str
 
 
 def decide(cluster: ClusterState, config: Config, verbs: Sequence[Verb]) -> Decision:
-    """What these verbs come to. Raises `Refusal` where nobody would be left."""
+    """Plan these operations. Raises `Refusal` if no member would remain."""
     renamed = {verb.node: verb.by for verb in verbs if verb.by}
     return _decide(cluster, config, wishes_of(verbs, cluster), renamed, [v.entry for v in verbs])
 
 
 def restore(cluster: ClusterState, config: Config, undone: dict[str, Wish]) -> Decision:
-    """What it comes to when these wishes are as they were."""
+    """Plan a return to these earlier membership wishes."""
     return _decide(cluster, config, undone, {}, [])
 
 
@@ -112,7 +112,7 @@ def _decide(
 ) -> Decision:
     members = members_with(cluster, changed)
     if not members:
-        raise Refusal("nobody would be left in the ring: the last member cannot go")
+        raise Refusal("cannot remove the last member of the ring")
     now, old = present(cluster), wanted(cluster)
     if not changed and planner.plan(old, members, config.n) == old:
         owners = old
@@ -140,7 +140,7 @@ def _digest(what: Any, size: int = 8) -> str:
 
 
 def next_number(cluster: ClusterState, decision: Decision) -> int:
-    """The number of a task that carries this out: above all that are known."""
+    """Return a task number for this decision that is higher than all known ones."""
     rounds = [goal.ver >> BALLOT_BITS for goal in cluster.goals]
     rounds += [number >> BALLOT_BITS for number in cluster.tasks]
     what = _digest([decision.id, sorted(decision.goals.items())], BALLOT_BITS // 8)
@@ -148,12 +148,12 @@ def next_number(cluster: ClusterState, decision: Decision) -> int:
 
 
 def task_id(number: int) -> str:
-    """A task's number as people see it."""
+    """Format a task number for display."""
     return f"c{number >> BALLOT_BITS}-{number & (1 << BALLOT_BITS) - 1:04x}"
 
 
 def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str, str]:
-    """An entry that says for whom a task was planned: for which wishes, and of what shape."""
+    """Return a task entry that identifies the membership for which it was planned."""
     weights = [[name, weight] for name, (_, weight) in sorted(members.items())]
     return FOR, _digest(weights), _digest([n, sorted(members.items())])
 
@@ -162,20 +162,20 @@ def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str,
 
 
 def fits(cluster: ClusterState, config: Config) -> bool:
-    """Whether what is wanted is what a planner would leave alone."""
+    """Return whether the planner would leave the wanted table unchanged."""
     members = cluster.planned()
     old = wanted(cluster)
     return bool(members) and planner.plan(old, members, config.n) == old
 
 
 def met(cluster: ClusterState, config: Config) -> Decision | None:
-    """What is to be done about changes that were decided at once on two sides; None for nothing.
+    """Reconcile concurrently committed changes. Return None if nothing needs to be done.
 
-    Each side wrote goals for the members that it knew of. Arc by arc the later ones hold, and
-    together they may name somebody who is to go, or leave some node with twice its share.
+    Each side wrote goals for the members that it knew. The later goal wins per partition, so the
+    merged table may include a departing node or give a node twice its share.
 
-    Only people change the ring: a node that was started with another zone makes what is wanted
-    unfit, too, but the next change that somebody plans will say so.
+    Only operators change the ring. Restarting a node in another zone also makes the table unfit,
+    but that is left to the next planned change.
     """
     members = cluster.planned()
     if not members or not cluster.tasks or fits(cluster, config):
@@ -189,7 +189,7 @@ def met(cluster: ClusterState, config: Config) -> Decision | None:
 
 
 def siblings(cluster: ClusterState) -> list[int]:
-    """Tasks that were decided in one round with another, none having known of the other."""
+    """Return the tasks that were committed concurrently, in the same round."""
     rounds = [number >> BALLOT_BITS for number in cluster.tasks]
     return [n for n in sorted(cluster.tasks) if rounds.count(n >> BALLOT_BITS) > 1]
 
@@ -198,7 +198,7 @@ def siblings(cluster: ClusterState) -> list[int]:
 
 
 class Standing(NamedTuple):
-    """What is left of a task: its arcs, those of them that are not there yet, and what it is."""
+    """A task's progress: its partitions, the unfinished ones, and its state."""
 
     arcs: list[int]
     open: list[int]
@@ -228,13 +228,13 @@ def standings(cluster: ClusterState) -> dict[int, Standing]:
 
 
 def arrived(cluster: ClusterState, arc: int) -> bool:
-    """Whether an arc is at rest with the owners that it shall have."""
+    """Return whether a partition is stable on its target owners."""
     register, goal = cluster.table.registers[arc], cluster.goals[arc]
     return not register.next and (not goal.ver or {*register.cur} == {*goal.owners})
 
 
 def leavers(cluster: ClusterState, number: int) -> list[str]:
-    """Those whom a task asked to leave, and who have not yet."""
+    """Return the nodes that a task asked to leave and that have not left yet."""
     nodes = [entry[1] for entry in cluster.tasks[number].verbs if entry[0] in ("leave", "replace")]
     return [name for name in nodes if cluster.status(name) == LEAVING]
 
@@ -250,13 +250,13 @@ def _heirs(cluster: ClusterState) -> dict[int, int]:
 
 
 def over_entries(numbers: Iterable[int]) -> list[tuple[str, ...]]:
-    """Entries of a task that name those which it takes over."""
+    """Return the task entries that name the tasks it supersedes."""
     ids = [task_id(number) for number in numbers]
     return [(OVER, *ids[at : at + 6]) for at in range(0, len(ids), 6)]
 
 
 def taken_over(cluster: ClusterState, goals: Mapping[int, Owners]) -> list[int]:
-    """Running tasks of which nothing unfinished is left once these goals are written."""
+    """Return the running tasks whose remaining work these goals supersede."""
     return [
         number
         for number, standing in standings(cluster).items()

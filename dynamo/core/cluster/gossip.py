@@ -1,34 +1,35 @@
-"""Gossip: nodes compare what they know of the ring, two at a time, and tell one another the rest.
+"""Gossip: pairs of nodes compare their cluster state and exchange the differences.
 
-    a -> b  GOSSIP   promise, hash of everything      one peer each round; equal hashes: b says so
-    b -> a  BUCKETS  the hash of each bucket
-    a -> b  ITEMS    whole buckets that differ, and a's hashes of these
-    b -> a  ITEMS    what a lacks of them
+    a -> b  GOSSIP   ring settings, state hash        one peer per round; b confirms a match
+    b -> a  BUCKETS  the hash of each bucket of items
+    a -> b  ITEMS    whole buckets that differ, with a's hashes of them
+    b -> a  ITEMS    the items of those buckets that a lacks
 
-A message holds as many differing buckets as fit into MESSAGE_BYTES, and one at least. While buckets
-are left over and something was learnt, the two go on at once. Which bucket comes first is drawn,
-so that one that cannot be agreed upon does not keep all others waiting.
+A message holds as many differing buckets as fit in MESSAGE_BYTES, and at least one. The exchange
+continues immediately while buckets remain and it makes progress. The first bucket is chosen at
+random, so one that never converges cannot block the others.
 
-News, whatever changed here, go to a few peers at once, and from each on to a few others: a change
-is everywhere in the time of some hops. What that misses, rounds find.
+Local changes are also pushed immediately to a few peers, which forward them to a few more. A change
+thus spreads in a few hops, and the periodic rounds catch what the pushes miss.
 
-A node that nobody has told of the ring yet asks everybody it knows at once, by BUCKETS, and so
-knows after one round trip. So does each node when it starts: the others know of its latest life.
+A node without cluster state sends BUCKETS to every known peer and has the state after one round
+trip. Every node also does this at startup, to learn the latest boot that its peers have seen of it.
 
-Whom to trust: frames carry the tag of the cluster, every message here the promise of the ring (n,
-r, w, partitions), and items are checked one by one (G3). What a node says that is gone for good is
-not listened to but for its address, so that it can be told.
+Validation: frames carry the cluster tag, every gossip message carries the ring settings (the
+`promise`: n, r, w, partitions), and items are checked individually (G3). From a node that has left
+or was removed, only the address is accepted, so that it can be notified.
 
 Steps of ITEMS
-    NEWS   unasked, or not to be gone on with
-    PART   of what differs; whoever learns from it asks for more
-    LAST   all that differs: the receiver now knows what the sender knew
+    NEWS   unsolicited, or not to be continued
+    PART   some of the differences; a receiver that learns something requests more
+    LAST   all differences: the receiver now has everything that the sender had
 
-Each message names the life of its sender, a random number, and ITEMS the life of the receiver that
-it answers. (An answer that was under way while its receiver lost its disk would make a node that
-knows nothing believe that it had been told.) Last comes the level of its sender (see `releases`).
+Each message carries a random id of the sender's run (`life`), and ITEMS also carries that of the
+receiver. Otherwise, a response that was in flight while its receiver lost its disk could convince
+the empty node that it was up to date. The last field is the sender's feature level (see
+`releases`).
 
-Cost: a round in which nothing differs is two messages, about 60 bytes each with their frames.
+Cost: a round without differences takes two messages of about 60 bytes each, including framing.
 
 Source: Demers et al. 1987 (anti-entropy and rumours).
 """
@@ -81,7 +82,7 @@ class _Met:
 
 
 class Gossip:
-    """Spreads what the cluster state learns, and lets it learn what others know."""
+    """Exchanges the cluster state with peers."""
 
     __slots__ = (
         "_cluster",
@@ -145,7 +146,7 @@ class Gossip:
     # --- schedule ---------------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Say what is due: first questions, a round, news."""
+        """Send the startup queries, periodic round and pushes that are due."""
         self.now_ms = now_ms
         if now_ms >= self._due_ms:
             self.rounds += 1
@@ -167,7 +168,7 @@ class Gossip:
         return self._due_ms
 
     def hurry(self, names: list[str]) -> None:
-        """Compare with these soon: they were away, or know of something unknown here."""
+        """Gossip with these peers soon, because they were down or have newer state."""
         for name in names:
             if len(self._hurried) < HURRIED_MAX:
                 self._hurried[name] = None
@@ -229,7 +230,7 @@ class Gossip:
         self._send(receiver, m.Gossip(self._promise, self._life, self._cluster.hash, LEVEL))
 
     def introduce(self) -> None:
-        """Tell everybody where this node is, now: they may believe another address."""
+        """Announce this node's address to all peers, which may have an outdated one."""
         for receiver in self._known_peers():
             self._introduce(receiver)
 
@@ -311,7 +312,7 @@ class Gossip:
     def on_items(self, sender: str, message: m.Items, born_ms: int) -> None:
         items = message.items
         if len(items) > ITEMS_MAX or not all(_is_pair(entry) for entry in items):
-            raise Malformed("items of the ring that are no list of keys and items")
+            raise Malformed("cluster state must be a list of keys and items")
         wanted = self._hashes(message.buckets)
         if not self._listens_to(sender, message.promise, message.life, message.level, items):
             if wanted and message.promise == self._promise and self._cluster.gone(sender):
@@ -353,9 +354,9 @@ class Gossip:
         known = self._cluster.has_bucket
         for entry in buckets:
             if not _is_pair(entry) or type(entry[0]) is not int or type(entry[1]) is not int:
-                raise Malformed("hashes that are no list of buckets and hashes")
+                raise Malformed("hashes must be a list of buckets and hashes")
             if not known(entry[0]):
-                raise Malformed("a bucket that this ring has not")
+                raise Malformed("gossip bucket is out of range for this ring")
         return dict(buckets)
 
     # --- whom to listen to ------------------------------------------------------------------------
@@ -438,7 +439,7 @@ class Gossip:
                 return
 
     def tell(self, sender: str) -> None:
-        """Tell a node that it is gone for good: at first contact, then once a round."""
+        """Notify a node that it is out of the ring: at first contact, then once per round."""
         met = self._meet(sender)
         if met.told_ms < 0 or self.now_ms - met.told_ms >= self._config.gossip_ms:
             met.told_ms = self.now_ms
@@ -450,7 +451,7 @@ class Gossip:
             self._send_hashes(sender)
 
     def stranger(self, sender: str) -> None:
-        """A request of a node that does not belong to the ring, as far as is known here."""
+        """Handle a request from a node that is not a known member."""
         if self._cluster.gone(sender):
             self.tell(sender)
         else:  # it may have joined, and the news not be here yet
@@ -475,7 +476,7 @@ class Gossip:
         self._outbox.append((receiver, message))
 
     def report(self) -> dict[str, Any]:
-        """What people see of it: with whom this node agrees, and since when it heard of them."""
+        """Report which peers agree with this node and when they were last heard from."""
         stats = self.stats
         met = [(name, self._met[name]) for name in sorted(self._known_peers()) if name in self._met]
         return {

@@ -1,18 +1,19 @@
-"""Items of the ring: their fields, what is allowed in them, and which of two is the later one.
+"""Cluster state items: their fields, validation and merge order.
 
-    n/NAME   Record    who it is and where; written by the node itself     higher incarnation
-    w/NAME   Wish      whether it belongs to the ring; written by people   out of the ring, ver
-    s/NAME   Staged    what people intend with it, until they commit       ver
-    l/NAME   Life      its latest life, see `rollback`; written by itself     number
-    t/NUMBER Task      a committed change                                  state
-    r/ARC    Register  the owners of an arc now                            (ver, phase, tie)
-    g/ARC    Goal      the owners it shall have                            (ver, tie)
-    c/ARC    Mark      the latest collection of deleted rows               number
-    k/NAME   Key       who may speak to nodes, and what they may ask       ver, revoked
-    p/HEX    Properties  what all keys of a bucket have in common          ver
+    key      type        content                                        ordered by
+    n/NAME   Record      identity and address; written by the node      incarnation
+    w/NAME   Wish        membership status; written by operators        out of the ring, ver
+    s/NAME   Staged      an uncommitted change to the node              ver
+    l/NAME   Life        latest boot (`rollback`); written by the node  number
+    t/NUMBER Task        a committed change                             state
+    r/ARC    Register    the current owners of a partition              (ver, phase, tie)
+    g/ARC    Goal        the target owners of a partition               (ver, tie)
+    c/ARC    Mark        the latest tombstone collection                number
+    k/NAME   Key         an access key and its grants                   ver, revoked
+    p/HEX    Properties  bucket properties                              ver
 
-The name of a bucket may be any bytes, so its item has them in hex. (What `paxos` writes down
-beside the items begins with b/.)
+Bucket names are arbitrary bytes, so they are hex-encoded. `paxos` stores its state next to the
+items, under the prefix b/.
 
 See `cluster_state` for how they merge.
 """
@@ -72,7 +73,7 @@ SIBLINGS, NEWEST = range(2)  # Properties.conflicts
 
 
 class Record(NamedTuple):
-    """Who and where a node is, in its own words."""
+    """A node's identity and address, as published by the node."""
 
     incarnation: int
     host: str
@@ -82,7 +83,7 @@ class Record(NamedTuple):
 
 
 class Wish(NamedTuple):
-    """What people want of a node: in the ring or not, with which weight."""
+    """The membership status and weight that operators have set for a node."""
 
     ver: int
     status: int
@@ -91,7 +92,7 @@ class Wish(NamedTuple):
 
 
 class Staged(NamedTuple):
-    """A change that waits for its commit; verb "" for one that was taken back."""
+    """An uncommitted change. The verb is "" if it was cleared."""
 
     ver: int
     verb: str
@@ -99,14 +100,14 @@ class Staged(NamedTuple):
 
 
 class Life(NamedTuple):
-    """One life of a node: how far it has counted, and what tells it from others that did."""
+    """One run of a node: its counter, and an id that separates runs with equal counters."""
 
     number: int
     ident: int
 
 
 class Mark(NamedTuple):
-    """Up to which sweep deleted rows of an arc are gone, see `marks`."""
+    """The latest sweep that purged a partition's tombstones; see `marks`."""
 
     number: int
 
@@ -121,7 +122,7 @@ class Task(NamedTuple):
 
 
 class Goal(NamedTuple):
-    """The owners an arc shall have; `ver` is the number of the task that wants it."""
+    """The target owners of a partition. `ver` is the number of the task that set them."""
 
     ver: int
     tie: int
@@ -129,10 +130,10 @@ class Goal(NamedTuple):
 
 
 class Key(NamedTuple):
-    """Who holds which key, and what for: a node, or a client of the ring.
+    """The access key of a node or client.
 
-    `publics`: the newest one first; a second one while it is replaced, none once it is revoked.
-    `allow`: (role, bucket, beginning of the key); "" for all of them.
+    `publics` lists public keys, newest first: two during rotation and none after revocation.
+    `allow` lists (role, bucket, key prefix) grants, in which "" matches everything.
     """
 
     ver: int
@@ -141,7 +142,7 @@ class Key(NamedTuple):
 
 
 class Properties(NamedTuple):
-    """How requests for a bucket are served where they do not say; 0 is the default of each."""
+    """The properties of a bucket. In each field, 0 selects the default."""
 
     ver: int = 0
     conflicts: int = SIBLINGS  # or NEWEST, see `newest`
@@ -174,10 +175,10 @@ class Kind(NamedTuple):
     of_arc: bool = False
 
     def parse(self, item: Iterable[Any]) -> Any:
-        """The item; what a newer version has added at its end is cut, as in messages.
+        """Parse an item, ignoring trailing fields added by newer versions.
 
-        So the default of a field that is added must be its least value: of two items that are alike
-        but for that field, the one that a newer node wrote is the later one.
+        The default of a new field must be its lowest value, so that the newer node's item wins when
+        two items differ only in that field.
         """
         return self.read(tuple(item)[: len(self.made._fields)])
 
@@ -227,7 +228,7 @@ def _life(item: Item) -> Life:
 
 
 def joined(held: Life, new: Life) -> Life:
-    """What is known after both were heard: the later life, and of one number that there are two."""
+    """Merge two boot records: the later wins, and distinct runs with one number are flagged."""
     if held.number == new.number and held.ident != new.ident:
         return Life(held.number, CONTESTED)
     return max(held, new)
@@ -246,7 +247,7 @@ def _task(item: Item) -> Task:
 
 
 def read_register(item: Iterable[Any]) -> Register:
-    """A register from outside. Raises ValueError or TypeError for anything that is none."""
+    """Parse an untrusted register. Raises ValueError or TypeError if it is invalid."""
     ver, phase, tie, cur, coming = item
     register = Register(
         _int(ver, 1), _int(phase, ring.STABLE, ring.DONE), _int(tie, 0, 1 << 63), _names(cur),
@@ -254,13 +255,13 @@ def read_register(item: Iterable[Any]) -> Register:
     )  # fmt: skip
     moving = register.phase in (ring.COPYING, ring.SWITCHED)
     if not register.cur or moving != bool(register.next):
-        raise ValueError("no owners, or owners to be without a move")
+        raise ValueError("register has no owners, or has next owners without a transfer")
     if register.tie != tie_of(register.cur, register.next):
-        raise ValueError("a tie that is not of these owners")
+        raise ValueError("tie-breaker does not match the owners")
     # A version is a ballot of these lists alone; of phase DONE the lists are no longer known.
     ballot = register.ver ^ register.tie
     if register.round and register.phase != ring.DONE and ballot & (1 << ring.BALLOT_BITS) - 1:
-        raise ValueError("a version that is not of these owners")
+        raise ValueError("version does not match the owners")
     return register
 
 
@@ -268,7 +269,7 @@ def _goal(item: Item) -> Goal:
     ver, tie, owners = item
     goal = Goal(_int(ver, 1), _int(tie, 0, 1 << 63), _names(owners))
     if not goal.owners or goal.tie != tie_of(goal.owners, ()):
-        raise ValueError("no owners, or a tie that is not theirs")
+        raise ValueError("goal has no owners, or its tie-breaker does not match them")
     return goal
 
 

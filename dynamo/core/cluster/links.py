@@ -1,22 +1,19 @@
-"""How well probes get there and back: of each peer the latest ones, and how late this node is.
+"""Link quality: probe latency and loss for each peer, and this node's event loop lag.
 
-`failure_detector` tells who is silent. This tells what is ill and answers all the same: a machine
-that stands still again and again, a network that loses frames or has become slow. Nobody acts on it
-but people (see `cli/watch/linkchecks`), so it is a record and no opinion.
+`failure_detector` finds silent peers. These statistics reveal degraded ones that still respond,
+such as a machine that stalls repeatedly or a slow or lossy network. They are only reported to
+operators (see `cli/watch/linkchecks`) and do not affect routing.
 
-    round trip   of the latest `ANSWERS` answers the median and the quickest, and the quickest since
-                 the peer is known. A node that is busy, or stopped in turns, is quick at times; a
-                 way that is long is not, and one that was always long is a distance
-    lost         of the latest `PROBES` those without an answer before the next one left, and those
-                 answered `RESENT_MS` later than usual: TCP sends again what was lost, and Linux
-                 waits at least so long with it. Several in a row count once: that is an outage,
-                 such as a restart, and it has a name of its own
-    unanswered   how many in a row, up to now
-    late         how long after its time this node came to what was due, one time in four at least:
-                 it was stopped, had no processor, or a step took so long
+    round trip   the median and minimum of the last `ANSWERS` responses, and the all-time minimum. A
+                 busy or throttled node is sometimes fast and a slow link never is. A link that has
+                 always been slow indicates distance.
+    lost         how many of the last `PROBES` probes had no response before the next was sent, or
+                 took `RESENT_MS` longer than usual (Linux's minimum TCP retransmission delay).
+                 Consecutive losses count once, because they indicate an outage such as a restart.
+    unanswered   the current number of consecutive probes without a response
+    late         event loop lag, 75th percentile; caused by pauses, CPU starvation or long steps
 
-Where probes leave more often than each `PACE_MS`, some are passed over: a busy moment of a second
-or two must not fill the record.
+At most one probe per `PACE_MS` is sampled, so a busy second or two cannot fill the history.
 """
 
 from __future__ import annotations
@@ -53,7 +50,7 @@ class _Link:
 
 
 class Links:
-    """The records of one node."""
+    """The link statistics of one node."""
 
     __slots__ = ("_links", "_wakes")
 
@@ -62,11 +59,11 @@ class Links:
         self._wakes: deque[int] = deque(maxlen=WAKES)
 
     def keep(self, names: Container[str]) -> None:
-        """Forget all others."""
+        """Drop the statistics of all peers except these."""
         self._links = {name: link for name, link in self._links.items() if name in names}
 
     def sent(self, name: str, seq: int, now_ms: int) -> None:
-        """A probe leaves."""
+        """Record that a probe was sent."""
         link = self._links.get(name)
         if link is None:
             link = self._links[name] = _Link()
@@ -78,7 +75,7 @@ class Links:
         link.seq, link.sent_ms = seq, now_ms
 
     def answered(self, name: str, seq: int, now_ms: int) -> None:
-        """Its answer is here; those to earlier probes, and to probes for others, count nothing."""
+        """Record a response. Responses to earlier or indirect probes are ignored."""
         link = self._links.get(name)
         if link is None or link.seq != seq:
             return
@@ -89,18 +86,19 @@ class Links:
         link.best_ms = took_ms if link.best_ms < 0 else min(link.best_ms, took_ms)
 
     def woke(self, late_ms: int) -> None:
-        """Something was due `late_ms` ago."""
+        """Record that a timer fired `late_ms` late."""
         self._wakes.append(late_ms)
 
     def paused(self) -> None:
-        """This node was stopped for long: what was under way tells nothing of its peers."""
+        """Discard in-flight probes after this node was paused."""
         for link in self._links.values():
             link.seq = -1
 
     def told(self) -> dict[str, list[int]]:
-        """name -> usual round trip in ms, the quickest ever (-1 before the first answer), how many
-        probes are remembered, how many of them were lost, how many are unanswered by now, and the
-        quickest of the latest round trips."""
+        """Return for each peer: the median round trip in ms, the all-time minimum (-1 before the
+        first response), the numbers of sampled, lost and currently unanswered probes, and the
+        recent minimum.
+        """
         return {
             name: [
                 median(link.answers),
@@ -114,10 +112,10 @@ class Links:
         }
 
     def late_ms(self) -> int:
-        """Whoever is stopped in turns may be in time for what repeats in the same rhythm."""
+        """Return the 75th percentile of lag, since a throttled node can often be on time."""
         return sorted(self._wakes)[3 * len(self._wakes) // 4] if self._wakes else 0
 
 
 def median(of: deque[int]) -> int:
-    """The lower one of two; -1 of nothing."""
+    """Return the lower median, or -1 if there are no values."""
     return sorted(of)[(len(of) - 1) // 2] if of else -1

@@ -1,22 +1,22 @@
-"""Which nodes own which arc: a pure plan from the table that was and the members there are.
+"""Replica placement: computes a new ownership table from the previous one and the members.
 
     plan([()] * 64, {"n1": ("", 1), "n2": ("", 1), "n3": ("", 1), "n4": ("", 1)}, n=3)
 
-Placement is a stored table, not a function of the member set. Functions of the set alone (tokens,
-rendezvous hashing, bounded loads) were measured: they either leave some node with 1.3 times its
-share, or move 1.3 to 2.5 times as many replicas as needed on a join. A plan that knows the table
-it starts from gives every node its share to within one replica and moves what it must.
+Placement is a stored table, not a function of the member set. In measurements, such functions
+(tokens, rendezvous hashing, bounded loads) either gave some node 1.3 times its share or moved 1.3
+to 2.5 times as many replicas as necessary on a join. Starting from the previous table gives every
+node its share to within one replica and moves only what is needed.
 
-    1  shares   exact rationals: replicas per node by weight, within what zones and N allow
-    2  keep     drop owners that left, doubles, and those past the zone cap or the list length
-    3  fill     holes go to the node furthest below its share whose zone has room
-    4  level    shift replicas along shortest paths until every load is its share, rounded
-    5  order    survivors keep their position, newcomers take the gaps
+    1  shares   compute exact replicas per node by weight, within the limits of zones and N
+    2  keep     drop departed and duplicate owners, and those over the zone cap or list length
+    3  fill     give each vacancy to the node furthest below its share whose zone has room
+    4  level    shift replicas along shortest paths until every load equals its rounded share
+    5  order    remaining owners keep their positions, and new owners fill the gaps
 
-Step 4 is an augmenting path in the flow network node - (arc, zone) - arc. There is always one,
-because giving every arc the same fraction of every node is a legal flow of exactly these shares;
-and a shortest one stays legal while it is applied, since two of its edges that got in each
-other's way at one arc would be joined by a shorter edge.
+Step 4 finds an augmenting path in the flow network node - (partition, zone) - partition. One always
+exists, because giving every partition the same fraction of every node is a valid flow with exactly
+these shares. A shortest path stays valid while it is applied, since two of its edges that
+conflicted at a partition would be joined by a shorter edge.
 
 Invariants, held for any table and members, and tested on random histories of changes
   P1  Lists hold min(n, members) distinct members, and of one zone at most its cap.
@@ -24,9 +24,9 @@ Invariants, held for any table and members, and tested on random histories of ch
   P3  Same arguments, in whatever order of members: same plan. Nothing depends on hash() or sets.
   P4  A plan of a planned table changes nothing.
 
-Ties go to whichever node shares least with the other owners, then by a hash of (node, its load),
-never by name. Broken by name, loads are perfect, but few distinct owner lists come of it: each node
-has few peers to rebuild from, and a leave moves more than the leaver's load.
+Ties go to the node that shares the fewest partitions with the other owners, then by a hash of
+(node, load). Breaking ties by name balances load but yields few distinct owner lists: each node has
+few peers to rebuild from, and a leave moves more than the leaving node's load.
 
 Sources: Dynamo §6.2, strategy 3; Oulamara and Auvolat 2022 (Garage), placement as a flow.
 """

@@ -1,17 +1,16 @@
-"""Which release each node of the ring runs, and what the ring cannot do before all run a later one.
+"""Rolling upgrades: tracks each node's release and disables features that some member lacks.
 
-A node passes over what it does not know of. Where that would harm a value, those who do know refuse
-it, as long as a member is behind:
+A node ignores fields that it does not know. Where that would corrupt a value, upgraded nodes reject
+the feature until every member supports it. For example:
 
-    n1 (new)   a counter that shall end at noon: 3           ends at noon
-    n2 (old)   adds 1, and knows of no end of counters       3 + 1, for ever
-    n3 (new)   adds 1 at the same time                       3 + 1, ends at noon
-    at noon    half of the changes end, and the counter falls to 4
+    n1 (new)   creates a counter that expires at noon        3, expires at noon
+    n2 (old)   adds 1, unaware of counter expiry             3 + 1, never expires
+    n3 (new)   adds 1 concurrently                           3 + 1, expires at noon
+    at noon    only some updates expire, and the counter drops to 4
 
-So every message of gossip ends with the LEVEL of its sender; nodes of the first release say none,
-which means 0. Whoever hears one writes it down: after a restart a node still knows whom it has met.
-Who was never met counts as no older than this node: a store that can always be written to must not
-wait for a node that is down.
+Every gossip message therefore ends with the sender's feature LEVEL. The first release sends none,
+which means 0. Levels are persisted across restarts. A node that has never been seen is assumed to
+be as new as this one, so that writes do not wait for a node that is down.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _decode = msgspec.msgpack.Decoder(dict[str, int]).decode
 
 
 class Releases:
-    """What is known of the others, also after a restart."""
+    """The persisted feature levels of the other nodes."""
 
     __slots__ = ("_cluster", "_levels", "_store")
 
@@ -49,7 +48,7 @@ class Releases:
         self._levels = _decode(self._store.get(META, _KEY) or b"\x80")
 
     def heard(self, name: str, level: int) -> None:
-        """A node has said which level it has."""
+        """Record the level that a node reported."""
         level = min(max(level, 0), _LEVEL_MAX)
         records = self._cluster.records
         if self._levels.get(name) != level and name in records:  # strangers may be any number
@@ -58,11 +57,11 @@ class Releases:
             self._store.put(META, _KEY, _encode(self._levels))
 
     def level(self, name: str) -> int:
-        """That of a node when it was last heard; this one's own if it never was."""
+        """Return a node's last reported level, or this node's level if it never reported one."""
         return self._levels.get(name, LEVEL)
 
     def behind(self, level: int) -> list[str]:
-        """Members of the ring that do not know what came with `level`."""
+        """Return the members that do not support `level`."""
         known, cluster = self._levels, self._cluster
         return sorted(
             [x for x in cluster.inside if known.get(x, LEVEL) < level and x != cluster.name]
@@ -82,10 +81,10 @@ class Releases:
         )
 
     def forbid_end(self, put: m.Put) -> str:
-        """Why a PUT that names a time to live may not do so yet, or "".
+        """Return why a PUT may not set a ttl yet, or "" if it may.
 
-        A further attempt may: that "nothing was done" need not be true of the first one.
+        Retries are not rejected, because the first attempt may have been applied.
         """
         if put.attempt or not (put.flags & UPDATE or put.value[:1] == CONVERGENT):
             return ""
-        return self.lack(ENDING, "a ttl for a counter, a set or the like")
+        return self.lack(ENDING, "a ttl for a counter, set or other CRDT")

@@ -1,32 +1,32 @@
-"""Keys to arcs, arcs to owners: the ring as one table.
+"""Consistent hashing: maps keys to partitions (`arc` in the code) and partitions to replicas.
 
     hash128(full key)   bits 0..15 of the digest | 12 bits | rest
                         top log2(Q) name the arc | leaf    |
 
-The ring is Q equal arcs (Dynamo §6.2, strategy 3). Each arc has a register
-`(ver, phase, tie, cur, next)`: its owners now, and its owners to be. Registers merge by maximum
-of `(ver, phase, tie)`, arc by arc, so merge order never matters.
+The ring has Q equal partitions (Dynamo §6.2, strategy 3). Each has an ownership register `(ver,
+phase, tie, cur, next)` with its current and next owners. Registers merge per partition by the
+maximum of `(ver, phase, tie)`, so merge order does not matter.
 
-    phase        reads ask   writes need W of      what goes on (see `moves`)
+    phase        reads use   writes need W of      state (see `moves`)
     0 STABLE     cur         cur
-    1 COPYING    cur         cur and of next       the gaining node copies
-    2 SWITCHED   next        cur and of next       the copy is whole
-    3 DONE       cur         cur                   cur is what next was, the losers may drop
+    1 COPYING    cur         cur and of next       the new owner is copying the data
+    2 SWITCHED   next        cur and of next       the copy is complete
+    3 DONE       cur         cur                   next has become cur; old owners may drop data
 
-A version is a ballot: a round above BALLOT_BITS bits of the hash of the lists it proposes. So two
-proposals of one round never share a version, and equal proposals are one.
+A version is a ballot: a round followed by BALLOT_BITS bits of the hash of the proposed lists.
+Different proposals in a round thus have different versions, and equal proposals share one.
 
-Every request between nodes carries `(ver, phase)`. Only under equal ones is it served: whoever is
-behind is taught the other's register first.
+Every request between nodes carries `(ver, phase)` and is served only if both nodes agree on it.
+Otherwise, the outdated node first receives the newer register.
 
-A storage key is `arc u16 | leaf u16 | full key`, so that an arc, and a leaf of it, is one range
-of the store. The leaf bits lie below all arc bits whatever Q is.
+A storage key is `arc u16 | leaf u16 | full key`, so each partition and each Merkle leaf is a
+contiguous range of the store. The leaf bits are below the partition bits for every Q.
 
 Invariants
-  R1  The first table is a function of the founding members, n and Q alone: every founder computes
-      the same one. Later ones are stored, never derived again.
-  R2  The owners of an arc are distinct.
-  R3  A register never falls: (ver, phase, tie) only rises.
+  R1  The first table depends only on the initial members, n and Q, so every initial member computes
+      the same one. Later tables are stored and never recomputed.
+  R2  The owners of a partition are distinct.
+  R3  A register's (ver, phase, tie) never decreases.
 
 Sources: DeCandia et al. 2007, §4.2-4.3, §6.2.
 """
@@ -64,7 +64,7 @@ BALLOT_BITS = 16
 
 
 class Register(NamedTuple):
-    """The owners of one arc, now (`cur`) and to be (`next`, empty while the arc is stable)."""
+    """A partition's current (`cur`) and future (`next`, empty when stable) owners."""
 
     ver: int
     phase: int
@@ -74,12 +74,12 @@ class Register(NamedTuple):
 
     @property
     def readers(self) -> tuple[str, ...]:
-        """Whom reads ask, first choice first."""
+        """The replicas that serve reads, in order of preference."""
         return self.next if self.phase == SWITCHED else self.cur
 
     @property
     def write_sets(self) -> tuple[tuple[str, ...], ...]:
-        """The owner lists of each of which a write needs W."""
+        """The owner lists in each of which a write needs W acknowledgements."""
         return (self.cur, self.next) if self.next else (self.cur,)
 
     @property
@@ -88,7 +88,7 @@ class Register(NamedTuple):
 
     @property
     def fields(self) -> tuple[int, int, int, list[str], list[str]]:
-        """As messages carry it."""
+        """Return the register in wire format."""
         return *self[:3], list(self.cur), list(self.next)
 
 
@@ -103,7 +103,7 @@ def advanced(register: Register) -> Register:
     """The same version one phase on: COPYING to SWITCHED to DONE."""
     if register.phase == COPYING:
         return register._replace(phase=SWITCHED)
-    assert register.phase == SWITCHED, "only a move advances"
+    assert register.phase == SWITCHED, "only the register of a moving partition can advance"
     tie = planner.tie_of(register.next, ())
     return Register(register.ver, DONE, tie, register.next, ())
 
@@ -117,7 +117,7 @@ def split_key(full: bytes) -> tuple[bytes, bytes]:
     """The (bucket, key) of a full key. Raises ValueError if it is not one."""
     end = 1 + full[0] if full else 0
     if not 1 < end < len(full) or end > 1 + BUCKET_BYTES_MAX:
-        raise ValueError("not a full key: a bucket and a key of at least one byte each")
+        raise ValueError("not a full key: the bucket and the key must each have at least one byte")
     return full[1:end], full[end:]
 
 
@@ -154,10 +154,10 @@ def _first_registers(
 
 
 class Table:
-    """All registers of a ring, and the lookups that requests need. Cost of a lookup: one index.
+    """The ownership table: all registers, with constant-time lookups for requests.
 
-    `members` are the nodes that belong to the ring now; what a register names besides, such as a
-    node that was removed and not yet replaced, is no member and nobody's fallback.
+    `members` are the current members. Any other node named in a register, such as one that was
+    removed but not yet replaced, is never used as a fallback node.
     """
 
     __slots__ = (
@@ -183,7 +183,7 @@ class Table:
         registers: Sequence[Register] | None = None,
     ) -> None:
         """`registers` as they were stored; without, those of a ring founded by `members`."""
-        assert len({m.name for m in members}) == len(members), "member names are unique"
+        assert len({m.name for m in members}) == len(members), "member names must be unique"
         self.replicas = n  # as configured; `n` is what the members make of it
         self.partitions = partitions
         self.changes = 0  # grows with whatever changes here: a cheap way to notice
@@ -194,7 +194,7 @@ class Table:
             shape = tuple((m.name, m.zone, m.weight) for m in self.members.values())
             registers = _first_registers(shape, n, partitions)
         self.registers = list(registers)
-        assert len(self.registers) == partitions, "a register per arc"
+        assert len(self.registers) == partitions, "each partition must have one register"
         self._readers = [register.readers for register in self.registers]
         self._writers = [_union(register) for register in self.registers]
         # A number for people and clients: how many steps the ring has made. It grows whenever a
@@ -202,7 +202,7 @@ class Table:
         self.version = 1 + sum(_steps(register) for register in self.registers)
 
     def set_members(self, members: Sequence[Member]) -> None:
-        """Who belongs to the ring, from now on."""
+        """Replace the set of members."""
         self.members = {m.name: m for m in sorted(members)}
         self.names = tuple(self.members)
         self.n = min(self.replicas, max(1, len(members)))
@@ -210,22 +210,22 @@ class Table:
         self.changes += 1
 
     def owners(self, arc: int) -> tuple[str, ...]:
-        """The preference list of the arc: whom reads ask, first choice first, dead or alive."""
+        """Return the partition's preference list for reads, regardless of liveness."""
         return self._readers[arc]
 
     def writers(self, arc: int) -> tuple[str, ...]:
-        """Everybody a write is for: the owners now and, while the arc moves, the ones to be."""
+        """Return the targets of a write: the current owners and, during a move, the next ones."""
         return self._writers[arc]
 
     def write_sets(self, arc: int) -> tuple[tuple[str, ...], ...]:
-        """The owner lists of each of which a write needs W."""
+        """The owner lists in each of which a write needs W acknowledgements."""
         return self.registers[arc].write_sets
 
     def others(self, arc: int, me: str) -> list[str]:
-        """The other owners of an arc, in the order of names after `me`, around; not to be changed.
+        """Return the other owners in cyclic name order after `me`. Do not modify the result.
 
-        Not in the order of the list: a node that asks the same neighbour for most of its arcs
-        sends one frame where it would send several, and every node is somebody's neighbour.
+        With this order, a node uses the same neighbour for most partitions, which batches requests
+        into fewer frames while still spreading the load over all nodes.
         """
         register = self.registers[arc]
         known = self._others.get(arc)
@@ -237,9 +237,9 @@ class Table:
         return names
 
     def adopt(self, arc: int, register: Register) -> bool:
-        """Take a register if it is above the one held (R3); say whether it was.
+        """Adopt a register if it is newer (R3), and return whether it was.
 
-        Only `ClusterState` calls this: it also writes the register down.
+        Only `ClusterState` calls this, because it also persists the register.
         """
         held = self.registers[arc]
         if register[:3] <= held[:3]:
@@ -253,11 +253,10 @@ class Table:
         return True
 
     def fallbacks(self, arc: int, usable: Callable[[str], bool]) -> list[str]:
-        """Members beyond the owners that `usable` accepts, nearest clockwise first.
+        """Return the non-owners that `usable` accepts, nearest clockwise first.
 
-        Dynamo §4.6: the walk over the following arcs meets the other nodes in an order that
-        every node computes alike, so that hints for one arc gather on few stand-ins.
-        Cost: O(partitions) at worst, once per arc.
+        Every node computes the same order, so a partition's hints collect on few fallback nodes
+        (Dynamo §4.6). Cost: O(partitions) at worst, once per partition.
         """
         known = self._walks.get(arc)
         if known is None:

@@ -1,21 +1,21 @@
-"""Ring time: by which values expire, and which of two writes is the later one.
+"""Ring time: the shared clock for expiry and last write wins.
 
-A wall clock that is wrong would lose data: with one an hour ahead, values that live for less are
-gone at once, and its writes win against later ones. So a node corrects its clock by those of its
-peers, which they tell in their answers to probes:
+A wrong wall clock would lose data. On a node that is an hour ahead, shorter-lived values would
+expire immediately, and its writes would beat later ones. Each node therefore corrects its clock
+with the times that peers report in probe responses:
 
-    ring time = its monotonic clock + offset
-    offset    = own wall clock, held between the two in the middle of the peers' (+- SLACK_MS)
+    ring time = monotonic clock + offset
+    offset    = own wall clock, clamped between the two middle peer clocks (+- SLACK_MS)
 
-That is the median of all. While more than half of the clocks are right, ring time is right at
-every node, and a wall clock that jumps does not move it. A clock that is about right counts as it
-is, since what peers tell is as old as their answer took.
+The result is the median of all clocks. While a majority of clocks are correct, ring time is correct
+on every node and unaffected by clock jumps. A nearly correct clock is used unchanged, because peer
+readings are stale by the response latency.
 
-Of an even number the earlier of the two in the middle holds, since what expires late is not lost.
-So of two nodes that do not agree both follow the earlier clock; nobody can tell whose is right.
-What was told holds while a peer is away, or the last one up would follow its own clock again.
+With an even number of clocks, the earlier middle one is used, since late expiry loses no data. Two
+nodes that disagree thus both follow the earlier clock. A peer's reading is kept while it is down;
+otherwise, the last running node would revert to its own clock.
 
-Dates in rows are ring time, the same for all replicas: nothing that is stored is corrected later.
+Stored timestamps are in ring time. They are equal on all replicas and are never adjusted.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class RingTime:
         return peer in self._offsets
 
     def follow(self, peers: Collection[str]) -> None:
-        """Only these count from now on."""
+        """Use only the clocks of these peers."""
         self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
         self._decide()
 
@@ -61,7 +61,7 @@ class RingTime:
         self._low_ms = offsets[middle - 1] if middle else -_FAR_MS
 
     def at(self, now_ms: int, wall_ms: int) -> int:
-        """Ring time, when this node's own clocks show these."""
+        """Return the ring time for these readings of the local clocks."""
         near = self._low_ms - SLACK_MS <= wall_ms - now_ms <= self._high_ms + SLACK_MS
         if (near and wall_ms >= SET_MS) or not self._offsets:
             return wall_ms

@@ -178,20 +178,20 @@ def test_of_two_changes_on_two_sides_of_a_split_a_revocation_holds() -> None:
 @pytest.mark.parametrize(
     ("body", "sentence"),
     [
-        (new("shop", "1", ("read", "", "")), "n1 has this key already"),
-        (new("n1", "s", ("node", "", "")), "n1 has a key already"),
-        (new("n2 ", "s", ("read", "", "")), "a key is given to a name of letters"),
-        (new("shop", "s"), "for 1 to 64 things"),
-        (new("shop", "s", ("write", "", ""), ("node", "", "")), "good for nothing else"),
-        (new("shop", "s", ("root", "", "")), "there is no role 'root'"),
-        (new("shop", "s", ("admin", "carts", "")), "admin is not given for 'carts' alone"),
-        (new("shop", "s", ("read", "", "x")), "read is not given for 'x' alone"),
+        (new("shop", "1", ("read", "", "")), "n1 already has this access key"),
+        (new("n1", "s", ("node", "", "")), "n1 already has an access key"),
+        (new("n2 ", "s", ("read", "", "")), "must consist of letters"),
+        (new("shop", "s"), "1 to 64 grants"),
+        (new("shop", "s", ("write", "", ""), ("node", "", "")), "cannot have other roles"),
+        (new("shop", "s", ("root", "", "")), "unknown role 'root'"),
+        (new("shop", "s", ("admin", "carts", "")), "admin role cannot be restricted to 'carts'"),
+        (new("shop", "s", ("read", "", "x")), "read role cannot be restricted to 'x'"),
         (new("shop", "s", ("read", "a\n", "")), "must be printable"),
-        ({"name": "shop", "do": "new", "public": 5}, "a public key has 40 characters"),
-        ({"name": "shop", "do": "rotate", "public": "s" * 40}, "shop has no key"),
-        ({"name": "n1", "do": "steal"}, "nothing that can be done"),
-        ({"name": "admin", "do": "revoke"}, "the last key that may give others"),
-        ({}, "a key is given to a name"),
+        ({"name": "shop", "do": "new", "public": 5}, "a public key must have 40 characters"),
+        ({"name": "shop", "do": "rotate", "public": "s" * 40}, "shop has no access key"),
+        ({"name": "n1", "do": "steal"}, "unknown access key operation"),
+        ({"name": "admin", "do": "revoke"}, "the last admin key"),
+        ({}, "the name of an access key"),
     ],
 )
 def test_what_makes_no_sense_is_refused_and_changes_nothing(
@@ -215,5 +215,5 @@ def test_keys_are_kept_and_those_of_the_file_count_only_where_there_are_none() -
 def test_a_ring_without_keys_gives_none() -> None:
     """Else one key would be known, and nobody let in with those of the files."""
     ring = ClusterState(Config(partitions=8), FOUNDERS[0], FOUNDERS, MemoryStore(), [], Counter())
-    with pytest.raises(Refusal, match="the nodes of this ring have no keys"):
+    with pytest.raises(Refusal, match="does not use authentication"):
         change_key(ring, new("shop", "s", ("read", "", "")))

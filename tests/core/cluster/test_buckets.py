@@ -57,14 +57,14 @@ def test_a_change_keeps_the_other_properties_and_none_is_the_default():
     ("wanted", "sentence"),
     [
         ({"r": 4}, "r=4 can never be met: this ring keeps 3 replicas"),
-        ({"w": 0}, "w is a count from 1 to 3, 'quorum' or 'all', not 0"),
+        ({"w": 0}, "w must be a number from 1 to 3, 'quorum' or 'all', not 0"),
         ({"r": True}, "not True"),
         ({"conflicts": "latest"}, "one of siblings, newest, not 'latest'"),
         ({"type": "list"}, "one of counter, set, register, flag, map"),
-        ({"ttl_ms": 0}, "a time above 0"),
-        ({"n": 2}, "'n' is no property of a bucket: there are conflicts, type, r, w, ttl_ms"),
-        ({"type": "counter", "conflicts": "newest"}, "all changes of a counter count"),
-        ({"type": "counter", "ttl_ms": 5}, "a counter does not expire"),
+        ({"ttl_ms": 0}, "a positive whole number"),
+        ({"n": 2}, "unknown bucket property 'n': choose from conflicts, type, r, w, ttl_ms"),
+        ({"type": "counter", "conflicts": "newest"}, "a counter merges all updates"),
+        ({"type": "counter", "ttl_ms": 5}, "cannot have a default expiry"),
     ],
 )
 def test_what_cannot_be_is_refused_when_it_is_set(wanted, sentence):
@@ -85,7 +85,7 @@ def test_the_number_of_buckets_with_properties_is_bounded():
     ring = cluster()
     for number in range(BUCKETS_MAX):
         change(ring, f"{number:08x}", r=1)
-    with pytest.raises(Refusal, match="1,000 buckets have properties"):
+    with pytest.raises(Refusal, match="1,000 buckets with properties"):
         change(ring, "ffff", r=1)
     change(ring, "00000000", r=2)
 
@@ -160,7 +160,10 @@ def test_a_bucket_with_a_type_takes_nothing_else_and_refuses_before_anything_is_
         (hand.update(a, SET, [[], ADD, b"x"], put_id="s"), "a set"),
     ):
         assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.WRONG_TYPE, 0)
-        assert answer.text == f"every key of the bucket is a counter, and this is {what}"
+        assert (
+            answer.text
+            == f"every key in this bucket must be a counter, but the request is for {what}"
+        )
     assert hand.row(a) == hand.row(b) == []
     assert isinstance(hand.update(a, COUNTER, [[], INCREMENT, 2], put_id="u"), m.PutOk)
     assert hand.merged(b) == 2
@@ -310,7 +313,7 @@ def use(kv: Any) -> None:
     assert sessions["ada"] == 3
     hits = kv.bucket("hits")
     hits.set_properties(type="counter")
-    with pytest.raises(dynamo.WrongType, match="every key of the bucket is a counter"):
+    with pytest.raises(dynamo.WrongType, match="every key in this bucket must be a counter"):
         hits["home"] = 1
     hits.counter("home").increment()
     assert hits["home"] == 1

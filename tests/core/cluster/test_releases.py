@@ -68,7 +68,7 @@ def test_a_counter_gets_no_end_while_a_node_would_forget_it() -> None:
         answer = hand.counts(via, f"by {via}")
         assert (type(answer), answer.code) == (m.Failed, m.INVALID)
         assert answer.text == (
-            "a ttl for a counter, a set or the like needs 0.2.0 or later on every node, and n3 "
+            "a ttl for a counter, set or other CRDT needs 0.2.0 or later on every node, and n3 "
             "runs an older version: upgrade first"
         )
     assert isinstance(hand.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS), m.Failed)

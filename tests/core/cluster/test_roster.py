@@ -175,7 +175,7 @@ def test_an_item_never_falls():
 def test_what_is_written_here_must_rise():
     some = cluster()
     some.change("w/n4", Wish(1, it.IN, 1, 0))
-    with pytest.raises(AssertionError, match="falls"):
+    with pytest.raises(AssertionError, match="must be newer"):
         some.change("w/n4", Wish(1, it.IN, 1, 0))
 
 
@@ -392,7 +392,7 @@ def test_a_member_that_lacks_an_arc_is_still_learning():
     last = known.pop("r/7")
     some.take_all(list(known.items()))
     some.confirm()
-    assert some.closed == (NOT_READY, "n4 is still learning who owns what")
+    assert some.closed == (NOT_READY, "n4 is still receiving the partition ownership table")
     some.take("r/7", last)
     assert some.closed is None
 
