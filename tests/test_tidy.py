@@ -111,6 +111,8 @@ def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]
                 base = ".".join([*up, base]) if base else ".".join(up)
             for alias in node.names:
                 inner = f"{base}.{alias.name}"
+                if inner == "datetime.timedelta":  # a plain value, with no access to a clock
+                    continue
                 yield node.lineno, inner if inner in modules else base
 
 
@@ -196,7 +198,7 @@ def pickle_imports(modules: Sources) -> list[str]:
         f"{name}:{line}: imports {other}"
         for name, text in modules.items()
         for line, other in imports(name, text, modules)
-        if other.split(".")[0] in PICKLES
+        if other.split(".")[0] in PICKLES and name != "dynamo.client.encoding.pickling"
     ]
 
 

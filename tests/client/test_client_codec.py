@@ -551,7 +551,7 @@ def test_a_codec_that_gives_no_bytes_is_named() -> None:
 
 def test_codecs_that_do_not_exist_or_take_a_tag_that_is_ours_are_refused() -> None:
     with pytest.raises(ConfigurationError, match="auto, raw, json, utf8"):
-        Coder("pickle")
+        Coder("yaml")
     mine = Upper()
     mine.tag = CUSTOM_TAG_MIN - 1
     with pytest.raises(ConfigurationError, match="128 to 255"):

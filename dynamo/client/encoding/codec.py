@@ -16,14 +16,16 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import Any, Protocol, get_origin
 
 import msgspec
 
 from dynamo.client.encoding import values
+from dynamo.client.encoding.models import models_of
 from dynamo.client.errors import CodecError, ConfigurationError
 
-AUTO, RAW, JSON, UTF8, CONVERGENT = 1, 2, 3, 4, 5
+AUTO, RAW, JSON, UTF8, CONVERGENT, PICKLE = 1, 2, 3, 4, 5, 6
 CUSTOM_TAG_MIN, CUSTOM_TAG_MAX = 128, 255
 _convert = msgspec.convert
 
@@ -64,6 +66,12 @@ def _utf8_encode(value: Any) -> bytes:
     return value.encode()
 
 
+def _json_fallback(value: Any) -> str:
+    if not values.is_markup(value):
+        raise TypeError(f"codec 'json' does not support {type(value).__name__}")
+    return str.__str__(value)
+
+
 def _raw_decode(data: bytes) -> bytes:
     return data
 
@@ -79,11 +87,11 @@ def _convergent_decode(data: bytes) -> Any:
     return convergent.value(state, lambda held: _DECODE[held[0]](held[1:]))
 
 
-_TAG_OF = {"auto": AUTO, "raw": RAW, "json": JSON, "utf8": UTF8}
+_TAG_OF = {"auto": AUTO, "raw": RAW, "json": JSON, "utf8": UTF8, "pickle": PICKLE}
 _ENCODE: dict[int, Callable[[Any], bytes]] = {
     AUTO: values.encode,
     RAW: _raw_encode,
-    JSON: msgspec.json.encode,
+    JSON: msgspec.json.Encoder(enc_hook=_json_fallback).encode,
     UTF8: _utf8_encode,
 }
 _DECODE: dict[int, Callable[[bytes], Any]] = {
@@ -93,6 +101,14 @@ _DECODE: dict[int, Callable[[bytes], Any]] = {
     UTF8: _utf8_decode,
     CONVERGENT: _convergent_decode,
 }
+
+
+def _built_in(tag: int) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    if tag != PICKLE:
+        return _ENCODE[tag], _DECODE[tag]
+    from dynamo.client.encoding import pickling  # never in _DECODE, which every client uses
+
+    return pickling.encode, pickling.decode
 
 
 # --- codecs of users --------------------------------------------------------------------------
@@ -220,7 +236,7 @@ def _said(type_: Any) -> str:
 class Coder:
     """One bucket's way of writing, and the reading of whatever is there."""
 
-    __slots__ = ("_custom", "_encode", "_tag", "name", "type")
+    __slots__ = ("_custom", "_decode", "_encode", "_models", "_tag", "name", "type")
 
     def __init__(self, codec: str | Codec = "auto", type_: Any = None) -> None:
         self.type = type_
@@ -232,13 +248,16 @@ class Coder:
                 )
             self.name = codec
             tag = _TAG_OF[codec]
-            self._encode = _ENCODE[tag]
-            decode = _DECODE[tag]
+            self._encode, decode = _built_in(tag)
         else:
             tag, self.name, self._encode = _checked(codec)
             self._custom = codec
             decode = codec.decode
-        if type_ is not None:
+        self._decode = decode
+        self._models = models_of(type_)
+        if self._models is not None and tag in (AUTO, JSON):
+            self._encode = partial(self._models.dump, self._encode, decode)
+        elif type_ is not None:
             self._encode = _fitting(self._encode, decode, type_)
         self._tag = bytes([tag])
 
@@ -260,6 +279,8 @@ class Coder:
         """The value of a payload. Raises CodecError where it is not one, or not of the type."""
         try:
             value = self._decoder(payload)(payload[1:])
+            if self._models is not None and type(value) is not self.type:
+                return self._models.load(value)
             return value if self.type is None else _typed(value, self.type)
         except Exception as error:
             raise CodecError(
@@ -272,8 +293,13 @@ class Coder:
         if not payload:
             raise ValueError("it is empty, without even a codec tag")
         tag = payload[0]
-        if self._custom is not None and tag == self._tag[0]:
-            return self._custom.decode
+        if tag == self._tag[0]:
+            return self._decode
+        if tag == PICKLE:
+            raise ValueError(
+                'it is pickled. Pass codec="pickle" only if you trust every client that can write '
+                "to the ring, because unpickling can run arbitrary code"
+            )
         decode = _DECODE.get(tag)
         if decode is None:
             raise ValueError(

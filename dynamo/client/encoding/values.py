@@ -220,8 +220,13 @@ _INSTEAD = {
     "pandas.Timedelta": "value.to_pytimedelta()",
     "pandas.Series": "value.to_dict()",
     "pandas.DataFrame": "value.to_dict('list')",
-    "pydantic.BaseModel": "value.model_dump()",
+    "pydantic.BaseModel": "value.model_dump(), or use a typed bucket, kv.bucket(name, Model)",
 }
+
+
+def is_markup(value: Any) -> bool:
+    """Return whether a value is a rendered template, such as a SafeString or Markup."""
+    return isinstance(value, str) and hasattr(value, "__html__")
 
 
 def _equal(value: Any) -> Any:
@@ -234,6 +239,8 @@ def _equal(value: Any) -> Any:
             f"{value} can come back only where its class is known: store its .value, or use a "
             f"typed bucket, as kv.bucket(name, {kind.__name__})"
         )
+    if is_markup(value):
+        return str.__str__(value)  # str() of a SafeString is still a SafeString
     if isinstance(value, tuple) and hasattr(kind, "_fields"):
         return tuple(value)
     numpy = sys.modules.get("numpy")
