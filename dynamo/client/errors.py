@@ -11,6 +11,7 @@
     │   │  └─ DeadlineExceeded           the time was spent in this process, not on the nodes
     │   ├─ StaleRead (TimeoutError)      a session found only data older than it has seen
     │   ├─ Overtaken (TimeoutError)      concurrent writes beat every attempt of a `modify`
+    │   ├─ PreconditionFailed            the key no longer matches `if_match`
     │   ├─ AccessDenied (PermissionError)    the access key is unknown or lacks permission
     │   ├─ Overloaded                    rejected to shed load; .retry_after
     │   ├─ DiskFull                      a node is low on disk space
@@ -43,6 +44,8 @@ from copy import copy
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from dynamo.client.causality.context import Context
     from dynamo.client.traces import Trace
 
@@ -235,6 +238,10 @@ class Overtaken(OperationError, TimeoutError):
     retryable = True
 
 
+class PreconditionFailed(OperationError):
+    """The key has changed since the `if_match` entry was read. Nothing was written."""
+
+
 class AccessDenied(OperationError, PermissionError):
     """The access key is unknown or does not permit this operation. Nothing was done."""
 
@@ -308,7 +315,7 @@ class ConflictError(DynamoError):
         self.context = cast("Context", context)  # None only when rebuilt from `args`
         self._resolve = None if resolve is None else Here(resolve)
 
-    def resolve(self, value: Any, *, ttl: float | None = None) -> Any:
+    def resolve(self, value: Any, *, ttl: float | timedelta | None = None) -> Any:
         """Replace the siblings with `value`. Values written since the read are kept.
 
         Without `ttl`, the value expires with the last sibling, provided that all of them expire.

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from difflib import get_close_matches
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -26,6 +27,7 @@ DEFAULT_PORT = 7001
 DEFAULT_URL = f"dynamo://127.0.0.1:{DEFAULT_PORT}"
 
 Level = int | str
+Seconds = float | timedelta
 _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
 _UNITS_MS = {"us": 0.001, "ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
 _TTL_MS_MAX = 1 << 53
@@ -81,8 +83,15 @@ def level(name: str, value: Any) -> int:
     )
 
 
+def as_seconds(duration: Seconds) -> float:
+    """Convert a timedelta to seconds; a number is returned unchanged."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
 def seconds_ms(name: str, value: Any) -> int:
     """A duration in float seconds as whole milliseconds, at least one."""
+    if isinstance(value, timedelta) and value > timedelta(0):
+        value = value.total_seconds()
     if type(value) not in (int, float) or not math.isfinite(value) or value <= 0:
         raise ConfigurationError(f"{name} must be seconds above 0, such as 0.5, not {value!r}")
     ms = math.ceil(float(value) * 1000)
@@ -92,7 +101,7 @@ def seconds_ms(name: str, value: Any) -> int:
 
 
 def _maybe_seconds_ms(name: str, value: Any) -> int:
-    return 0 if value is None or value == 0 else seconds_ms(name, value)
+    return 0 if value is None or as_seconds(value) == 0 else seconds_ms(name, value)
 
 
 def _flag(name: str, value: Any) -> bool:
@@ -202,6 +211,14 @@ def with_keywords(options: Options, given: Mapping[str, Any]) -> Options:
             field, read, _ = _OPTIONS[name]
             fields[field] = read(name, value)
     return replace(options, **fields) if fields else options
+
+
+def take_codec(given: dict[str, Any]) -> Any:
+    """Remove and return the `codec` keyword, which applies to the client's own bucket.
+
+    "pickle" stays in the options, so that opting in covers every bucket of the client.
+    """
+    return "pickle" if given.get("codec") == "pickle" else given.pop("codec", None)
 
 
 def for_view(options: Options, given: Mapping[str, Any]) -> Options:

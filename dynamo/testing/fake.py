@@ -23,10 +23,9 @@ from dynamo.client.calls.view import Key
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.merge import Merge
-from dynamo.client.options import Options, resolve
+from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
 from dynamo.testing.fakedriver import Call, FakeDriver, Rule
-from dynamo.testing.fakestore import WALL_ORIGIN_MS
 from dynamo.testing.virtual import (
     VirtualAsyncBucket,
     VirtualAsyncClient,
@@ -125,7 +124,7 @@ class Told(Operations[T]):
 
     def slow(
         self,
-        seconds: float,
+        seconds: Seconds,
         key: Key | None = None,
         *,
         times: int | None = None,
@@ -135,6 +134,7 @@ class Told(Operations[T]):
 
         A write that is too slow has happened.
         """
+        seconds = as_seconds(seconds)
         if type(seconds) not in (int, float) or not seconds > 0:
             raise ConfigurationError(f"seconds must be above 0, not {seconds!r}")
         ms = max(1, round(seconds * 1000))
@@ -159,12 +159,9 @@ class Told(Operations[T]):
         """Virtual seconds since it was made."""
         return self._driver.clock.at_ms / 1000
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Seconds) -> None:
         """Let virtual time pass: values with a `ttl` expire, deadlines come nearer."""
-        self._driver.clock.at_ms += max(0, round(seconds * 1000))
-
-    def _wall_ms(self) -> int:
-        return WALL_ORIGIN_MS + self._driver.clock.at_ms
+        self._driver.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
 
 
 class FakeBucket(Told[T], VirtualBucket[T]):
@@ -218,7 +215,7 @@ class FakeClient(FakeBucket[Any], VirtualClient):
 
 
 def _resolve(options: dict[str, Any]) -> tuple[Options, Any, Any]:
-    merge, codec = options.pop("merge", None), options.pop("codec", None)
+    merge, codec = options.pop("merge", None), take_codec(options)
     return resolve("dynamo://fake", {}, options), merge, codec
 
 

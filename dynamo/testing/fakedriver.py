@@ -127,6 +127,9 @@ class FakeDriver:
 
     # --- as a driver ----------------------------------------------------------------------------
 
+    def wall_ms(self) -> int:
+        return WALL_ORIGIN_MS + self.clock.at_ms
+
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
         """Carry out an operation; it has ended when this returns. Threads may share a fake."""
         with self._lock:

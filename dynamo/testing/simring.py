@@ -19,13 +19,14 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from statistics import median_low
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from dynamo.client.calls.converged import Verdict
 from dynamo.client.deadlines import Clock
 from dynamo.client.errors import ClientClosed
-from dynamo.client.options import Options, resolve
+from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
 from dynamo.embedded.ring import _opinion
 from dynamo.sim.ring import Line, Stage
@@ -96,12 +97,12 @@ class Ring(Stage, Clock):
         """Virtual milliseconds since the ring was made."""
         return self.world.now_ms
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Seconds) -> None:
         """Let so much virtual time pass. Where code under test sleeps, hand it this instead.
 
         Inside a function of `run` only that function waits.
         """
-        until_ms = self.world.now_ms + max(0, round(seconds * 1000))
+        until_ms = self.world.now_ms + max(0, round(as_seconds(seconds) * 1000))
         self.world.at(until_ms, lambda: None)
         self.wait(lambda: self.world.now_ms >= until_ms)
 
@@ -123,7 +124,7 @@ class Ring(Stage, Clock):
         finally:
             self._busy.release()
 
-    def wait_converged(self, timeout: float = 30.0) -> None:
+    def wait_converged(self, timeout: Seconds = 30.0) -> None:
         """Until all hints are delivered and all owners of every arc hold equal clocks.
 
         `timeout` is virtual. Raises `dynamo.NotConverged` with the arcs and nodes that kept it from
@@ -135,7 +136,7 @@ class Ring(Stage, Clock):
         verdict.learn_owners([table.owners(arc) for arc in range(table.partitions)])
         while not verdict.judge(self._answers("roots")):
             passed = (self.world.now_ms - began_ms) / 1000
-            if passed >= timeout:
+            if passed >= as_seconds(timeout):
                 raise verdict.error(passed)
             self.advance(0.02)
 
@@ -190,7 +191,7 @@ class Ring(Stage, Clock):
         if via is not None:
             self._check(via)
         options = dict(given, via=via)
-        merge, codec = options.pop("merge", None), options.pop("codec", None)
+        merge, codec = options.pop("merge", None), take_codec(options)
         seeds = ",".join(self.world.addresses)
         return resolve(f"dynamo://{seeds}", {}, options), merge, codec
 
@@ -290,6 +291,10 @@ class _Wire:
         self.engine = line.engine
         self.figures = line.engine.figures
         self.wait = ring.wait
+
+    def wall_ms(self) -> int:
+        world = self.clock.world
+        return world.now_ms + median_low(host.wall_ms for host in world.hosts.values())
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
         self.clock._check_open()

@@ -21,7 +21,7 @@ from dynamo.client.deadlines import Clock
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ClientClosed
 from dynamo.client.merge import Merge
-from dynamo.client.options import Options, seconds_ms
+from dynamo.client.options import Options, Seconds, seconds_ms
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.figures import Figures
 from dynamo.client.protocol.op import Op
@@ -44,6 +44,9 @@ class Driver(Protocol):
     @property
     def engine(self) -> Engine | None:
         """The engine below, if there is one."""
+
+    def wall_ms(self) -> int:
+        """Return the Unix time by which values expire, in milliseconds."""
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
         """Start an operation; `ended` hears of its end, possibly before this returns."""
@@ -134,7 +137,7 @@ class _Timed(Operations[T]):
 
     __slots__ = ()
 
-    def _until(self, timeout: float | None) -> int:
+    def _until(self, timeout: Seconds | None) -> int:
         ms = self._options.timeout_ms if timeout is None else seconds_ms("timeout", timeout)
         until_ms: int = self._core.clock.until_ms(ms)
         return until_ms
@@ -142,6 +145,10 @@ class _Timed(Operations[T]):
     def _now(self) -> int:
         now_ms: int = self._core.clock.now_ms
         return now_ms
+
+    def _wall_ms(self) -> int:
+        wall_ms: int = self._core.driver.wall_ms()
+        return wall_ms
 
 
 class VirtualBucket(_Timed[T], Bucket[T]):

@@ -14,14 +14,16 @@ from dynamo.client.api.reflexes import (
     A_MAP,
     A_REGISTER,
     A_SET,
+    DELETE_ALL,
     Reflexes,
+    Unsupported,
     one_key,
     only_a_key,
 )
 from dynamo.client.api.scan_iterators import AsyncScan
 from dynamo.client.api.together import AsyncBatch
 from dynamo.client.api.typed import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
-from dynamo.client.calls import buckets
+from dynamo.client.calls import buckets, clearing, conditional
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
@@ -33,7 +35,7 @@ from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.drivers.asyncio_driver import AsyncCore
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.merge import Merge
-from dynamo.client.options import Level, Options, resolve
+from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
 from dynamo.client.origin import unseen
 from dynamo.client.protocol.op import Op, Patient
 from dynamo.core.base import messages as m
@@ -70,7 +72,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         r: Level | None = None,
         pr: Level | None = None,
         sloppy: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         merge: Merge | None = None,
     ) -> T | None: ...
     @overload
@@ -82,7 +84,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         r: Level | None = None,
         pr: Level | None = None,
         sloppy: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         merge: Merge | None = None,
     ) -> T | D: ...
     async def get(
@@ -93,7 +95,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         r: Level | None = None,
         pr: Level | None = None,
         sloppy: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         merge: Merge | None = None,
     ) -> Any:
         """The value, or `default`. Several values are merged, or raise ConflictError.
@@ -110,7 +112,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         r: Level | None = None,
         pr: Level | None = None,
         sloppy: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Entry[T]:
         """Everything there is to know of a key: all its values, and the context to replace them.
@@ -126,12 +128,13 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         value: T,
         *,
         context: Context | Auto | None = AUTO,
+        if_match: Entry[Any] | str | None = None,
         w: Level | None = None,
         pw: Level | None = None,
         sloppy: bool | None = None,
         durable: bool | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Written:
         """Store a value. `context`: AUTO, one from a read, or None to keep concurrent values.
@@ -139,7 +142,12 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         `w`: how many nodes must have it, a count, "one", "quorum" or "all"; `pw`: how many owners.
         `ttl` and `timeout` in seconds. After QuorumTimeout the write may still appear.
         """
-        flow = self._put(key, value, context, w, pw, sloppy, durable, ttl, timeout)
+        if if_match is None:
+            flow = self._put(key, value, context, w, pw, sloppy, durable, ttl, timeout)
+        else:
+            payload = self._coder.encode(key, value)
+            tail = self._put_tail(w, pw, sloppy, durable, ttl)
+            flow = conditional.replace(self, key, payload, if_match, context, tail, timeout)
         return await self._core.run(explained(flow) if explain else flow)
 
     @one_key
@@ -148,16 +156,61 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         key: Key,
         *,
         context: Context | Auto | None = AUTO,
+        if_match: Entry[Any] | str | None = None,
         w: Level | None = None,
         pw: Level | None = None,
         sloppy: bool | None = None,
         durable: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Written:
         """Remove a key. Removing one that is absent is no error."""
-        flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
+        if if_match is None:
+            flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
+        else:
+            tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
+            flow = conditional.replace(self, key, b"", if_match, context, tail, timeout)
         return await self._core.run(explained(flow) if explain else flow)
+
+    async def add(
+        self,
+        key: Key,
+        value: T,
+        ttl: Seconds | None = None,
+        *,
+        w: Level | None = None,
+        timeout: Seconds | None = None,
+    ) -> bool:
+        """Store a value only if the key has none, and return whether it was stored.
+
+        In a healthy ring, exactly one of several racing calls returns True. This is not a lock:
+        during failures several can succeed, and their values become siblings.
+        """
+        return await self._core.run(conditional.add(self, key, value, ttl, w, timeout))
+
+    async def touch(
+        self,
+        key: Key,
+        ttl: Seconds | None,
+        *,
+        w: Level | None = None,
+        timeout: Seconds | None = None,
+    ) -> bool:
+        """Make a key expire `ttl` from now, or never if None. Returns False if it has no value.
+
+        This writes a new version of the value, which can survive a concurrent delete during
+        failures. Siblings are merged, or raise ConflictError if there is no merge function.
+        """
+        return await self._core.run(conditional.touch(self, key, ttl, w, timeout))
+
+    async def ttl(
+        self, key: Key, *, r: Level | None = None, timeout: Seconds | None = None
+    ) -> float | None:
+        """Return the seconds until a key expires, or None if it has no expiry.
+
+        Raises KeyMissing if the key has no value.
+        """
+        return await self._core.run(conditional.time_left(self, key, r, timeout))
 
     async def modify(
         self,
@@ -166,9 +219,9 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         default: Any = None,
         *,
         w: Level | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         merge: Merge | None = None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
     ) -> T:
         """Store what `fn` makes of the value, and return it; `default` stands for no value.
 
@@ -206,7 +259,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         r: Level | None = None,
         pr: Level | None = None,
         sloppy: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         merge: Merge | None = None,
         raise_on_error: bool = False,
         progress: Progress | None = None,
@@ -228,8 +281,8 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         pw: Level | None = None,
         sloppy: bool | None = None,
         durable: bool | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
@@ -245,7 +298,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         *,
         w: Level | None = None,
         durable: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
@@ -253,6 +306,21 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         flow = self._delete_many(keys, w, durable, timeout, raise_on_error, progress)
         results = await self._core.run_batch(flow)
         return results._handed_out(unseen)
+
+    async def delete_all(
+        self,
+        prefix: Key = "",
+        *,
+        rate: float | None = clearing.RATE,
+        progress: Progress | None = None,
+    ) -> int:
+        """Delete every key in this bucket that starts with `prefix`, and return the count.
+
+        This scans the bucket and deletes the versions it reads, so a write made after its key was
+        read survives. `rate` limits keys per second (None for no limit). `progress` is called with
+        the running count. It is not atomic: after an error, call it again to delete the rest.
+        """
+        return await self._core.run_batch(clearing.delete_all(self, prefix, rate, progress))
 
     def batch(self) -> AsyncBatch[T]:
         """Puts and deletes that are sent together at the end of a block. Not a transaction.
@@ -316,7 +384,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         """
         return cast(AsyncBucket[T], self._with_session(session))
 
-    async def ping(self, timeout: float | None = None) -> float:
+    async def ping(self, timeout: Seconds | None = None) -> float:
         """Ask any node for the ring; the seconds it took. Raises ConnectionFailed."""
         op = Op(m.Ring, b"", self._until(timeout), (0,))
         answered(await self._core.one(op))
@@ -327,7 +395,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         op = Patient(m.Ring, b"", self._until(self._options.wait_ms / 1000), (0,))
         answered(await self._core.one(op))
 
-    async def wait_converged(self, timeout: float = 30.0, bucket: str | None = None) -> None:
+    async def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
         """Wait until all replicas of all keys are equal, and no write is owed to anybody.
 
         Covers what was acknowledged before the call; with `bucket`, the keys of that one. Raises
@@ -349,7 +417,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
     # --- values that merge by themselves --------------------------------------------------------
 
     @only_a_key(A_COUNTER)
-    def counter(self, key: Key, *, ttl: float | None = None) -> AsyncCounter:
+    def counter(self, key: Key, *, ttl: Seconds | None = None) -> AsyncCounter:
         """The counter under a key, which need not be there yet.
 
         `ttl`, here and for the other types: it is gone so many seconds after the last change that
@@ -358,24 +426,27 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         return AsyncCounter(self, key, ttl)
 
     @only_a_key(A_SET)
-    def set(self, key: Key, *, ttl: float | None = None) -> AsyncSet:
+    def set(self, key: Key, *, ttl: Seconds | None = None) -> AsyncSet:
         """The set under a key: `add` and `discard` of everybody are merged. (A value: `put`.)"""
         return AsyncSet(self, key, ttl)
 
     @only_a_key(A_REGISTER)
-    def register(self, key: Key, *, ttl: float | None = None) -> AsyncRegister:
+    def register(self, key: Key, *, ttl: Seconds | None = None) -> AsyncRegister:
         """One value under a key that never has siblings: the last one written holds."""
         return AsyncRegister(self, key, ttl)
 
     @only_a_key(A_FLAG)
-    def flag(self, key: Key, *, ttl: float | None = None) -> AsyncFlag:
+    def flag(self, key: Key, *, ttl: Seconds | None = None) -> AsyncFlag:
         """The flag under a key."""
         return AsyncFlag(self, key, ttl)
 
     @only_a_key(A_MAP)
-    def map(self, key: Key, *, ttl: float | None = None) -> AsyncMap:
+    def map(self, key: Key, *, ttl: Seconds | None = None) -> AsyncMap:
         """The map under a key: `with kv.map("user:42") as user:` changes it in one write."""
         return AsyncMap(self, key, ttl)
+
+    if not TYPE_CHECKING:
+        clear = Unsupported("clear", DELETE_ALL)
 
 
 class AsyncClient(AsyncBucket[Any]):
@@ -412,6 +483,6 @@ class AsyncClient(AsyncBucket[Any]):
 def connect_async(url: str | None = None, **options: Any) -> AsyncClient:
     """As `connect`, for asyncio. Not awaited; `wait=` is honoured by `async with`."""
     merge = checked_merge(options.pop("merge", None))
-    codec = options.pop("codec", None)
+    codec = take_codec(options)
     resolved = resolve(url, os.environ, options)
     return AsyncClient(resolved, merge, codec)

@@ -15,24 +15,23 @@ from dynamo.client.errors import NoSuchCall, WrongType
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+DELETE_ALL = "use delete_all(prefix), which scans the bucket and deletes its keys one by one"
+
 _INSTEAD = {
     "counter(key).increment() counts, .decrement() counts down, and .value has the sum": (
         "incr increment incrby incrbyfloat decr decrement decrby"
     ),
-    "put(key, value, ttl=seconds) stores a value for a while": (
-        "expire expireat pexpire pexpireat persist touch setex psetex set_with_ttl"
+    "put(key, value, ttl=seconds) stores a value for a while": ("setex psetex set_with_ttl"),
+    "use touch(key, ttl) to change the expiry, or touch(key, None) to remove it": (
+        "expire expireat pexpire pexpireat persist"
     ),
-    "nothing tells how long a value still has: keep that time in the value, too": (
-        "ttl pttl expiretime pexpiretime"
-    ),
+    "use ttl(key) or read(key).expires_at": ("pttl expiretime pexpiretime"),
     "read(key).exists says whether there is a value": "exists has_key contains",
     "scan(prefix) goes through all entries of a bucket, lazily: each has .key and .value": (
         "keys items values iterkeys iteritems itervalues scan_iter iter_keys popitem peekitem "
         "randomkey dbsize size count"
     ),
-    "there is no way to remove all keys at once: go through scan(), and delete_many() those": (
-        "flushdb flushall flush delete_pattern delete_prefix"
-    ),
+    DELETE_ALL: ("flushdb flushall flush delete_pattern delete_prefix"),
     "put_many({key: value}) writes many keys, each for itself": (
         "update mset set_many setmany set_multi multi_set"
     ),
@@ -44,11 +43,13 @@ _INSTEAD = {
     ),
     "put(key, value) stores a value": "store save write insert set_value",
     "setdefault(key, value) stores a value where there is none; two clients may both do so": (
-        "setnx msetnx add get_or_set get_or_create"
+        "get_or_set get_or_create"
     ),
+    "use add(key, value) to store a value only if the key has none": "setnx msetnx",
+    "use put(key, value, if_match=entry) with an entry from read(key)": "cas compare_and_set",
     "pop(key, None) returns a value and removes it": "getdel",
     "modify(key, function) replaces a value by what the function makes of it": (
-        "getset append replace cas compare_and_set transform"
+        "getset append replace transform"
     ),
     "`with kv.map(key) as fields: fields.register(name).set(value)` writes fields of a map, and "
     "map(key).value reads them": (
@@ -80,7 +81,7 @@ _INSTEAD = {
 INSTEAD = {name: hint for hint, names in _INSTEAD.items() for name in names.split()}
 
 
-class _Hint:
+class Unsupported:
     """Stands where there is no call. (A `__getattr__` would slow all attributes down.)"""
 
     def __init__(self, name: str, hint: str) -> None:
@@ -97,11 +98,12 @@ class Reflexes:
     __slots__ = ()
 
     def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name not in INSTEAD or hasattr(self, name)]
+        hinted = {*INSTEAD, "clear"}
+        return [name for name in super().__dir__() if name not in hinted or hasattr(self, name)]
 
 
 for _name, _text in INSTEAD.items():
-    setattr(Reflexes, _name, _Hint(_name, _text))
+    setattr(Reflexes, _name, Unsupported(_name, _text))
 
 
 def only_a_key(hint: str) -> Callable[[F], F]:

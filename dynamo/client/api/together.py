@@ -20,7 +20,7 @@ from dynamo.client.calls.operations import Operations
 from dynamo.client.calls.results import Results, Written
 from dynamo.client.calls.view import Key
 from dynamo.client.causality.context import AUTO, Auto
-from dynamo.client.options import Level
+from dynamo.client.options import Level, Seconds
 
 T = TypeVar("T")
 
@@ -44,8 +44,8 @@ class Changes(Generic[T]):
         context: Auto | None = AUTO,
         w: Level | None = None,
         durable: bool | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> None:
         """Store a value, as `put` of the bucket. Of several changes of one key the last counts."""
         put = self._view._put
@@ -58,7 +58,7 @@ class Changes(Generic[T]):
         context: Auto | None = AUTO,
         w: Level | None = None,
         durable: bool | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> None:
         """Remove a key, as `delete` of the bucket."""
         delete = self._view._delete

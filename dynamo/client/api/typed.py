@@ -26,6 +26,7 @@ from dynamo.client.calls.changes import (
 )
 from dynamo.client.calls.operations import Operations
 from dynamo.client.calls.view import Key
+from dynamo.client.options import Seconds
 from dynamo.core.values import convergent as cv
 
 T = TypeVar("T")
@@ -39,7 +40,7 @@ class _Wire:
 
     __slots__ = ("_key", "_kind", "_ttl", "_view")
 
-    def __init__(self, view: Operations[Any], key: Key, kind: int, ttl: float | None) -> None:
+    def __init__(self, view: Operations[Any], key: Key, kind: int, ttl: Seconds | None) -> None:
         check_codec(view)
         view._full(key)  # a bad key is refused where it is written, and so is a bad time
         view._put_tail(None, None, None, None, ttl)
@@ -65,7 +66,7 @@ class _Handle(Changes[R], Generic[V, R]):
 
     KIND: ClassVar[int]
 
-    def __init__(self, view: Operations[Any], key: Key, ttl: float | None = None) -> None:
+    def __init__(self, view: Operations[Any], key: Key, ttl: Seconds | None = None) -> None:
         self._wire = _Wire(view, key, self.KIND, ttl)
         super().__init__([], self._wire.put)
 
@@ -129,7 +130,7 @@ class _Map(_Handle[V, R]):
 
     KIND = cv.MAP
 
-    def __init__(self, view: Operations[Any], key: Key, ttl: float | None = None) -> None:
+    def __init__(self, view: Operations[Any], key: Key, ttl: Seconds | None = None) -> None:
         super().__init__(view, key, ttl)
         # By thread, or by task: with one block per handle, two threads that share it would write
         # the changes of the one twice, and those of the other never.

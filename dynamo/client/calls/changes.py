@@ -21,6 +21,7 @@ from dynamo.client.calls.view import Key
 from dynamo.client.causality.memory import moment
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
+from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import convergent as cv
@@ -190,7 +191,7 @@ def said(payload: bytes) -> list[str]:
 
 
 def update(
-    view: Operations[Any], key: Key, kind: int, changes: list[Change], ttl: float | None = None
+    view: Operations[Any], key: Key, kind: int, changes: list[Change], ttl: Seconds | None = None
 ) -> Flow[None]:
     """Have a node apply changes, all at once."""
     if not changes:

@@ -20,7 +20,7 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import writing
 from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import MISSING, BatchFlow, Flow, Progress, batch, later
-from dynamo.client.calls.results import Entry, Written
+from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.calls.trace import summary
 from dynamo.client.calls.view import Key, View
@@ -33,7 +33,7 @@ from dynamo.client.errors import (
     WrongType,
 )
 from dynamo.client.merge import Merge
-from dynamo.client.options import Level, level, seconds_ms
+from dynamo.client.options import Level, Seconds, level, seconds_ms
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.core.base import messages as m
@@ -77,7 +77,7 @@ class Operations(View[T]):
         pw: Level | None,
         sloppy: bool | None,
         durable: bool | None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         more_flags: int = 0,
     ) -> tuple[int, int, int, int]:
         options = self._options
@@ -144,7 +144,7 @@ class Operations(View[T]):
         r: Level | None,
         pr: Level | None,
         sloppy: bool | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         merge: Merge | None,
     ) -> Flow[Any]:
         full = self._full(key)
@@ -189,7 +189,7 @@ class Operations(View[T]):
         r: Level | None,
         pr: Level | None,
         sloppy: bool | None,
-        timeout: float | None,
+        timeout: Seconds | None,
     ) -> Flow[Entry[T]]:
         full = self._full(key)
         return self._seen(key, full, self._get_op(full, self._until(timeout), r, pr, sloppy))
@@ -217,6 +217,7 @@ class Operations(View[T]):
             Context(context),
             summary(op, answer.acked),
             lambda: self._conflict(key, siblings, context, False, left_ms(values)),
+            expiry_of(op.answer.values),
         )
 
     # --- scans --------------------------------------------------------------------------------
@@ -281,8 +282,8 @@ class Operations(View[T]):
         pw: Level | None,
         sloppy: bool | None,
         durable: bool | None,
-        ttl: float | None,
-        timeout: float | None,
+        ttl: Seconds | None,
+        timeout: Seconds | None,
     ) -> Flow[Written]:
         full = self._full(key)
         payload = self._coder.encode(key, value)
@@ -297,7 +298,7 @@ class Operations(View[T]):
         pw: Level | None,
         sloppy: bool | None,
         durable: bool | None,
-        timeout: float | None,
+        timeout: Seconds | None,
     ) -> Flow[Written]:
         full = self._full(key)
         tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
@@ -309,9 +310,9 @@ class Operations(View[T]):
         fn: Callable[[Any], Any],
         default: Any,
         w: Level | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         merge: Merge | None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
     ) -> Flow[Any]:
         return writing.modify(self, key, fn, default, w, timeout, merge, ttl)
 
@@ -336,7 +337,7 @@ class Operations(View[T]):
         r: Level | None,
         pr: Level | None,
         sloppy: bool | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         merge: Merge | None,
         raise_on_error: bool,
         progress: Progress | None = None,
@@ -355,8 +356,8 @@ class Operations(View[T]):
         pw: Level | None,
         sloppy: bool | None,
         durable: bool | None,
-        ttl: float | None,
-        timeout: float | None,
+        ttl: Seconds | None,
+        timeout: Seconds | None,
         raise_on_error: bool,
         progress: Progress | None = None,
     ) -> BatchFlow:
@@ -375,7 +376,7 @@ class Operations(View[T]):
         keys: Iterable[Key],
         w: Level | None,
         durable: bool | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         raise_on_error: bool,
         progress: Progress | None = None,
     ) -> BatchFlow:

@@ -16,14 +16,33 @@ T = TypeVar("T")
 Tell = Callable[[], None]
 
 
+def etag_of(context: bytes, stamps: list[float]) -> str:
+    """Identify a version of a key. The timestamps matter because expiry keeps the context."""
+    from hashlib import blake2b  # slow to import, and most programs do not need it
+
+    version = context + repr(sorted(stamps)).encode() if stamps else b""
+    return blake2b(version, digest_size=16).hexdigest()
+
+
+def expiry_of(values: list[Any]) -> float | None:
+    """Return the Unix time at which the last of a response's values expires, or None."""
+    latest_ms = 0
+    for _, _, *expiry in values:
+        if not expiry or not expiry[0]:
+            return None
+        latest_ms = max(latest_ms, expiry[0])
+    return latest_ms / 1000 or None
+
+
 class Entry(Generic[T]):
     """Everything a read found.
 
     `siblings` are all values, newest first, and `stamps` the seconds since 1970 at which they were
     taken. Who passes `context` on to `put` replaces exactly them. `trace` says how it was read.
+    `expires_at` is the Unix time at which the last value expires, or None if there is no expiry.
     """
 
-    __slots__ = ("_conflict", "context", "key", "siblings", "stamps", "trace")
+    __slots__ = ("_conflict", "context", "expires_at", "key", "siblings", "stamps", "trace")
 
     def __init__(
         self,
@@ -33,13 +52,20 @@ class Entry(Generic[T]):
         context: Context,
         trace: Trace,
         conflict: Callable[[], ConflictError] | None,
+        expires_at: float | None = None,
     ) -> None:
+        self.expires_at = expires_at
         self.key = key
         self.siblings = siblings
         self.stamps = stamps
         self.context = context
         self.trace = trace
         self._conflict = conflict
+
+    @property
+    def etag(self) -> str:
+        """A short token for this version, accepted by `if_match=` in any client or process."""
+        return etag_of(bytes(self.context), self.stamps)
 
     @property
     def exists(self) -> bool:
@@ -71,7 +97,7 @@ class Entry(Generic[T]):
     def __reduce__(self) -> Any:
         conflict = None if self._conflict is None else Here(self._conflict)
         parts = self.key, self.siblings, self.stamps, self.context, self.trace, conflict
-        return type(self), parts
+        return type(self), (*parts, self.expires_at)
 
     def __repr__(self) -> str:
         return f"<Entry {self.key!r}: {self.siblings!r}>"

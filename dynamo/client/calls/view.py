@@ -5,6 +5,7 @@ Cheap to make: `with_options`, `with_session` and `bucket` give another view of 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -19,7 +20,7 @@ from dynamo.client.errors import (
     WrongType,
 )
 from dynamo.client.merge import Merge
-from dynamo.client.options import Options, bucket_name, for_view, seconds_ms
+from dynamo.client.options import Options, Seconds, bucket_name, for_view, seconds_ms
 from dynamo.core.base import messages as m
 
 if TYPE_CHECKING:
@@ -102,6 +103,10 @@ class View(Generic[T]):
         """The clock that operations go by."""
         return now_ms()
 
+    def _wall_ms(self) -> int:
+        """Return the Unix time in milliseconds, for comparison with expiry times."""
+        return time.time_ns() // 1_000_000
+
     # --- checks -------------------------------------------------------------------------------
 
     def _full(self, key: Key) -> bytes:
@@ -120,7 +125,7 @@ class View(Generic[T]):
             raise KeyInvalid("a key has at least one byte; this one is empty", key=key)
         return self._prefix + raw
 
-    def _until(self, timeout: float | None) -> int:
+    def _until(self, timeout: Seconds | None) -> int:
         if timeout is None:
             return until_ms(self._options.timeout_ms)
         return until_ms(seconds_ms("timeout", timeout))
@@ -141,7 +146,7 @@ class View(Generic[T]):
         chosen = self._merge if merge is None else checked_merge(merge)
         return chosen or merges.raise_
 
-    def _converging(self, timeout: float, bucket: str | None) -> Convergence:
+    def _converging(self, timeout: Seconds, bucket: str | None) -> Convergence:
         prefix = b""
         if bucket is not None:
             raw = bucket_name("bucket", bucket).encode()

@@ -24,7 +24,7 @@ from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.memory import Memory, moment
 from dynamo.client.errors import ConflictError, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
-from dynamo.client.options import Level, Options
+from dynamo.client.options import Level, Options, Seconds
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Place
@@ -49,7 +49,7 @@ class Writer(Protocol):
     def _memory(self) -> Memory: ...
     def _now(self) -> int: ...
     def _full(self, key: Key) -> bytes: ...
-    def _until(self, timeout: float | None) -> int: ...
+    def _until(self, timeout: Seconds | None) -> int: ...
     def _merge_of(self, merge: Merge | None) -> Merge: ...
     def _decode_all(self, key: Key, values: list[Any]) -> list[Any]: ...
     def _fresh(self, full: bytes, op: Op) -> Flow[Op]: ...
@@ -60,7 +60,7 @@ class Writer(Protocol):
 
     def _put_tail(
         self, w: Level | None, pw: Level | None, sloppy: bool | None, durable: bool | None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
     ) -> Tail: ...  # fmt: skip
 
     def _one(
@@ -144,7 +144,7 @@ def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op
 
 
 def resolve(
-    view: Writer, key: Key, value: Any, context: Context, ttl: float | None, ttl_ms: int
+    view: Writer, key: Key, value: Any, context: Context, ttl: Seconds | None, ttl_ms: int
 ) -> Flow[Written]:
     """Write over siblings that were shown. `ttl_ms`: what they were given, if all of them end."""
     w, pw, flags, given_ms = view._put_tail(None, None, None, None, ttl)
@@ -219,9 +219,9 @@ def modify(
     change: Callable[[Any], Any],
     default: Any,
     w: Level | None,
-    timeout: float | None,
+    timeout: Seconds | None,
     merge: Merge | None,
-    ttl: float | None,
+    ttl: Seconds | None,
 ) -> Flow[Any]:
     """Write what `change` makes of the value that is there, and not of one that was."""
     chosen = view._merge_of(merge)

@@ -1,0 +1,98 @@
+"""The flow behind `delete_all`: scan a bucket, and delete the versions that the scan read.
+
+A range delete is impossible because a bucket's keys are hashed over all partitions. Deletes use
+IF_SAME, since in a last-write-wins bucket an ordinary delete also removes newer versions. Values
+are never decoded, so the flow works with any codec.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from itertools import islice
+
+from dynamo.client.calls.answers import answered
+from dynamo.client.calls.batch import Flow, Key, Progress, batch
+from dynamo.client.calls.conditional import Scope, Target, overtaken, own_context, put_if_same
+from dynamo.client.calls.scan import Found
+from dynamo.client.errors import ConfigurationError, DynamoError
+from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.core.base import messages as m
+
+RATE = 5_000  # default limit, in keys per second
+GROUP_KEYS = 100  # deletes in flight at once
+ATTEMPTS = 4  # per key
+
+
+def delete_all(
+    view: Scope, prefix: Key, rate: float | None, progress: Progress | None
+) -> Generator[list[Op], list[Op], int]:
+    """Delete the keys that start with `prefix`, and return how many were deleted."""
+    if rate is not None and (type(rate) not in (int, float) or not rate > 0):
+        raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
+    if progress is not None and not callable(progress):
+        raise ConfigurationError(f"progress must be a function, not {progress!r}")
+    walk = view._walk(prefix, None, None, False)
+    size = GROUP_KEYS if rate is None else int(max(1, min(GROUP_KEYS, rate / 10)))
+    deleted = next_ms = 0
+    try:
+        while not walk.complete:
+            yield from walk.fetch()
+            while group := list(islice(iter(walk.take, None), size)):
+                yield from _pause(view, next_ms)
+                if rate is not None:
+                    next_ms = view._now() + round(1000 * len(group) / rate)
+                flows = ((found.full, delete_scanned(view, found)) for found in group)
+                results = yield from batch(flows, False, view._options)
+                deleted += sum(results.found.values())
+                if progress is not None:
+                    progress(deleted)
+                if results.failed:
+                    errors = results.failed.values()
+                    raise max(errors, key=lambda error: getattr(error, "maybe_applied", False))
+    except DynamoError as error:
+        error.maybe_applied |= deleted > 0
+        if error.retryable or deleted:
+            error.hint = f"Keys deleted so far: {deleted:,}. Run it again to delete the rest"
+        raise
+    return deleted
+
+
+def _pause(view: Scope, until_ms: int) -> Generator[list[Op], list[Op], None]:
+    wait_ms = until_ms - view._now()
+    if wait_ms > 0:
+        pause = Op(PAUSE, b"", view._until(wait_ms / 1000), ())
+        yield [pause]
+        while not pause.done:
+            yield []
+
+
+def delete_scanned(view: Scope, scanned: Found) -> Flow[bool]:
+    """Delete the scanned versions of a key. Returns False if another write got there first."""
+    full, found = scanned.full, scanned.answer
+    w, pw, flags, _ = view._put_tail(None, None, None, None)
+    tail = w, pw, flags | m.DELETE, 0
+    maybe_applied = False
+    for _ in range(ATTEMPTS):
+        until = view._until(None)
+        old = [value in scanned.answer.values for value in found.values]
+        if not any(old):
+            return maybe_applied and not found.values
+        if all(old):
+            op = yield from put_if_same(view, Target(full, tail, until), b"", found.context, None)
+        else:  # a new sibling has appeared, which the scan's context does not cover
+            context, tries = scanned.answer.context, view._options.tries
+            op = Op(m.Put, full, until, (*tail, b""), context=context, tries=tries)
+            yield op
+        if isinstance(op.answer, m.PutOk):
+            view._memory().wrote(full, own_context(op))
+            return not op.answer.values
+        maybe_applied |= op.maybe_applied
+        if op.error is None:
+            op = view._get_op(full, view._until(None), None, None, None)
+            yield op
+            found = op.answer or found
+        if op.error is not None and not getattr(op.error, "retryable", False):
+            answered(op)
+    error = op.error or overtaken(full, maybe_applied)
+    error.maybe_applied = maybe_applied
+    raise error

@@ -1,0 +1,232 @@
+"""Conditional writes: the flows behind `add`, `touch` and `if_match=`.
+
+Each one reads the key at R, checks its condition in the client, and writes with IF_SAME and the
+context of that read. Clients send a key's writes to its first reachable replica, which accepts one
+of several racing writes and responds CONFLICT to the rest. Those read and check again.
+
+IF_SAME alone is not enough, because it only means that the coordinator holds nothing beyond the
+context. It would accept a write over an expired value or on a stale replica, and reject one over a
+tombstone. For the same reason, no decision is based on the values in a CONFLICT response.
+
+Two coordinators can each accept a write during a failure. Both values are then kept as siblings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+from dynamo.client.calls import writing
+from dynamo.client.calls.answers import answered, left_ms
+from dynamo.client.calls.batch import Flow, Key
+from dynamo.client.calls.overwrite import again, is_last
+from dynamo.client.calls.results import Entry, Written, etag_of, expiry_of
+from dynamo.client.calls.scan import Walk
+from dynamo.client.causality.context import AUTO, Auto, Context
+from dynamo.client.errors import (
+    BadContext,
+    ConfigurationError,
+    KeyMissing,
+    Overtaken,
+    PreconditionFailed,
+    WrongType,
+)
+from dynamo.client.options import Level, Seconds
+from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.queues import Place
+from dynamo.core.base import messages as m
+
+Match = Entry[Any] | str  # an entry, or its `etag`
+# Given the result of a read, returns the payload to write, or None to write nothing.
+Decide = Callable[[m.GetOk], bytes | None]
+
+UNKNOWN = "Read the key to see if the write was applied: if it was, a retry can fail its condition"
+
+
+class Scope(writing.Writer, Protocol):
+    """The bucket that a call is made on: an `Operations`, or a simulated one."""
+
+    def _wall_ms(self) -> int: ...
+    def _walk(self, prefix: Key, after: str | None, r: Level | None, partial: bool) -> Walk: ...
+
+
+class Target(NamedTuple):
+    """The key, write options and deadline of a conditional write."""
+
+    full: bytes
+    tail: writing.Tail
+    until: int
+
+
+def add(
+    view: Scope,
+    key: Key,
+    value: Any,
+    ttl: Seconds | None,
+    w: Level | None,
+    timeout: Seconds | None,
+) -> Flow[bool]:
+    """Store a value if the key has none."""
+    payload, memory = view._coder.encode(key, value), view._memory()
+    target = Target(view._full(key), view._put_tail(w, None, None, None, ttl), view._until(timeout))
+    op = yield from _write_if(view, target, lambda found: None if found.values else payload)
+    if op is not None:
+        writing.written(view, key, op.key, op, answered(op), memory, False)
+    return op is not None
+
+
+def replace(
+    view: Scope,
+    key: Key,
+    payload: bytes,
+    match: Match,
+    context: Context | Auto | None,
+    tail: writing.Tail,
+    timeout: Seconds | None,
+) -> Flow[Written]:
+    """Put or delete if the key is still at the version that `match` identifies."""
+    target, memory = Target(view._full(key), tail, view._until(timeout)), view._memory()
+    verb = "put" if payload else "delete"
+    if context is not AUTO:
+        raise ConfigurationError("if_match= cannot be combined with context=")
+    if not isinstance(match, Entry | str):
+        raise WrongType(
+            f"if_match must be an Entry from read() or its .etag, not {type(match).__name__}"
+        )
+    if isinstance(match, Entry) and view._full(match.key) != target.full:
+        raise BadContext(f"if_match is an entry for {match.key!r}, not {key!r}", op=verb, key=key)
+    etag = match if isinstance(match, str) else match.etag
+    op = yield from _write_if(view, target, lambda got: payload if _matches(got, etag) else None)
+    if op is None:
+        raise PreconditionFailed(
+            f"{key!r} has been written, been deleted or expired since it was read; "
+            "nothing was changed",
+            op=verb,
+            key=key,
+            hint="Read the key again and reapply your change",
+        )
+    return writing.written(view, key, op.key, op, answered(op), memory)
+
+
+def _matches(found: m.GetOk, etag: str) -> bool:
+    return etag == etag_of(found.context, [stamp_ms / 1000 for stamp_ms, *_ in found.values])
+
+
+def touch(
+    view: Scope, key: Key, ttl: Seconds | None, w: Level | None, timeout: Seconds | None
+) -> Flow[bool]:
+    """Write the current value again with a new expiry. A single value is not decoded."""
+    level, pw, flags, ttl_ms = view._put_tail(w, None, None, None, ttl)
+    tail = level, pw, flags, ttl_ms
+    target, memory = Target(view._full(key), tail, view._until(timeout)), view._memory()
+
+    def current(found: m.GetOk) -> bytes | None:
+        values = found.values
+        if len(values) < 2:
+            return next((payload for _, payload, *_ in values), None)
+        siblings, merge = view._decode_all(key, values), view._merge_of(None)
+        merged = view._one(key, siblings, found.context, merge, None, False)
+        return bytes(view._coder.encode(key, merged))
+
+    op = yield from _write_if(view, target, current)
+    if op is None:
+        return False
+    # The caller's next put may replace the new version only if it had seen the previous one.
+    seen, own = memory.get(op.key, view._now()), own_context(op)
+    if seen is not None and seen.context == op.context:
+        memory.put(op.key, own, op.ended_ms, False, len(op.answer.values))
+    else:
+        memory.wrote(op.key, own)
+    return True
+
+
+def time_left(
+    view: Scope, key: Key, r: Level | None, timeout: Seconds | None
+) -> Flow[float | None]:
+    """Return the seconds until a key expires, or None if it never does."""
+    full = view._full(key)
+    op = view._get_op(full, view._until(timeout), r, None, None)
+    yield op
+    op = yield from view._fresh(full, op)
+    if not answered(op).values:
+        raise KeyMissing(f"{key!r} has no value", op="get", key=key)
+    values = op.answer.values
+    expires_at = expiry_of(values)
+    if expires_at is None:
+        return None
+    # The local clock may be wrong, so stay within the time to live that the value was given.
+    return max(0, min(round(expires_at * 1000) - view._wall_ms(), left_ms(values))) / 1000
+
+
+def own_context(op: Op) -> bytes:
+    """Return a context that covers an acknowledged write, but none of its siblings."""
+    answer: m.PutOk = op.answer
+    return (answer.own or op.context) if answer.values else answer.context
+
+
+def put_if_same(
+    view: Scope, target: Target, payload: bytes, context: bytes, place: Place | None
+) -> Flow[Op]:
+    """Write unless the coordinator holds a version beyond `context`; return the finished put."""
+    w, pw, flags, ttl_ms = target.tail
+    tail, tries = (w, pw, flags | m.IF_SAME, ttl_ms, payload), view._options.tries
+    op = Op(m.Put, target.full, target.until, tail, mode=m.AUTO, context=context, tries=tries)
+    op.place = place
+    yield op
+    if isinstance(op.answer, m.Conflict) and op.answer.context == context:
+        # A 0.1.0 node ignores the context and reports a conflict although nothing has changed.
+        op = again(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
+        yield op
+    return op
+
+
+def _write_if(view: Scope, target: Target, decide: Decide) -> Flow[Op | None]:
+    """Return the acknowledged put, or None if `decide` declined and nothing was written."""
+    full, place, began_ms = target.full, Place(), view._now()
+    release = Op(PAUSE, full, 0, ())  # lets this client's next call on the key proceed
+    release.place = place
+    out_of_time = False
+    try:
+        while True:
+            op = view._get_op(full, target.until, None, None, None)
+            op.place = place
+            yield op
+            found: m.GetOk = answered((yield from view._fresh(full, op)))
+            payload = decide(found)
+            if payload is None:
+                yield release
+                return None
+            if out_of_time:
+                raise overtaken(full, False)
+            op = yield from put_if_same(view, target, payload, found.context, place)
+            if _is_stored(op):
+                return op
+            out_of_time = is_last(op, began_ms)
+    except Exception:
+        yield release
+        raise
+
+
+def _is_stored(op: Op) -> bool:
+    """Return whether a put was applied. Raises if it failed or its outcome is unknown."""
+    if op.error is not None and op.maybe_applied:
+        op.error.hint = UNKNOWN
+    if isinstance(answered(op), m.PutOk):
+        return True
+    if op.maybe_applied:  # the conflict may be with an earlier attempt of this same put
+        raise overtaken(op.key, True)
+    return False
+
+
+def overtaken(full: bytes, maybe_applied: bool) -> Overtaken:
+    """Build the error for a write that lost to concurrent writes."""
+    key = shown_key(full)
+    outcome = "an earlier attempt may have been applied" if maybe_applied else "nothing was changed"
+    return Overtaken(
+        f"the write to {key!r} conflicted with concurrent writes; {outcome}",
+        op="put",
+        key=key,
+        maybe_applied=maybe_applied,
+        hint=UNKNOWN if maybe_applied else "Try again, or use a longer timeout",
+    )
