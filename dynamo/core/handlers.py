@@ -3,9 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
+from dynamo.core.admin.changes import Changes
+from dynamo.core.admin.inspection import Inspection
+from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.base import messages as m
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.coordinator.dispatch import Dispatch
+from dynamo.core.coordinator.epoch_check import EpochCheck
+from dynamo.core.coordinator.forwarding import Forwarding
+from dynamo.core.coordinator.reads import Reads
+from dynamo.core.coordinator.scanning import Scanning
+from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.writes import Writes
+from dynamo.core.rebalancing.moves import Moves
+from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.safety.paxos import Elector
+from dynamo.core.tombstones.collection import TombstoneGC
+from dynamo.core.tombstones.deletions import Deletions
+from dynamo.core.tombstones.returning import Returning
 
 Handler = Callable[[Any, Any, int], None]
 
@@ -28,6 +48,34 @@ Handled = tuple[Handler | None, bool, bool]
 NOBODY: Handled = (None, False, False)
 
 
+class Components(Protocol):
+    """The components of a node that handle messages."""
+
+    changes: Changes
+    deletions: Deletions
+    detector: FailureDetector
+    dispatch: Dispatch
+    duplicates: Duplicates
+    elector: Elector
+    epoch_check: EpochCheck
+    exchange: Exchange
+    exchange_replies: ExchangeReplies
+    forwarding: Forwarding
+    gossip: Gossip
+    inspection: Inspection
+    moves: Moves
+    reads: Reads
+    returning: Returning
+    row_handover: RowHandover
+    scanning: Scanning
+    serving: Serving
+    tombstone_gc: TombstoneGC
+    writes: Writes
+
+    def on_replicate_ok(self, sender: str, message: m.ReplicateOk, born_ms: int) -> None:
+        """Route an acknowledgement to the operation or hint delivery that is waiting for it."""
+
+
 def _marked(handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], Handled]:
     return {
         kind: (handler, issubclass(kind, m.Request), kind not in _REQUESTS)
@@ -35,7 +83,7 @@ def _marked(handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], H
     }
 
 
-def for_clients(node: Any) -> dict[type[m.Message], Handled]:
+def for_clients(node: Components) -> dict[type[m.Message], Handled]:
     """Kinds of messages that clients send."""
     return _marked(
         {
@@ -49,7 +97,7 @@ def for_clients(node: Any) -> dict[type[m.Message], Handled]:
     )
 
 
-def for_peers(node: Any) -> dict[type[m.Message], Handled]:
+def for_peers(node: Components) -> dict[type[m.Message], Handled]:
     """Kinds of messages that other nodes send."""
     return _marked(
         {

@@ -59,6 +59,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
 from dynamo.core.base.pace import Pace
+from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -120,7 +121,7 @@ class Node:
         me: Member,
         founders: Sequence[Member],
         cluster: Cluster,
-        store: Any,
+        store: Store,
         rng: random.Random,
         now_ms: int = 0,
         seeds: Sequence[str] = (),
@@ -174,7 +175,7 @@ class Node:
         # Before anything else: the identity and the start counter of this life are on disk.
         store.commit(sync=True)
 
-    def _serve(self, store: Any) -> None:
+    def _serve(self, store: Store) -> None:
         """What requests of clients go through, here and at other coordinators."""
         requests, copy = self.requests, LocalCopy(self.requests, self.hints)
         self.epoch_check = EpochCheck(requests)
@@ -185,7 +186,7 @@ class Node:
         self.reads = Reads(requests, self.forwarding, copy)
         self.dispatch = Dispatch(requests, self.gossip.releases, self.writes, self.reads)
 
-    def _look_after(self, store: Any, rng: random.Random, ident: int, life: int) -> None:
+    def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
         """What works in the background, for rows and for the ring."""
         config, name, now_ms, outbox = self.config, self.name, self._now_ms, self._outbox
         ballots = Ballots(self.cluster, self.replica, store, now_ms)
@@ -216,7 +217,7 @@ class Node:
         )
         self.returning = Returning(self.requests, self.hints, self.marks, self.aside, life)
 
-    def _look_inward(self, cluster: Cluster, store: Any, now_ms: int) -> None:
+    def _look_inward(self, cluster: Cluster, store: Store, now_ms: int) -> None:
         """What people and clients ask of the ring, and the lists of parts that a step goes by."""
         self.replica.begin_step(now_ms)
         exchange, deletions = self.exchange, self.deletions

@@ -36,6 +36,7 @@ import msgspec
 from dynamo.core.admin.preview import Preview, Sample
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.buckets import change_bucket
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -113,7 +114,7 @@ class Changes:
     )
 
     def __init__(
-        self, cluster: ClusterState, requests: Requests, hints: Hints, store: Any, verbs: Verbs
+        self, cluster: ClusterState, requests: Requests, hints: Hints, store: Store, verbs: Verbs
     ) -> None:
         """`verbs`: what other parts of the node do for people."""
         self._cluster = cluster

@@ -37,6 +37,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
 from dynamo.core.cluster.buckets import listed as bucket_list
@@ -79,7 +80,7 @@ class Inspection:
         ring_name: str,
         config: Config,
         cluster: ClusterState,
-        store: Any,
+        store: Store,
         requests: Requests,
         hints: Hints,
         exchange: Exchange,

@@ -45,6 +45,7 @@ from dynamo.core.base.spaces import (
     QUARANTINE,
     TREES,
 )
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -95,7 +96,7 @@ class Gaps:
 
     def __init__(
         self, cluster: ClusterState, replica: Replica, hints: Hints, exchange: Exchange,
-        deletions: Deletions, store: Any,
+        deletions: Deletions, store: Store,
     ) -> None:  # fmt: skip
         self._cluster = cluster
         self._partitions = cluster.table.partitions

@@ -32,6 +32,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.requests import Requests
 from dynamo.core.hints.hints import Hints
@@ -52,7 +53,7 @@ class Scanning:
 
     __slots__ = ("_hints", "_queue", "_requests", "_store")
 
-    def __init__(self, requests: Requests, hints: Hints, store: Any) -> None:
+    def __init__(self, requests: Requests, hints: Hints, store: Store) -> None:
         self._requests = requests
         self._hints = hints
         self._store = store

@@ -16,8 +16,6 @@ Source: Dynamo §4.5-4.6.
 
 from __future__ import annotations
 
-from typing import Any
-
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import (
     BRIEF,
@@ -31,6 +29,7 @@ from dynamo.core.base.messages import (
     SYNCED_IF_KEPT,
     Malformed,
 )
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.requests import PUT_ID_BYTES, Client, Requests, as_values
@@ -44,7 +43,7 @@ class Serving:
 
     __slots__ = ("copy", "requests", "store")
 
-    def __init__(self, requests: Requests, copy: LocalCopy, store: Any) -> None:
+    def __init__(self, requests: Requests, copy: LocalCopy, store: Store) -> None:
         self.requests = requests
         self.copy = copy
         self.store = store

@@ -28,7 +28,6 @@ Source: Dynamo §4.4-4.6.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -53,6 +52,7 @@ from dynamo.core.base.messages import (
     UPDATE,
     Malformed,
 )
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.ring import Register
@@ -95,7 +95,7 @@ class Writes:
         forwarding: Forwarding,
         copy: LocalCopy,
         fanout: Fanout,
-        store: Any,
+        store: Store,
     ) -> None:
         self.requests = requests
         self._forwarding = forwarding

@@ -23,12 +23,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
 
 import msgspec
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, QUARANTINE
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.kept import keep
@@ -53,7 +53,7 @@ class Hints:
         "needs_repair", "owed", "stats", "stirred",
     )  # fmt: skip
 
-    def __init__(self, config: Config, table: Table, store: Any, replica: Replica) -> None:
+    def __init__(self, config: Config, table: Table, store: Store, replica: Replica) -> None:
         self._config = config
         self._table = table
         self._store = store

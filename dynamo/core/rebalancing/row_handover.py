@@ -43,6 +43,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.items import DISCARD, REMOVED
@@ -133,7 +134,7 @@ class RowHandover:
     )
 
     def __init__(
-        self, requests: Requests, hints: Hints, marks: Marks, store: Any, life: int
+        self, requests: Requests, hints: Hints, marks: Marks, store: Store, life: int
     ) -> None:
         self._marks = marks
         self._config = requests.config

@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from dynamo.core.base.spaces import FADING, META
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
@@ -71,7 +72,7 @@ class ExpiryIndex:
 
     __slots__ = ("_began_ms", "_boot", "_store", "arcs", "blank")
 
-    def __init__(self, store: Any, boot: int) -> None:
+    def __init__(self, store: Store, boot: int) -> None:
         self._store = store
         self._boot = boot
         self._began_ms = 0

@@ -31,6 +31,7 @@ import msgspec
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import META
+from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.retired_actors import RetiredActors
@@ -70,7 +71,7 @@ class Identity(PutIds):
     def __init__(
         self,
         config: Config,
-        store: Any,
+        store: Store,
         rng: random.Random,
         events: list[tuple[Any, ...]],
         stats: dict[str, int],

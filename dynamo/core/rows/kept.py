@@ -5,12 +5,11 @@ A record is that of the row, or, of a store of before, that of a hint. Several o
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import ASIDE
+from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, decode_hint, intact, seal_record
 
@@ -30,7 +29,7 @@ def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
         return []
 
 
-def keep(store: Any, skey: bytes, record: bytes) -> bool:
+def keep(store: Store, skey: bytes, record: bytes) -> bool:
     """Add a row to what is kept of its key; whether that is the first."""
     held = store.get(ASIDE, skey)
     if held is not None:

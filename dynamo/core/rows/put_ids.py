@@ -14,6 +14,7 @@ from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
+from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 
 FORGET_LATE_MS = 250  # so that a node that does nothing else wakes for many ids at once
@@ -40,7 +41,7 @@ class PutIds:
     )  # fmt: skip
 
     def __init__(
-        self, config: Config, store: Any, events: list[tuple[Any, ...]], stats: dict[str, int]
+        self, config: Config, store: Store, events: list[tuple[Any, ...]], stats: dict[str, int]
     ) -> None:
         self._config = config
         self._memory_ms = config.id_memory_ms

@@ -16,10 +16,10 @@ is counted as `trees_wrong`, and the new tree holds.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from dynamo.core.base.pace import NEVER_MS, USUAL_BYTES_PER_S, Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
@@ -46,7 +46,7 @@ class Recount:
         "stats",
     )  # fmt: skip
 
-    def __init__(self, replica: Replica, store: Any, pace: Pace) -> None:
+    def __init__(self, replica: Replica, store: Store, pace: Pace) -> None:
         self._pace = pace
         self._replica = replica
         self._store = store

@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Any
 
 from dynamo.core.base.spaces import META
+from dynamo.core.base.store import Store
 
 BURIED_MAX = 50_000  # not met since; about 150 bytes each
 MET_MAX = 50_000  # in a row again, and not to be continued there
@@ -32,7 +32,7 @@ class RetiredActors:
 
     __slots__ = ("_asleep", "_store", "met")
 
-    def __init__(self, store: Any) -> None:
+    def __init__(self, store: Store) -> None:
         self._store = store
         self._asleep: OrderedDict[bytes, None] = OrderedDict()
         self.met: dict[bytes, None] = {}

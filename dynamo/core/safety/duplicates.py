@@ -44,6 +44,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.spaces import META
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import COUNTER_MAX, EPOCH_BITS, JUMP_MAX, KINDS, NAME
@@ -101,7 +102,7 @@ class Duplicates:
     )  # fmt: skip
 
     def __init__(
-        self, config: Config, cluster: ClusterState, detector: FailureDetector, store: Any,
+        self, config: Config, cluster: ClusterState, detector: FailureDetector, store: Store,
         outbox: list[tuple[Any, Message]], ident: int, now_ms: int,
     ) -> None:  # fmt: skip
         """`ident`: the random part of this life's number."""

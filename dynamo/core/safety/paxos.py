@@ -73,6 +73,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.spaces import RING
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, read_register
@@ -235,7 +236,7 @@ class Ballots:
 
     __slots__ = ("_cluster", "_held", "_me", "_new_ms", "_replica", "_store", "_unsure", "now_ms")
 
-    def __init__(self, cluster: ClusterState, replica: Replica, store: Any, now_ms: int) -> None:
+    def __init__(self, cluster: ClusterState, replica: Replica, store: Store, now_ms: int) -> None:
         self._cluster = cluster
         self._me = cluster.name
         self._replica = replica

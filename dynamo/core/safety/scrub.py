@@ -24,6 +24,7 @@ from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
+from dynamo.core.base.store import Store
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import intact
@@ -46,7 +47,7 @@ class Scrub:
     )  # fmt: skip
 
     def __init__(
-        self, config: Config, replica: Replica, hints: Hints, store: Any, now_ms: int
+        self, config: Config, replica: Replica, hints: Hints, store: Store, now_ms: int
     ) -> None:
         self._config = config
         self._replica = replica

@@ -22,6 +22,7 @@ from base64 import b64encode
 from typing import Any
 
 from dynamo.core.base.spaces import ASIDE, HINTS
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.hints.hints import Hints
@@ -61,7 +62,7 @@ class Aside:
 
     def __init__(
         self, duplicates: Duplicates, replica: Replica, hints: Hints, marks: Marks,
-        cluster: ClusterState, store: Any,
+        cluster: ClusterState, store: Store,
     ) -> None:  # fmt: skip
         self._duplicates = duplicates
         self._replica = replica

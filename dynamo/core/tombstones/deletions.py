@@ -25,6 +25,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import ERASED
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.coordinator.requests import Requests
@@ -79,7 +80,7 @@ class Deletions:
         "_watches",
     )  # fmt: skip
 
-    def __init__(self, requests: Requests, store: Any) -> None:
+    def __init__(self, requests: Requests, store: Store) -> None:
         self._requests = requests
         self._cluster = requests.cluster
         self._replica = requests.replica

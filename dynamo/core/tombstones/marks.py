@@ -35,11 +35,10 @@ counts as it is.
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from dynamo.core.base.spaces import META
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -80,7 +79,7 @@ class Marks:
         replica: Replica,
         hints: Hints,
         deletions: Deletions,
-        store: Any,
+        store: Store,
     ) -> None:
         self._deletions = deletions
         self._cluster = cluster

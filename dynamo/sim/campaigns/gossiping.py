@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, cast
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
+from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
@@ -137,7 +138,9 @@ class Crowd:
             self._attend(talker)
 
     def _founded(self, founders: list[Member]) -> ClusterState:
-        cluster = ClusterState(self.config, founders[0], founders, _Nowhere(), [], Counter())
+        cluster = ClusterState(
+            self.config, founders[0], founders, cast(Store, _Nowhere()), [], Counter()
+        )
         for name, host, client_port, peer_port, zone, _ in founders[1:]:
             cluster.take("n/" + name, Record(1, host, client_port, peer_port, zone))
         cluster.confirm()
@@ -153,7 +156,7 @@ class Crowd:
 
     def join(self, me: Member, seed: Member) -> Talker:
         """A node that knows nothing but the address of one that does."""
-        cluster = ClusterState(self.config, me, (), _Nowhere(), [], Counter())
+        cluster = ClusterState(self.config, me, (), cast(Store, _Nowhere()), [], Counter())
         talker = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
         self._attend(talker)
         return talker

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from dynamo.core.values.records import CHECK_BYTES, counted
 from dynamo.sim.zoo.entry import Plant, Shelf
 from dynamo.sim.zoo.needs import FALLS, RACES, UNREPAIRED, near
 from dynamo.storage.contract import StoreError
+from dynamo.storage.memory import MemoryStore
 
 mistake = Shelf()
 
@@ -322,7 +323,7 @@ def failed_commit_ignored(plant: Plant) -> None:
         try:
             return real(self)
         except StoreError:
-            self._store.crash()
+            cast(MemoryStore, self._store).crash()
             return real(self)
 
     plant.set(Node, "commit", commit)
