@@ -72,9 +72,12 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.reads import Reads
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Operations, Requests
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.handlers import NOBODY, OF_ROWS, for_clients, for_peers
 from dynamo.core.hints.hint_delivery import OF_HINTS, HintDelivery
@@ -146,7 +149,7 @@ class Node:
         self.cluster = ClusterState(config, me, founders, store, events, stats, keys, turn)
         self.table = self.cluster.table
         self.replica = Replica(config, store, rng, self.events, self.stats, turn)
-        self.replica.load_ids(now_ms)
+        self.replica.ids.load_ids(now_ms)
         self.replica.expiry_index.begin(now_ms)
         self.pace = Pace(config.exchange_bytes_per_s, now_ms)
         self.recount = Recount(self.replica, store, self.pace)
@@ -164,9 +167,10 @@ class Node:
             config, self.cluster, self.hints, self.replica, self.detector, outbox, life
         )
         self.scrub = Scrub(config, self.replica, self.hints, store, now_ms)
-        self.requests = Requests(
-            config, name, cluster.secret, self.cluster, self.replica, self.detector, outbox, life
-        )
+        self.operations = Operations(turn, life)
+        self.replies = Replies(turn, outbox)
+        self.routing = Routing(name, self.table, self.detector, outbox, stats)
+        self.visibility = Visibility(cluster.secret, self.cluster, self.replica)
         self._serve(store)
         self._look_after(store, rng, ident, life)
         self._look_inward(cluster, store, now_ms)
@@ -177,72 +181,170 @@ class Node:
 
     def _serve(self, store: Store) -> None:
         """What requests of clients go through, here and at other coordinators."""
-        requests, copy = self.requests, LocalCopy(self.requests, self.hints)
-        self.epoch_check = EpochCheck(requests)
-        self.serving = Serving(requests, copy, store)
-        self.forwarding = Forwarding(requests)
-        self.fanout = Fanout(requests, copy)
-        self.writes = Writes(requests, self.forwarding, copy, self.fanout, store)
-        self.reads = Reads(requests, self.forwarding, copy)
-        self.dispatch = Dispatch(requests, self.gossip.releases, self.writes, self.reads)
+        config, cluster, replica, routing = self.config, self.cluster, self.replica, self.routing
+        operations, replies, visibility = self.operations, self.replies, self.visibility
+        copy = LocalCopy(replica, self.name, self.table, self.hints)
+        self.epoch_check = EpochCheck(cluster, operations, replies)
+        self.serving = Serving(config, cluster, replica, routing, replies, visibility, copy, store)
+        self.forwarding = Forwarding(config, routing, operations, replies, self.turn, self.stats)
+        self.fanout = Fanout(config, replica, routing, operations, replies, visibility, copy)
+        self.writes = Writes(
+            config,
+            cluster,
+            replica,
+            routing,
+            operations,
+            replies,
+            visibility,
+            self.forwarding,
+            copy,
+            self.fanout,
+            store,
+        )
+        self.reads = Reads(
+            config,
+            replica,
+            routing,
+            operations,
+            replies,
+            visibility,
+            self.forwarding,
+            copy,
+            self.serving,
+        )
+        self.dispatch = Dispatch(
+            config,
+            cluster,
+            routing,
+            operations,
+            replies,
+            self.gossip.releases,
+            self.writes,
+            self.reads,
+        )
 
     def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
         """What works in the background, for rows and for the ring."""
+        cluster, replica, hints, detector = self.cluster, self.replica, self.hints, self.detector
         config, name, now_ms, outbox = self.config, self.name, self._now_ms, self._outbox
-        ballots = Ballots(self.cluster, self.replica, store, now_ms)
-        self.elector = Elector(self.cluster, ballots, outbox)
-        self.deletions = Deletions(self.requests, store)
-        self.marks = Marks(self.cluster, self.replica, self.hints, self.deletions, store)
-        self.duplicates = Duplicates(
-            config, self.cluster, self.detector, store, outbox, ident, now_ms
-        )
+        ballots = Ballots(cluster, replica, store, now_ms)
+        self.elector = Elector(cluster, ballots, outbox)
+        self.deletions = Deletions(cluster, replica, outbox, store)
+        self.marks = Marks(cluster, replica, hints, self.deletions, store)
+        self.duplicates = Duplicates(config, cluster, detector, store, outbox, ident, now_ms)
         self.rollback = Rollback(
-            config, self.cluster, self.replica, ballots, self.gossip, self.duplicates, ident, now_ms
+            config, cluster, replica, ballots, self.gossip, self.duplicates, ident, now_ms
         )
         self.exchange = Exchange(
-            config, name, self.table, self.replica, self.detector, ballots, self.pace, outbox, life,
-            now_ms,
-        )  # fmt: skip
+            config, name, self.table, replica, detector, ballots, self.pace, outbox, life, now_ms
+        )
         self.exchange_replies = ExchangeReplies(
-            config, self.replica, self.exchange.sync_status, self.exchange.peer_progress, outbox
+            config, replica, self.exchange.sync_status, self.exchange.peer_progress, outbox
         )
         self.moves = Moves(
-            config, self.cluster, self.replica, self.detector, self.exchange, self.elector, outbox,
-            rng, life, now_ms,
-        )  # fmt: skip
-        self.row_handover = RowHandover(self.requests, self.hints, self.marks, store, life)
-        self.tombstone_gc = TombstoneGC(self.requests, self.hints, self.marks, self.deletions, life)
-        self.aside = Aside(
-            self.duplicates, self.replica, self.hints, self.marks, self.cluster, store
+            config,
+            cluster,
+            replica,
+            detector,
+            self.exchange,
+            self.elector,
+            outbox,
+            rng,
+            life,
+            now_ms,
         )
-        self.returning = Returning(self.requests, self.hints, self.marks, self.aside, life)
+        self.row_handover = RowHandover(
+            config,
+            cluster,
+            replica,
+            detector,
+            self.operations,
+            outbox,
+            hints,
+            self.marks,
+            store,
+            life,
+        )
+        self.tombstone_gc = TombstoneGC(
+            config,
+            cluster,
+            replica,
+            detector,
+            self.operations,
+            self.visibility,
+            outbox,
+            hints,
+            self.marks,
+            self.deletions,
+            life,
+        )
+        self.aside = Aside(self.duplicates, replica, hints, self.marks, cluster, store)
+        self.returning = Returning(
+            config, cluster, replica, detector, outbox, hints, self.marks, self.aside, life
+        )
 
     def _look_inward(self, cluster: Cluster, store: Store, now_ms: int) -> None:
         """What people and clients ask of the ring, and the lists of parts that a step goes by."""
-        self.replica.begin_step(now_ms)
+        config, replica, hints, detector = self.config, self.replica, self.hints, self.detector
+        replica.begin_step(now_ms)
         exchange, deletions = self.exchange, self.deletions
-        self.gaps = Gaps(self.cluster, self.replica, self.hints, exchange, deletions, store)
-        self.scanning = Scanning(self.requests, self.hints, store)
-        repair = Repair(exchange, self.scrub, self.gaps, self.requests)
+        self.gaps = Gaps(self.cluster, replica, hints, exchange, deletions, store)
+        self.scanning = Scanning(
+            config, self.cluster, replica, self.replies, self.visibility, hints, store
+        )
+        repair = Repair(exchange, self.scrub, self.gaps, replica, self.name, self.table)
         self.changes = Changes(
-            self.cluster, self.requests, self.hints, store,
+            self.cluster,
+            config,
+            replica,
+            detector,
+            self._outbox,
+            hints,
+            store,
             {"repair": repair.change, "aside": self.aside.change},
-        )  # fmt: skip
+        )
         views = Views(
-            identity=self._identity, gossip=self.gossip.report, repair=repair.view,
-            gaps=self.gaps.view, deleted=self.tombstone_gc.view, deleted_key=self.tombstone_gc.key,
-            aside=self.aside.page, movers=(self.moves.view, self.row_handover.view),
+            identity=self._identity,
+            gossip=self.gossip.report,
+            repair=repair.view,
+            gaps=self.gaps.view,
+            deleted=self.tombstone_gc.view,
+            deleted_key=self.tombstone_gc.key,
+            aside=self.aside.page,
+            movers=(self.moves.view, self.row_handover.view),
             rate=self.moves.rate_bytes_per_s,
-        )  # fmt: skip
+        )
         self.inspection = Inspection(
-            self.name, cluster.name, self.config, self.cluster, store, self.requests, self.hints,
-            exchange, self.changes, views, now_ms,
-        )  # fmt: skip
+            self.name,
+            cluster.name,
+            config,
+            self.cluster,
+            store,
+            replica,
+            detector,
+            self.operations,
+            self._outbox,
+            hints,
+            exchange,
+            self.changes,
+            views,
+            now_ms,
+        )
         parts: tuple[Any, ...] = (
-            self.hint_delivery, self.exchange, self.scanning, self.gossip, self.row_handover,
-            self.changes, self.moves, self.rollback, self.recount, self.scrub, self.tombstone_gc,
-            self.aside, self.returning,
-        )  # fmt: skip
+            self.hint_delivery,
+            self.exchange,
+            self.scanning,
+            self.gossip,
+            self.row_handover,
+            self.changes,
+            self.moves,
+            self.rollback,
+            self.recount,
+            self.scrub,
+            self.tombstone_gc,
+            self.aside,
+            self.returning,
+        )
         self._dues: tuple[Callable[[], int | None], ...] = tuple(p.next_due_ms for p in parts)
         self._background_due_ms = now_ms  # the first of these; whatever moves it runs them
         # What peers sent about rows while it was not clear whether this disk is an old one.
@@ -266,7 +368,7 @@ class Node:
         self._store.commit(sync=self._sync)  # N1
         if self.replica.torn:  # the commit itself came upon damage: the next step is due now
             self._background_due_ms = self._now_ms
-        outbox = self._take(self.requests.ahead) + self._take(self._outbox)
+        outbox = self._take(self.replies.ahead) + self._take(self._outbox)
         return self.duplicates.allowed(outbox) if self.duplicates.silent else outbox
 
     def _mend(self) -> None:
@@ -295,10 +397,10 @@ class Node:
         """
         assert now_ms >= self._now_ms, "time goes forward"
         self._now_ms = now_ms
-        requests, replica, detector = self.requests, self.replica, self.detector
-        requests.now_ms = now_ms
-        requests.wall_ms = detector.ring_time(now_ms, wall_ms)
-        requests.step += 1
+        turn, replica, detector = self.turn, self.replica, self.detector
+        turn.now_ms = now_ms
+        turn.wall_ms = detector.ring_time(now_ms, wall_ms)
+        turn.step += 1
         replica.begin_step(now_ms)
         if replica.torn:
             self._mend()
@@ -306,23 +408,27 @@ class Node:
             self._handle(inbox, now_ms)
         if self._followed != self.cluster.people + self.table.changes:
             self._follow(now_ms)
-        requests.run()
+        self.operations.run()
         if not self.duplicates.silent:  # else nobody answers, and that says nothing of them
             detector.run(now_ms)
-        turn = self.turn
         if turn.awake or now_ms >= self._background_due_ms:
             self._run_due(now_ms)
         if detector.doubts:
-            replica.hold_ids()
-        if now_ms >= replica.forget_due_ms:
-            replica.forget_ids()
+            replica.ids.hold_ids()
+        if now_ms >= replica.ids.forget_due_ms:
+            replica.ids.forget_ids()
         if len(self.events) > EVENTS_MAX:
             del self.events[:-EVENTS_MAX]
         self._sync, turn.sync = turn.sync, False
         # What this node has just promised about arcs is part of all that it says from now on.
-        if self._sync or not requests.ahead or self.duplicates.silent or not self._store.write():
+        if (
+            self._sync
+            or not self.replies.ahead
+            or self.duplicates.silent
+            or not self._store.write()
+        ):
             return []
-        return self._take(requests.ahead)
+        return self._take(self.replies.ahead)
 
     def _wake(self, now_ms: int) -> None:
         """Something concerns the parts that work in the background: tell them the time."""
@@ -427,7 +533,7 @@ class Node:
         return bool(
             self.cluster.moved
             or self.detector.came_up
-            or self.replica.stirred
+            or self.replica.identity.stirred
             or self.hints.stirred
             or self.exchange.peer_progress.stirred
             or self.moves.driver.stirred
@@ -437,7 +543,7 @@ class Node:
         """Bring rows to where they belong, and let go of those that are over."""
         hints, exchange = self.hints, self.exchange
         self.hint_delivery.run(now_ms, self.pace.slowed)
-        doubted = self.replica.take_doubted()
+        doubted = self.replica.identity.take_doubted()
         if doubted:
             for arc in doubted:
                 exchange.watch(arc)
@@ -471,11 +577,14 @@ class Node:
             return self._now_ms
         due = self._background_due_ms
         silent = self.duplicates.silent
-        for other in (None if silent else self.detector.next_due_ms(), self.requests.next_due_ms()):
+        for other in (
+            None if silent else self.detector.next_due_ms(),
+            self.operations.next_due_ms(),
+        ):
             if other is not None and other < due:
                 due = other
-        if self.replica.forget_due_ms < due:
-            other = self.replica.next_due_ms()
+        if self.replica.ids.forget_due_ms < due:
+            other = self.replica.ids.next_due_ms()
             if other is not None and other < due:
                 due = other
         return due
@@ -497,7 +606,7 @@ class Node:
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk, born_ms: int) -> None:
         if message.req & OF_HINTS:
             self.hint_delivery.on_replicate_ok(sender, message)
-        elif op := self.requests.pending.get(message.req):
+        elif op := self.operations.pending.get(message.req):
             op.on_replicate_ok(sender, message)
 
     def _identity(self) -> dict[str, Any]:
@@ -513,6 +622,19 @@ class Node:
         }
 
     @property
+    def requests(self) -> Requests:
+        """The coordinator's components as one object, for programs written against 0.3.0."""
+        return Requests(
+            config=self.config,
+            cluster=self.cluster,
+            replica=self.replica,
+            operations=self.operations,
+            replies=self.replies,
+            routing=self.routing,
+            visibility=self.visibility,
+        )
+
+    @property
     def boot(self) -> int:
         """Which life this is, as frames carry it (see `frames`)."""
         return self.rollback.boot
@@ -524,7 +646,7 @@ class Node:
 
     def check(self) -> None:
         """Assert what is cheap to assert; the simulator calls it after every step."""
-        for req, op in self.requests.pending.items():
+        for req, op in self.operations.pending.items():
             assert op.open, "C1: ended operations leave the table"
             assert op.req == req, "C1"
             assert len({*op.acked}) == len(op.acked), "C2: an acknowledgement per node"
@@ -537,6 +659,6 @@ class Node:
 
     def __repr__(self) -> str:
         return (
-            f"<Node {self.name} boot={self.replica.boot} keys={self.replica.keys} "
-            f"pending={len(self.requests.pending)} hints={self.hints.counts()}>"
+            f"<Node {self.name} boot={self.replica.identity.boot} keys={self.replica.keys} "
+            f"pending={len(self.operations.pending)} hints={self.hints.counts()}>"
         )

@@ -45,7 +45,8 @@ MODULES = {
     "core/base": "frames pace turn",
     "core/cluster": "failure_detector ring ringtime",
     "core/coordinator": (
-        "dispatch fanout forwarding local_copy put_state reads requests serving writes"
+        "dispatch fanout forwarding local_copy put_state reads replies requests routing serving "
+        "visibility writes"
     ),
     "core/quorum": "levels write_quorum",
     "core/rows": "identity put_ids replica trees",

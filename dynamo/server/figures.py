@@ -126,7 +126,7 @@ class Figures:
         yield from _tombstones(status["deleted"])
         yield from self._ring(status)
         clocks = self._node.detector.clocks
-        ahead_ms = clocks.ahead_ms(self._node.requests.now_ms, status["wall_ms"])
+        ahead_ms = clocks.ahead_ms(self._node.turn.now_ms, status["wall_ms"])
         text = "How far this node's clock is ahead of the median of the ring's clocks"
         yield _gauge("clock_ahead_seconds", text, [] if ahead_ms is None else ahead_ms / 1000)
         stats = self._node.stats
@@ -153,7 +153,7 @@ class Figures:
 
     def _replicas(self, status: dict[str, Any]) -> Iterable[Family]:
         exchange = self._node.exchange
-        sums = exchange.peer_progress.sums(self._node.requests.now_ms)
+        sums = exchange.peer_progress.sums(self._node.turn.now_ms)
         yield _gauge("keys", "Keys that this node holds, deleted ones included", status["keys"])
         text = "Since when the arc that waits longest was not found equal with another owner"
         yield _gauge("oldest_unverified_arc_age_seconds", text, sums["oldest_ms"] / 1000)

@@ -14,9 +14,10 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.put_state import Put
 from dynamo.core.coordinator.reads import Reads
-from dynamo.core.coordinator.requests import Requests
 from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
+from dynamo.core.rows.identity import Identity
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -70,7 +71,7 @@ def one_actor(monkeypatch) -> None:
     """Break D3: one actor per arc for ever, whatever the store has forgotten."""
 
     def mint(self, arc, clock, context, value, update=None, apart=False):
-        actor = self.prefix(arc) + b"always"
+        actor = self.identity.prefix(arc) + b"always"
         clock, n = dvv.put(clock, context, actor, value)
         return clock, actor, n
 
@@ -141,11 +142,11 @@ def test_a_clock_that_shows_more_of_an_own_actor_retires_it():
     hand.put(a, "v1")
     old = hand.record(a)
     hand.put(a, "v2")
-    before = hand.nodes[a].replica.prefix(hand.arc())
+    before = hand.nodes[a].replica.identity.prefix(hand.arc())
     hand.forget_row(a, row=old)
     assert hand.read(b, r=3) == ["v2"]
     hand.run(20)
-    assert hand.nodes[a].replica.prefix(hand.arc()) != before
+    assert hand.nodes[a].replica.identity.prefix(hand.arc()) != before
     assert hand.values(a) == ["v2"]
 
 
@@ -153,13 +154,15 @@ def test_an_unclean_start_without_synced_writes_retires_all_actors():
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "v1")
-    prefix = hand.nodes[a].replica.prefix(hand.arc())
+    prefix = hand.nodes[a].replica.identity.prefix(hand.arc())
     hand.kill(a)
-    assert hand.start(a).replica.prefix(hand.arc()) == prefix, "synced: nothing was forgotten"
+    assert hand.start(a).replica.identity.prefix(hand.arc()) == prefix, (
+        "synced: nothing was forgotten"
+    )
     hand.kill(a)
     hand.stores[a].unclean = True
     node = hand.start(a)
-    assert node.replica.prefix(hand.arc()) != prefix
+    assert node.replica.identity.prefix(hand.arc()) != prefix
     assert not node.ready, "X1: what it has lost, it has missed"
 
 
@@ -191,7 +194,7 @@ def test_a_put_that_went_ahead_of_a_commit_that_never_came_shares_its_dot_with_n
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["v1", "v2", "v3"]
 
-    monkeypatch.setattr(Replica, "rename", lambda self: None)
+    monkeypatch.setattr(Identity, "rename", lambda self: None)
     hand = power_fails_during_a_commit()
     hand.settle()
     found = [hand.values(name) for name in hand.owners()]
@@ -217,7 +220,7 @@ def test_an_answer_with_siblings_carries_them(monkeypatch):
     assert [payload for _, payload in hand.replies[-1].values] == [b"3", b"2"]
     assert hand.read(hand.owners()[1]) == ["2", "3"]
 
-    monkeypatch.setattr(Requests, "shown", lambda self, clock: dvv.live(clock, 0)[:1])
+    monkeypatch.setattr(Visibility, "shown", lambda self, clock: dvv.live(clock, 0)[:1])
     monkeypatch.setattr(Fanout, "_answer", answer_without_siblings)
     hand = sibling_beside_the_answer()
     monkeypatch.undo()
@@ -226,8 +229,8 @@ def test_an_answer_with_siblings_carries_them(monkeypatch):
 
 def answer_without_siblings(self, op) -> None:
     op.done = True
-    context = self.requests.sealed(op.key, op.clock)
-    self.requests.reply(op.client, m.PutOk(op.creq, context, [], op.acked[:], [], b""))
+    context = self._visibility.sealed(op.key, op.clock)
+    self.replies.reply(op.client, m.PutOk(op.creq, context, [], op.acked[:], [], b""))
 
 
 def retried_put(away_ms: int = 0, **config) -> Hand:
@@ -257,7 +260,7 @@ def test_the_second_dot_of_a_superseded_put_is_never_shown(reader, monkeypatch):
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
 
     monkeypatch.setattr(Replica, "_shed", lambda self, skey, clock, ids: clock)
-    monkeypatch.setattr(Requests, "shown", lambda self, clock: dvv.live(clock, 0))
+    monkeypatch.setattr(Visibility, "shown", lambda self, clock: dvv.live(clock, 0))
     hand = retried_put()
     hand.settle()
     assert hand.read(hand.owners()[reader]) == ["x", "y"]
@@ -454,8 +457,8 @@ def test_the_absence_at_a_stand_in_never_satisfies_r(monkeypatch):
 
     def all_count(self, sender, message, born_ms):
         plain(self, sender, message, born_ms)
-        dest, answer = self.requests.outbox.pop()
-        self.requests.outbox.append((dest, replace(answer, counts=1)))
+        dest, answer = self._replies.outbox.pop()
+        self._replies.outbox.append((dest, replace(answer, counts=1)))
 
     monkeypatch.setattr(Serving, "on_fetch", all_count)
     answer = lonely_reader()
@@ -489,7 +492,7 @@ def test_a_wiped_owner_does_not_count_toward_r_until_it_has_synced(monkeypatch):
     assert all(node.ready for node in hand.nodes.values())
     assert hand.read(hand.owners()[1]) == ["v2"]
 
-    monkeypatch.setattr(Replica, "counts", lambda self, arc: True)
+    monkeypatch.setattr(Identity, "counts", lambda self, arc: True)
     _, answer = wiped_reader()
     assert [payload for _, payload in answer.values] == [b"v1"], (
         "a stale read of an acknowledged write"
@@ -536,7 +539,7 @@ def test_every_operation_ends_by_its_deadline_with_what_is_known():
     assert (type(answer), answer.code) == (m.Failed, m.TIMED_OUT)
     assert (answer.required, answer.received, answer.maybe_applied) == (2, 1, 1)
     assert (answer.acked, sorted(answer.silent)) == ([a], sorted([b, c]))
-    assert not hand.nodes[a].requests.pending
+    assert not hand.nodes[a].operations.pending
 
 
 def test_past_the_bound_the_answer_is_overloaded_at_once():
@@ -679,7 +682,7 @@ def test_put_ids_are_remembered_for_as_long_as_somebody_is_away(monkeypatch):
     hand.run(2500)
     assert not any(node.replica.dead for node in hand.nodes.values()), "and then forgotten"
 
-    monkeypatch.setattr(Replica, "hold_ids", lambda self: None)
+    monkeypatch.setattr(PutIds, "hold_ids", lambda self: None)
     hints_without_ids(monkeypatch)
     hand = retried_put(away_ms=3000, timeout_ms_max=1000)
     hand.settle()

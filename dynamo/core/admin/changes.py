@@ -35,12 +35,13 @@ import msgspec
 
 from dynamo.core.admin.preview import Preview, Sample
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.buckets import change_bucket
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.goals import (
     ABORT,
     REBALANCE,
@@ -81,8 +82,8 @@ from dynamo.core.cluster.verbs import (
     verb_of,
     wishes,
 )
-from dynamo.core.coordinator.requests import Requests
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.replica import Replica
 
 ROUNDS = 10  # of gossip, in which nothing was decided: everybody has heard everything
 # With something staged people are about to decide themselves. One that is forgotten must not keep
@@ -102,23 +103,41 @@ class Changes:
 
     __slots__ = (
         "_cluster",
+        "_config",
         "_decided",
+        "_detector",
         "_due_ms",
         "_hints",
-        "_requests",
+        "_outbox",
+        "_replica",
         "_seen",
         "_settled",
+        "_stats",
         "_steady",
         "_store",
+        "_turn",
         "verbs",
     )
 
     def __init__(
-        self, cluster: ClusterState, requests: Requests, hints: Hints, store: Store, verbs: Verbs
+        self,
+        cluster: ClusterState,
+        config: Config,
+        replica: Replica,
+        detector: FailureDetector,
+        outbox: list[tuple[Any, m.Message]],
+        hints: Hints,
+        store: Store,
+        verbs: Verbs,
     ) -> None:
         """`verbs`: what other parts of the node do for people."""
+        self._config = config
+        self._replica = replica
+        self._detector = detector
+        self._outbox = outbox
+        self._turn = replica.turn
+        self._stats = replica.stats
         self._cluster = cluster
-        self._requests = requests
         self._hints = hints
         self._store = store
         self._due_ms = 0
@@ -145,7 +164,7 @@ class Changes:
             ok, answer = 1, self._answer(message.verb, message.body)
         except Refusal as refusal:
             ok, answer = 0, {"error": refusal.error, "try": refusal.advice}
-        outbox = self._requests.outbox
+        outbox = self._outbox
         outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(answer))))
 
     def _answer(self, verb: str, body: bytes) -> Body:
@@ -165,7 +184,7 @@ class Changes:
         """What this node thinks of one, itself included; "unknown" of those it does not watch."""
         if name == self._cluster.name:
             return UP
-        return self._requests.detector.states().get(name, "unknown")
+        return self._detector.states().get(name, "unknown")
 
     # --- staging ----------------------------------------------------------------------------------
 
@@ -204,7 +223,7 @@ class Changes:
     def _decision(self) -> tuple[list[Verb], list[str], Decision]:
         """What is staged, what of it makes no sense any more, and what the rest comes to."""
         verbs, stale = staged(self._cluster)
-        decision = decide(self._cluster, self._requests.config, verbs)
+        decision = decide(self._cluster, self._config, verbs)
         if not verbs and not decision.goals:
             raise self._nothing_staged(stale)
         return verbs, stale, decision
@@ -222,13 +241,11 @@ class Changes:
 
     def _plan(self, body: Body) -> Body:
         verbs, stale, decision = self._decision()
-        preview = Preview(
-            self._cluster, self._requests.config, decision, verbs, self.state, self._sample()
-        )
+        preview = Preview(self._cluster, self._config, decision, verbs, self.state, self._sample())
         return preview.told(stale)
 
     def _sample(self) -> Sample:
-        replica = self._requests.replica
+        replica = self._replica
         arcs = len(self._cluster.table.arcs_of(self._cluster.name))
         held = list(replica.trees.roots())
         rows = size = 0
@@ -270,9 +287,9 @@ class Changes:
         for arc, owners in decision.goals.items():
             cluster.change(f"g/{arc}", Goal(number, tie_of(owners, ()), owners))
         entries = [*entries, *over_entries(over)]
-        entries.append(signature(decision.members, self._requests.config.n))
+        entries.append(signature(decision.members, self._config.n))
         before = tuple((name, wish.status, wish.weight) for name, wish in held.items())
-        started_ms = min(max(0, self._requests.wall_ms), COUNTER_MAX)
+        started_ms = min(max(0, self._turn.wall_ms), COUNTER_MAX)
         cluster.change(f"t/{number}", Task(RUNNING, started_ms, tuple(entries), before))
         cluster.events.append(("ring change", task_id(number), len(decision.arcs)))
         self._cluster.turn.sync = True
@@ -304,7 +321,7 @@ class Changes:
         if not undone:
             why = f": {kept[0]}" if kept else ": it changed nobody's part in the ring"
             raise Refusal(f"nothing of {name} can be taken back{why}")
-        decision = restore(self._cluster, self._requests.config, undone)
+        decision = restore(self._cluster, self._config, undone)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
         undo = self._carry_out(decision, [(ABORT, name)])
         return self._told(undo, decision) | {"task": name, "undo": task_id(undo), "kept": kept}
@@ -339,7 +356,7 @@ class Changes:
         verbs = [verb for verb in map(verb_of, task.verbs) if verb is not None]
         for verb in verbs:
             check(verb, self._cluster, self.state)
-        decision = decide(self._cluster, self._requests.config, verbs)
+        decision = decide(self._cluster, self._config, verbs)
         again = self._carry_out(decision, [verb.entry for verb in verbs])
         return self._told(again, decision) | {"resumes": name}
 
@@ -362,7 +379,7 @@ class Changes:
         return answer
 
     def _bucket(self, body: Body) -> Body:
-        answer = change_bucket(self._cluster, self._requests.config.n, body)
+        answer = change_bucket(self._cluster, self._config.n, body)
         self._cluster.turn.sync = True
         return answer
 
@@ -372,7 +389,7 @@ class Changes:
         """Once a round of gossip: mend what two changes made together; go when empty."""
         if now_ms < self._due_ms:
             return
-        self._due_ms = now_ms + self._requests.config.gossip_ms
+        self._due_ms = now_ms + self._config.gossip_ms
         self._write_off()
         if self._may_mend() and self._is_steady():
             self._settled = True
@@ -397,7 +414,7 @@ class Changes:
         registers = cluster.table.registers
         if not cluster.confirmed or not all(register.ver for register in registers):
             return False
-        if self._hints.counts() or not self._requests.replica.empty or cluster.table.arcs_of(me):
+        if self._hints.counts() or not self._replica.empty or cluster.table.arcs_of(me):
             return False
         return not any(me in goal.owners for goal in cluster.goals)
 
@@ -406,7 +423,7 @@ class Changes:
         cluster = self._cluster
         if not cluster.confirmed or not cluster.tasks or not cluster.table.registers[0].ver:
             return False
-        up = self._requests.detector.state
+        up = self._detector.state
         return next((n for n in cluster.table.names if up(n) == UP), "") == cluster.name
 
     def _is_steady(self) -> bool:
@@ -424,14 +441,14 @@ class Changes:
 
     def mend(self) -> bool:
         """Plan anew if two changes have met; whether they had."""
-        decision = met(self._cluster, self._requests.config)
+        decision = met(self._cluster, self._config)
         if decision is None:
             return False
         crossed = siblings(self._cluster)
         open_ = [n for n, standing in standings(self._cluster).items() if standing.heir == 0]
         over = [n for n in crossed if n in open_ and self._cluster.tasks[n].state != ABORTED]
         self._carry_out(decision, [(REPLAN, "changes that did not know of each other met")], over)
-        self._requests.stats["ring_replans"] += 1
+        self._stats["ring_replans"] += 1
         return True
 
 

@@ -43,10 +43,11 @@ from dynamo.core.cluster.access import listed
 from dynamo.core.cluster.buckets import listed as bucket_list
 from dynamo.core.cluster.buckets import properties_of, told
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.rows.replica import HINT_ARC
+from dynamo.core.rows.replica import HINT_ARC, Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
 from dynamo.core.version import VERSION
@@ -81,21 +82,27 @@ class Inspection:
         config: Config,
         cluster: ClusterState,
         store: Store,
-        requests: Requests,
+        replica: Replica,
+        detector: FailureDetector,
+        operations: Operations,
+        outbox: list[tuple[Any, m.Message]],
         hints: Hints,
         exchange: Exchange,
         changes: Changes,
         others: Views,
         now_ms: int,
     ) -> None:
+        self._detector = detector
+        self._operations = operations
+        self._outbox = outbox
+        self._turn = replica.turn
         self._name = name
         self._ring_name = ring_name
         self._config = config
         self._cluster = cluster
         self._table = cluster.table
         self._store = store
-        self._requests = requests
-        self._replica = requests.replica
+        self._replica = replica
         self._hints = hints
         self._exchange = exchange
         self._began_ms = now_ms
@@ -134,7 +141,7 @@ class Inspection:
         limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
         if message.known_version >= table.version:
             owners = b""  # as the client knows them, and they are most of the answer
-        self._requests.outbox.append(
+        self._outbox.append(
             (
                 client,
                 m.RingIs(message.req, self._ring_name, table.version, table.n, table.partitions,
@@ -152,7 +159,7 @@ class Inspection:
             answer = self._bucket(*what.split(" ")[1:3])
         else:
             answer = self.answers.get(what, dict)()
-        self._requests.outbox.append((client, m.StatusIs(message.req, msgspec.json.encode(answer))))
+        self._outbox.append((client, m.StatusIs(message.req, msgspec.json.encode(answer))))
 
     # --- the answers ----------------------------------------------------------------------------
 
@@ -167,9 +174,9 @@ class Inspection:
             "ready": self._exchange.ready and self._replica.trust.vouched,
             "draining": self._cluster.draining,
             "door": self.door,
-            "boot": replica.boot,
-            "up_ms": self._requests.now_ms - self._began_ms,
-            "wall_ms": self._requests.detector.wall_ms,
+            "boot": replica.identity.boot,
+            "up_ms": self._turn.now_ms - self._began_ms,
+            "wall_ms": self._detector.wall_ms,
             "durability": self._store.durability,
             "ring": {
                 "version": self._table.version,
@@ -179,17 +186,17 @@ class Inspection:
             },
             "settings": self.settings(),
             "writable": self._store.free_ok(),
-            "peers": self._requests.detector.states(),
-            "silent_ms": self._requests.detector.silent_ms(self._requests.now_ms),
-            "links": self._requests.detector.links.told(),
-            "late_ms": self._requests.detector.links.late_ms(),
+            "peers": self._detector.states(),
+            "silent_ms": self._detector.silent_ms(self._turn.now_ms),
+            "links": self._detector.links.told(),
+            "late_ms": self._detector.links.late_ms(),
             "hints": self._hints.counts(),
             "hint_bytes": self._hints.sizes(),
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
             "behind": self.behind(),
             "deleted": self._others.deleted(),
-            "pending": len(self._requests.pending),
+            "pending": len(self._operations.pending),
             "corrupt": len(replica.missing),
             "gaps": self._others.gaps(),
             **self._others.identity(),
@@ -217,7 +224,7 @@ class Inspection:
         shared = dict[int, None]()
         for name, peer in exchange.peer_progress.peers.items():
             shared.update(dict.fromkeys(peer.arcs))
-            if not self._requests.detector.usable(name):
+            if not self._detector.usable(name):
                 continue
             late = [arc for arc, equal_ms in peer.arcs.items() if equal_ms <= self._began_ms]
             late += [arc for arc, sure in peer.differing.items() if sure]
@@ -323,13 +330,13 @@ class Inspection:
             "owners": list(register.cur),
             "fallbacks": self._table.fallbacks(arc, lambda name: True),
             "owner": self._name in register.cur,
-            "synced": self._name in register.cur and self._replica.synced(arc),
+            "synced": self._name in register.cur and self._replica.identity.synced(arc),
             "corrupt": corrupt or self._store.get(QUARANTINE, skey) is not None,
             "row": self._object(skey, record[CHECK_BYTES:]) if record and not corrupt else None,
             "hint": self._hint(skey),
             "deleted": self._others.deleted_key(skey),
             "bucket": told(ring.split_key(full)[0].hex(), held),
-            "equal_ms": self._exchange.peer_progress.equal_ms(arc, self._requests.now_ms),
+            "equal_ms": self._exchange.peer_progress.equal_ms(arc, self._turn.now_ms),
         }
 
     def _hint(self, skey: bytes) -> dict[str, Any] | None:
@@ -357,7 +364,7 @@ class Inspection:
 
     def _is_own(self, arc: int, actor: bytes) -> bool:
         replica = self._replica
-        return replica.is_own(arc, actor) or replica.is_own(HINT_ARC, actor)
+        return replica.identity.is_own(arc, actor) or replica.identity.is_own(HINT_ARC, actor)
 
 
 def _value(n: int, value: dvv.Value) -> dict[str, Any]:

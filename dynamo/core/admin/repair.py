@@ -20,8 +20,9 @@ from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.cluster.ring import Table
 from dynamo.core.cluster.verbs import Refusal
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.scrub import Scrub
 
 RATE_MIN = 1_000
@@ -31,19 +32,24 @@ LOST_MAX = 1_000  # keys that one answer names
 class Repair:
     """The knobs of `exchange` and `scrub`, and their figures."""
 
-    __slots__ = ("_exchange", "_gaps", "_requests", "_scrub")
+    __slots__ = ("_exchange", "_gaps", "_me", "_replica", "_scrub", "_table", "_turn")
 
-    def __init__(self, exchange: Exchange, scrub: Scrub, gaps: Gaps, requests: Requests) -> None:
+    def __init__(
+        self, exchange: Exchange, scrub: Scrub, gaps: Gaps, replica: Replica, me: str, table: Table
+    ) -> None:
+        self._replica = replica
+        self._turn = replica.turn
+        self._me = me
+        self._table = table
         self._exchange = exchange
         self._scrub = scrub
         self._gaps = gaps
-        self._requests = requests
 
     def view(self) -> dict[str, Any]:
         """The figures of all (arc, peer) pairs, and the pace."""
-        exchange, stats, now_ms = self._exchange, self._exchange.stats, self._requests.now_ms
+        exchange, stats, now_ms = self._exchange, self._exchange.stats, self._turn.now_ms
         return {
-            "node": self._requests.me,
+            "node": self._me,
             **self._pace(),
             **exchange.peer_progress.view(now_ms),
             "pulled": stats["exchange_pulled"],
@@ -60,9 +66,9 @@ class Repair:
 
     def _lost(self) -> list[str]:
         """Full keys, in hex, that were set aside here, and of which nobody had a good copy."""
-        registers, me = self._requests.table.registers, self._requests.me
+        registers, me = self._table.registers, self._me
         open_ = self._exchange.sync_status.open  # may yet be healed
-        missing = [(skey, skey[0] << 8 | skey[1]) for skey in self._requests.replica.missing]
+        missing = [(skey, skey[0] << 8 | skey[1]) for skey in self._replica.missing]
         lost = [
             skey[4:].hex()
             for skey, arc in missing
@@ -86,7 +92,7 @@ class Repair:
         elif what == "rate":
             pace.set_rate(self._rate(body.get("bytes_per_s")))
         elif what == "compare":
-            self._exchange.compare(self._arcs(body.get("arcs")), self._requests.now_ms)
+            self._exchange.compare(self._arcs(body.get("arcs")), self._turn.now_ms)
         elif what == "read":
             self._scrub.hurry()
         elif what == "accept":
@@ -95,7 +101,7 @@ class Repair:
             can = "pause, resume, rate, compare, read and accept"
             raise Refusal(f"repair cannot {what!r}: it can {can}")
         self._exchange.stir()
-        return {"node": self._requests.me, **self._pace()}
+        return {"node": self._me, **self._pace()}
 
     def _rate(self, rate: Any) -> int:
         if type(rate) is not int or rate < RATE_MIN:
@@ -106,7 +112,7 @@ class Repair:
         return rate
 
     def _arcs(self, arcs: Any) -> list[int]:
-        count = self._requests.table.partitions
+        count = self._table.partitions
         if arcs is None:
             return list(range(count))
         if type(arcs) is not list or any(type(a) is not int or not 0 <= a < count for a in arcs):

@@ -111,10 +111,10 @@ class Exchange:
         self._followed = [UNKNOWN] * config.partitions
         for arc, register in enumerate(table.registers):
             # A copy that was whole before this node was stopped still is.
-            whole = gaining(register) == me and replica.synced(arc)
+            whole = gaining(register) == me and replica.identity.synced(arc)
             self.follow(arc, now_ms)
             if whole:
-                replica.set_synced(arc, True)
+                replica.identity.set_synced(arc, True)
         self.ready = not self.sync_status.open
 
     # --- who shares what ----------------------------------------------------------------------
@@ -291,7 +291,7 @@ class Exchange:
         for copy in self.copies.whole():
             self.stats["copies_whole"] += 1
             if gaining(self._table.registers[copy.arc]) == self._me:
-                self._replica.set_synced(copy.arc, True)
+                self._replica.identity.set_synced(copy.arc, True)
 
     # --- answers --------------------------------------------------------------------------------
 

@@ -85,7 +85,7 @@ class ExchangeReplies:
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
         except (TypeError, ValueError, LookupError):
             raise Malformed("ROOTS is a list of [arc, root]") from None
-        dead = [[arc, told] for arc, told in self._replica.ids_of(new).items()]
+        dead = [[arc, told] for arc, told in self._replica.ids.ids_of(new).items()]
         answer = m.RootsAre(message.req, differing, unsynced, ballots, dead, unknown)
         self._outbox.append((sender, answer))
 

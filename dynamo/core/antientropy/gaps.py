@@ -125,7 +125,7 @@ class Gaps:
         self._heard.append((space, start, end))
         replica.torn = True
         if space in (OBJECTS, HINTS, IDS):
-            replica.miss_ids()
+            replica.ids.miss_ids()
         if space == OBJECTS or (self._starting and space in (QUARANTINE, TREES)):
             for arc in self._arcs(start, end):
                 if space == OBJECTS and (replica.trees.loaded or not self._starting):
@@ -133,7 +133,7 @@ class Gaps:
                 elif space != QUARANTINE:
                     replica.trees.begin(arc)
                 if space != TREES and not self._is_alone(arc):
-                    replica.doubt(arc)
+                    replica.identity.doubt(arc)
 
     def _arcs(self, start: bytes, end: bytes | None) -> range:
         """The arcs in which a range of storage keys lies."""
@@ -158,14 +158,14 @@ class Gaps:
         """Conclude what follows from the losses heard; may be called wherever a row is read."""
         replica = self._replica
         settled: dict[int, Callable[[bytes, bytes | None], None]] = {
-            OBJECTS: self._lose_rows, IDS: replica.restore_ids, FADING: self._lose_lines,
+            OBJECTS: self._lose_rows, IDS: replica.ids.restore_ids, FADING: self._lose_lines,
             QUARANTINE: self._lose_damaged, ERASED: lambda start, end: self._deletions.lose(),
             HINTS: lambda start, end: self._unowed.append((start, end)),
         }  # fmt: skip
         while self._heard:
             space, start, end = self._heard.pop(0)
             if space in (OBJECTS, HINTS, IDS):
-                replica.keep_missed()
+                replica.ids.keep_missed()
             if space in settled:
                 settled[space](start, end)
             replica.stats["ranges_lost"] += 1
@@ -176,17 +176,17 @@ class Gaps:
         replica, arcs = self._replica, self._arcs(start, end)
         for arc in arcs:
             if not self._is_alone(arc):
-                replica.set_synced(arc, False)
+                replica.identity.set_synced(arc, False)
             self._open(arc)
-        if len(replica.lapsed) > LAPSED_MAX:
-            replica.lapsed.clear()  # they matter as long as their puts are under way
-        replica.lapsed.update(dict.fromkeys(map(replica.prefix, arcs)))
+        if len(replica.identity.lapsed) > LAPSED_MAX:
+            replica.identity.lapsed.clear()  # they matter as long as their puts are under way
+        replica.identity.lapsed.update(dict.fromkeys(map(replica.identity.prefix, arcs)))
         if len(arcs) > RETIRED_MAX:
-            replica.rename()
+            replica.identity.rename()
         else:
             for arc in arcs:
-                replica.retire(arc, "rows lost")
-        replica.doubt_ids_between(start, end, arcs)
+                replica.identity.retire(arc, "rows lost")
+        replica.ids.doubt_ids_between(start, end, arcs)
         for skey, _ in list(self._store.scan(FADING, start, end)):
             if self._store.get(OBJECTS, skey) is None:
                 replica.expiry_index.drop(skey)
@@ -213,7 +213,7 @@ class Gaps:
         if self._starting:
             for arc in self._arcs(start, end):
                 if not self._is_alone(arc):
-                    self._replica.set_synced(arc, False)
+                    self._replica.identity.set_synced(arc, False)
 
     def _keep(self) -> None:
         self._store.put(META, KEY, msgspec.msgpack.encode(self.arcs))

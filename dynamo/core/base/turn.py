@@ -6,9 +6,12 @@ from __future__ import annotations
 class Turn:
     """Every part of a node has the same one."""
 
-    __slots__ = ("awake", "sync")
+    __slots__ = ("awake", "now_ms", "step", "sync", "wall_ms")
 
     def __init__(self) -> None:
+        self.step = 0  # the number of the current step
+        self.now_ms = 0  # monotonic time
+        self.wall_ms = 0  # the cluster's wall clock, for timestamps and expiry
         # Others will be told of something that must not be forgotten: end in a synced commit.
         self.sync = False
         # There is work in the background, whatever is due: see to it in this step, or in the next.

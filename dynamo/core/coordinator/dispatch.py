@@ -6,27 +6,60 @@ A node that is no owner of the key hands the request to one (see `forwarding`).
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import INVALID, KEY_TOO_LONG, OVERLOADED, WRONG_TYPE
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import completed, mismatch, properties_of
+from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.cluster.releases import Releases
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.reads import Reads
-from dynamo.core.coordinator.requests import Client, Refused, Requests
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Client, Operations, Refused
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.writes import Writes
 
 
 class Dispatch:
     """Gives each request to `Writes` or `Reads`, or refuses it."""
 
-    __slots__ = ("_reads", "_releases", "_requests", "_writes")
+    __slots__ = (
+        "_cluster",
+        "_config",
+        "_me",
+        "_operations",
+        "_reads",
+        "_releases",
+        "_replies",
+        "_routing",
+        "_stats",
+        "_table",
+        "_turn",
+        "_writes",
+    )
 
     def __init__(
-        self, requests: Requests, releases: Releases, writes: Writes, reads: Reads
+        self,
+        config: Config,
+        cluster: ClusterState,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        releases: Releases,
+        writes: Writes,
+        reads: Reads,
     ) -> None:
-        self._requests = requests
+        self._config = config
+        self._cluster = cluster
+        self._routing = routing
+        self._operations = operations
+        self._replies = replies
+        self._turn = cluster.turn
+        self._stats = cluster.stats
+        self._me = routing.me
+        self._table = routing.table
         self._releases = releases
         self._writes = writes
         self._reads = reads
@@ -37,26 +70,25 @@ class Dispatch:
 
     def on_forward(self, sender: str, message: m.Forward, born_ms: int) -> None:
         """PUT or GET that a node passed on because this one is an owner."""
-        requests, req = self._requests, message.req
+        req = message.req
         asked: m.Put | m.Get = unpack(message.request, FORWARDED)
         # A node that is out of the ring says so whatever it still believes about the arc.
-        if requests.cluster.closed is None:
-            arc = ring.arc_of(asked.key, requests.table.partitions)
-            if requests.stale(sender, req, arc, message.ver, message.phase):
+        if self._cluster.closed is None:
+            arc = ring.arc_of(asked.key, self._table.partitions)
+            if self._routing.stale(sender, req, arc, message.ver, message.phase):
                 return
         self._begin((sender, req), asked, born_ms, forwarded=True)
 
     def _begin(self, client: Client, asked: m.Put | m.Get, born_ms: int, forwarded: bool) -> None:
-        requests = self._requests
-        deadline_ms = born_ms + min(asked.timeout_ms, requests.config.timeout_ms_max)
-        if deadline_ms <= requests.now_ms:
-            requests.stats["expired"] += 1  # nobody is waiting any more
+        deadline_ms = born_ms + min(asked.timeout_ms, self._config.timeout_ms_max)
+        if deadline_ms <= self._turn.now_ms:
+            self._stats["expired"] += 1  # nobody is waiting any more
             return
         try:
-            if requests.cluster.closed is not None:
-                raise Refused(*requests.cluster.closed)
+            if self._cluster.closed is not None:
+                raise Refused(*self._cluster.closed)
             self._admit(asked.key)
-            if requests.cluster.properties:  # of any bucket
+            if self._cluster.properties:  # of any bucket
                 asked = self._as_of_bucket(asked)
             if isinstance(asked, m.Put):
                 if asked.ttl_ms and (why := self._releases.forbid_end(asked)):
@@ -65,17 +97,19 @@ class Dispatch:
             else:
                 self._reads.start(client, asked, deadline_ms, forwarded)
         except Refused as refusal:
-            requests.stats["refused"] += 1
-            requests.fail(
+            self._stats["refused"] += 1
+            self._replies.fail(
                 client, asked.req, refusal.code, refusal.text, refusal.required, refusal.received
             )
 
     def _admit(self, key: bytes) -> None:
-        requests = self._requests
-        config, pending = requests.config, len(requests.pending)
-        if pending >= config.pending_ops_max or requests.bytes_held >= config.pending_bytes_max:
-            requests.stats["overloaded"] += 1
-            raise Refused(OVERLOADED, f"{requests.me} has {pending} operations under way")
+        config, pending = self._config, len(self._operations.pending)
+        if (
+            pending >= config.pending_ops_max
+            or self._operations.bytes_held >= config.pending_bytes_max
+        ):
+            self._stats["overloaded"] += 1
+            raise Refused(OVERLOADED, f"{self._me} has {pending} operations under way")
         try:
             name = ring.split_key(key)[1]
         except ValueError as error:
@@ -87,12 +121,11 @@ class Dispatch:
 
     def _as_of_bucket(self, asked: m.Put | m.Get) -> m.Put | m.Get:
         """The request with what the properties of its bucket say, where it does not."""
-        requests = self._requests
-        held = properties_of(requests.cluster.properties, asked.key)
+        held = properties_of(self._cluster.properties, asked.key)
         if held is NO_PROPERTIES:
             return asked
         why = mismatch(held, asked)
         if why:
             raise Refused(WRONG_TYPE, why)
-        arc = ring.arc_of(asked.key, requests.table.partitions)
-        return completed(held, asked, len(requests.table.registers[arc].cur))
+        arc = ring.arc_of(asked.key, self._table.partitions)
+        return completed(held, asked, len(self._table.registers[arc].cur))

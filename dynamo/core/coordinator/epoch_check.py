@@ -31,9 +31,11 @@ from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
+from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, UNKNOWN, read_register
 from dynamo.core.cluster.ring import Register
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Operations
 
 REFUSALS_MAX = 32  # every owner, old and new, at every phase of a move, with room to spare
 
@@ -41,23 +43,27 @@ REFUSALS_MAX = 32  # every owner, old and new, at every phase of a move, with ro
 class EpochCheck:
     """What a node makes of refusals, and of registers that it is taught."""
 
-    __slots__ = ("requests", "stats")
+    __slots__ = ("_cluster", "_operations", "_replies", "_table", "_turn", "stats")
 
-    def __init__(self, requests: Requests) -> None:
-        self.requests = requests
-        self.stats = requests.stats
+    def __init__(self, cluster: ClusterState, operations: Operations, replies: Replies) -> None:
+        self._cluster = cluster
+        self._operations = operations
+        self._replies = replies
+        self._turn = cluster.turn
+        self._table = cluster.table
+        self.stats = cluster.stats
 
     def on_refused(self, sender: str, message: m.Refused, born_ms: int) -> None:
         """A peer holds another register: take it, or teach it this one, and ask again."""
-        requests, arc = self.requests, message.arc
+        arc = message.arc
         # Who has heard nothing of the arc yet refuses with a register that names nobody.
         theirs = self.learn(arc, message.register) if message.ver else self._unknown(arc)
-        held = requests.table.registers[arc]
+        held = self._table.registers[arc]
         if theirs[:3] < held[:3]:
             self.stats["registers_taught"] += 1
             # Ahead, as the question below is: behind it, that would be refused once more.
-            requests.ahead.append((sender, m.Register(0, arc, *held.fields)))
-        op = requests.pending.get(message.req)
+            self._replies.ahead.append((sender, m.Register(0, arc, *held.fields)))
+        op = self._operations.pending.get(message.req)
         if op is None or op.arc != arc or sender not in op.waiting:
             return
         op.refusals += 1
@@ -67,7 +73,7 @@ class EpochCheck:
             self.stats["refusals_ignored"] += 1  # F3
 
     def _unknown(self, arc: int) -> Register:
-        if not 0 <= arc < self.requests.table.partitions:
+        if not 0 <= arc < self._table.partitions:
             raise Malformed("a refusal for an arc that this ring has not")
         return UNKNOWN
 
@@ -76,17 +82,16 @@ class EpochCheck:
 
         Raises `Malformed` for one that is none, or whose round is out of reach (G3).
         """
-        requests = self.requests
-        if not 0 <= arc < requests.table.partitions:
+        if not 0 <= arc < self._table.partitions:
             raise Malformed("a register of an arc that this ring has not")
         try:
             register = read_register(fields)
         except (TypeError, ValueError):
             raise Malformed("a register of impossible owners or phases") from None
-        if register.round - requests.table.registers[arc].round > JUMP_MAX:
+        if register.round - self._table.registers[arc].round > JUMP_MAX:
             raise Malformed("a register whose round jumps too far")
-        if requests.cluster.adopt(arc, register):
+        if self._cluster.adopt(arc, register):
             self.stats["registers_learnt"] += 1
             # Or power fails, the register is forgotten, and what was refused under it is served.
-            requests.turn.sync = True
+            self._turn.sync = True
         return register

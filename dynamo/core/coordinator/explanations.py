@@ -14,27 +14,29 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.core.coordinator.requests import Operation, Requests
+from dynamo.core.base.turn import Turn
+from dynamo.core.coordinator.requests import Operation
 
 
 class Explanation(dict[str, str]):
     """`Operation.waiting`, which notes who comes and who goes."""
 
-    __slots__ = ("_began_ms", "_events", "_requests")
+    __slots__ = ("_began_ms", "_events", "_me", "_turn")
 
-    def __init__(self, requests: Requests) -> None:
+    def __init__(self, me: str, turn: Turn) -> None:
         super().__init__()
-        self._requests = requests
-        self._began_ms = requests.now_ms
+        self._me = me
+        self._turn = turn
+        self._began_ms = turn.now_ms
         self._events: list[list[Any]] = []
 
     def __setitem__(self, name: str, home: str) -> None:
         super().__setitem__(name, home)
-        self._events.append([self._requests.now_ms - self._began_ms, name, home])
+        self._events.append([self._turn.now_ms - self._began_ms, name, home])
 
     def __delitem__(self, name: str) -> None:
         super().__delitem__(name)
-        self._events.append([self._requests.now_ms - self._began_ms, name])
+        self._events.append([self._turn.now_ms - self._began_ms, name])
 
     def pop(self, name: str) -> str:  # type: ignore[override]
         home = self[name]
@@ -43,7 +45,7 @@ class Explanation(dict[str, str]):
 
     def told(self, op: Operation, behind: list[str]) -> list[Any]:
         """The account as it is now."""
-        return [self._requests.me, list(op.owners), behind, self._events[:]]
+        return [self._me, list(op.owners), behind, self._events[:]]
 
 
 def told(op: Operation, behind: list[str]) -> list[Any]:

@@ -38,6 +38,7 @@ Source: Dynamo §4.5-4.6.
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
     BLIND,
     DURABLE,
@@ -52,8 +53,12 @@ from dynamo.core.base.messages import (
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import Put
-from dynamo.core.coordinator.requests import Refused, Requests, as_values
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Operations, Refused, as_values
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.identity import PREFIX_BYTES
+from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal_context
 from dynamo.core.values.records import CHECK_BYTES
@@ -62,10 +67,42 @@ from dynamo.core.values.records import CHECK_BYTES
 class Fanout:
     """Replicates puts that were minted here, and counts who has them."""
 
-    __slots__ = ("copy", "requests")
+    __slots__ = (
+        "_config",
+        "_detector",
+        "_me",
+        "_operations",
+        "_replica",
+        "_routing",
+        "_stats",
+        "_table",
+        "_turn",
+        "_visibility",
+        "copy",
+        "replies",
+    )
 
-    def __init__(self, requests: Requests, copy: LocalCopy) -> None:
-        self.requests = requests
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        visibility: Visibility,
+        copy: LocalCopy,
+    ) -> None:
+        self._config = config
+        self._replica = replica
+        self._detector = routing.detector
+        self._routing = routing
+        self._operations = operations
+        self.replies = replies
+        self._visibility = visibility
+        self._turn = replica.turn
+        self._stats = replica.stats
+        self._me = routing.me
+        self._table = routing.table
         self.copy = copy
 
     def begin(self, op: Put) -> None:
@@ -76,24 +113,23 @@ class Fanout:
 
     def spread(self, op: Put) -> None:
         """Send what was minted to every other owner, or to whoever stands in for it."""
-        requests = self.requests
-        me = requests.me
+        me = self._me
         if op.flags & DURABLE:
-            requests.turn.sync = True
+            self._turn.sync = True
         op.used[me] = None
         missing = []
         homes = op.homes
         kept = len(homes) > 1 or not op.is_owner
-        doubts = requests.detector.doubts
+        doubts = self._detector.doubts
         message = self._message(op, "")
         for name in op.owners:
             if name == me or (kept and homes.get(name) == name):
                 continue
             op.uncovered[name] = None
-            if not doubts or requests.detector.usable(name):
+            if not doubts or self._detector.usable(name):
                 op.waiting[name] = ""
                 op.used[name] = None
-                requests.ahead.append((name, message))
+                self.replies.ahead.append((name, message))
             else:
                 missing.append(name)
         if kept:
@@ -117,14 +153,23 @@ class Fanout:
         """Send the object to an owner, or to a stand-in for `home`, who may be spared it."""
         op.waiting[name] = home
         op.used[name] = None
-        self.requests.ahead.append((name, self._message(op, home, spare)))
+        self.replies.ahead.append((name, self._message(op, home, spare)))
 
     def _message(self, op: Put, home: str, spare: bool = False) -> m.Replicate:
         register, needed = op.register, not (op.done or spare)
         return m.Replicate(
-            op.req, self.requests.remaining_ms(op), op.key, register.ver, register.phase, home,
-            int(needed), 1 if op.flags & DURABLE else 0, op.actor, op.gone, op.obj,
-        )  # fmt: skip
+            op.req,
+            self._operations.remaining_ms(op),
+            op.key,
+            register.ver,
+            register.phase,
+            home,
+            int(needed),
+            1 if op.flags & DURABLE else 0,
+            op.actor,
+            op.gone,
+            op.obj,
+        )
 
     def cover_spared(self, op: Put) -> None:
         """Take up again for whom hints were refused: W needs them after all."""
@@ -137,9 +182,8 @@ class Fanout:
 
         `spare`: W does not need it, and whoever has kept hints for too long may refuse.
         """
-        requests = self.requests
         used = op.used
-        nodes = [n for n in requests.stand_ins(op.arc) if n not in used and n not in op.owners]
+        nodes = [n for n in self._routing.stand_ins(op.arc) if n not in used and n not in op.owners]
         for home in self.by_need(op, homes):
             if nodes:
                 self.send(op, nodes.pop(0), home, spare)
@@ -164,10 +208,9 @@ class Fanout:
         Under a new number, and everybody who has not acknowledged is asked anew: an answer on its
         way may be that of a stand-in which is an owner now, and would count for a row it lacks.
         """
-        requests = self.requests
-        requests.stats["puts_retargeted"] += 1
-        requests.close(op)
-        op.aim(requests)
+        self._stats["puts_retargeted"] += 1
+        self._operations.close(op)
+        op.aim(self._routing, self._config.w)
         owners = op.owners
         op.homes = {owner: node for owner, node in op.homes.items() if owner in owners}
         op.stand_ins = [pair for pair in op.stand_ins if pair[1] in owners]
@@ -175,12 +218,12 @@ class Fanout:
         op.waiting.clear()
         op.uncovered.clear()
         op.spared.clear()
-        requests.enter(op, requests.now_ms + requests.config.replica_timeout_ms)
-        if op.is_owner and requests.me not in op.homes:
+        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        if op.is_owner and self._me not in op.homes:
             # It coordinated as a stand-in and owns the arc now: what it minted is its own row, too.
-            requests.replica.merge(op.arc, op.skey, op.obj, op.gone)
-            op.step = requests.step
-            op.count(requests.me, "")
+            self._replica.merge(op.arc, op.skey, op.obj, op.gone)
+            op.step = self._turn.step
+            op.count(self._me, "")
         self.spread(op)
         self.progress(op)
 
@@ -188,16 +231,16 @@ class Fanout:
 
     def silent(self, op: Put, now_ms: int) -> int:
         """Whoever has not answered gets a stand-in."""
-        self.requests.stats["owners_silent"] += 1
+        self._stats["owners_silent"] += 1
         self.cover_spared(op)
         self.cover(op, list(op.uncovered))
         if not op.uncovered:
             return op.deadline_ms  # nobody is left who could be covered
-        return now_ms + self.requests.config.replica_timeout_ms
+        return now_ms + self._config.replica_timeout_ms
 
     def again(self, op: Put, peer: str) -> None:
         """A peer has refused: send it once more, or go on with the owners that there are now."""
-        if op.register is not self.requests.table.registers[op.arc]:
+        if op.register is not self._table.registers[op.arc]:
             self.retarget(op)
         else:
             self.send(op, peer, op.waiting[peer])
@@ -222,7 +265,7 @@ class Fanout:
         self.progress(op)
 
     def _not_stored(self, op: Put, sender: str, home: str, status: int) -> None:
-        self.requests.stats["not_stored"] += 1
+        self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
             op.uncovered.pop(home, None)
             self.copy.hints.leave(home)  # who refused it need be no owner, and compares nothing
@@ -235,10 +278,10 @@ class Fanout:
 
     def _learn(self, op: Put, returned: bytes) -> None:
         # The receiver knew more than was sent. The client is told of it, as of a read.
-        self.requests.stats["puts_taught"] += 1
+        self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.take_in(op, returned)
-        op.clock = dvv.shed(dvv.merge(op.clock, theirs), self.requests.replica.dead)
+        op.clock = dvv.shed(dvv.merge(op.clock, theirs), self._replica.dead)
 
     def _forgot(self, op: Put, returned: bytes) -> bool:
         """Whether a counter above the own one proves amnesia; then mint anew (C1 still holds).
@@ -246,25 +289,24 @@ class Fanout:
         Not if the own row has let the value go under an actor that is still good: then later
         writes of this node have overtaken the message, and the receiver saw them first.
         """
-        requests = self.requests
-        replica = requests.replica
+        replica = self._replica
         if not op.is_owner:
             return False
         record = replica.record(op.skey)
-        if op.actor.startswith(replica.prefix(op.arc)):
+        if op.actor.startswith(replica.identity.prefix(op.arc)):
             if op.value[0] not in dvv.ids_of(dvv.decode(record[CHECK_BYTES:])):
                 return False
-            replica.retire(op.arc, "a peer knows more of it")
-            requests.stats["amnesia"] += 1
-        elif op.once and op.actor[:PREFIX_BYTES] in replica.lapsed:
+            replica.identity.retire(op.arc, "a peer knows more of it")
+            self._stats["amnesia"] += 1
+        elif op.once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
             # Rows were lost here since: what the receiver holds may well have this change in it.
-            requests.close(op)
+            self._operations.close(op)
             op.expired()
             return True
         # A new number: acknowledgements of the first object must not count for this one.
-        requests.close(op)
-        op.aim(requests)
-        replica.revive(op.value[0])
+        self._operations.close(op)
+        op.aim(self._routing, self._config.w)
+        replica.ids.revive(op.value[0])
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECK_BYTES:]))
         try:
             op.clock, op.obj, op.actor, op.n, op.gone = replica.put(
@@ -273,16 +315,16 @@ class Fanout:
         except Refused:  # an update, of what others know to be something else by now
             op.expired()
             return True
-        op.step = requests.step
+        op.step = self._turn.step
         op.acked.clear()
         op.homes.clear()
         op.stand_ins.clear()
         if op.is_owner:
-            op.count(requests.me, "")
+            op.count(self._me, "")
         op.waiting.clear()
         op.uncovered.clear()
         op.spared.clear()
-        requests.enter(op, requests.now_ms + requests.config.replica_timeout_ms)
+        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         self.spread(op)
         self.progress(op)
         return True
@@ -296,33 +338,45 @@ class Fanout:
     def _finish(self, op: Put) -> None:
         # Every owner holds it or is owed it, or there is nobody left to wait for.
         if not op.uncovered and op.done:
-            self.requests.close(op)
+            self._operations.close(op)
         elif not op.waiting and not op.done and not op.uncovered and not op.met:
             if op.spared:
                 self.cover_spared(op)
                 self.cover(op, list(op.uncovered))
                 return
             op.done = True
-            self.requests.close(op)
-            self.requests.fail(
-                op.client, op.creq, UNAVAILABLE if not op.minted else TIMED_OUT,
-                "no further node can store it", op.quorum.w, len(op.acked), op.acked, [], op.minted,
-            )  # fmt: skip
+            self._operations.close(op)
+            self.replies.fail(
+                op.client,
+                op.creq,
+                UNAVAILABLE if not op.minted else TIMED_OUT,
+                "no further node can store it",
+                op.quorum.w,
+                len(op.acked),
+                op.acked,
+                [],
+                op.minted,
+            )
 
     def _answer(self, op: Put) -> None:
-        requests = self.requests
         op.done = True
-        shown = requests.shown(op.clock) if op.update is None else []
+        shown = self._visibility.shown(op.clock) if op.update is None else []
         if shown and (len(shown) > 1 or shown[0][0] != op.value[0]):
             values = as_values(shown)
             covered = {**op.context, **dvv.dot_of(op.clock, op.value[0])}
-            own = seal_context(requests.secret, op.key, covered)
+            own = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own = [], b""
         acked = explanations.told(op, []) if op.flags & EXPLAIN else op.acked[:]
-        requests.reply(
+        self.replies.reply(
             op.client,
-            m.PutOk(op.creq, requests.sealed(op.key, op.clock), values, acked, op.stand_ins[:],
-             own),
+            m.PutOk(
+                op.creq,
+                self._visibility.sealed(op.key, op.clock),
+                values,
+                acked,
+                op.stand_ins[:],
+                own,
+            ),
             op.step,
-        )  # fmt: skip
+        )

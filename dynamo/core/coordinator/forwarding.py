@@ -12,6 +12,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.frames import pack, unpack
 from dynamo.core.base.messages import (
     NOT_A_MEMBER,
@@ -21,9 +22,12 @@ from dynamo.core.base.messages import (
     UPDATE,
     Malformed,
 )
+from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.ring import Register
-from dynamo.core.coordinator.requests import Client, Operation, Requests
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Client, Operation, Operations
+from dynamo.core.coordinator.routing import Routing
 
 # What a node passes on; an owner never does.
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
@@ -33,17 +37,50 @@ class Forward(Operation):
     """A request that an owner is handling for this node."""
 
     __slots__ = (
-        "_asked", "_heard", "_left", "_once", "_patient_ms", "_requests", "_stand_in", "_tried",
-        "is_put", "maybe",
-    )  # fmt: skip
+        "_asked",
+        "_config",
+        "_detector",
+        "_heard",
+        "_left",
+        "_me",
+        "_once",
+        "_operations",
+        "_patient_ms",
+        "_replies",
+        "_stand_in",
+        "_stats",
+        "_table",
+        "_tried",
+        "_turn",
+        "is_put",
+        "maybe",
+    )
 
     def __init__(
-        self, requests: Requests, client: Client, asked: m.Put | m.Get, skey: bytes,
-        deadline_ms: int, register: Register, stand_in: Callable[[int], None],
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        turn: Turn,
+        stats: dict[str, int],
+        client: Client,
+        asked: m.Put | m.Get,
+        skey: bytes,
+        deadline_ms: int,
+        register: Register,
+        stand_in: Callable[[int], None],
+    ) -> None:
         size = len(asked.value) if isinstance(asked, m.Put) else 0
         super().__init__(client, asked.req, asked.key, skey, register, (), deadline_ms, 0, size)
-        self._requests = requests
+        self._config = config
+        self._detector = routing.detector
+        self._operations = operations
+        self._replies = replies
+        self._turn = turn
+        self._stats = stats
+        self._me = routing.me
+        self._table = routing.table
         self._asked = asked
         self._tried = 0
         self._heard: dict[str, None] = {}  # who has answered under this request number
@@ -57,25 +94,24 @@ class Forward(Operation):
 
     def _aim(self) -> None:
         # Owners that readers ask come first. A put may as well go to one that only writes are for.
-        requests, register = self._requests, self.register
+        register = self.register
         self.owners = register.readers
         if self.is_put and register.next:
-            writers = requests.table.writers(self.arc)
+            writers = self._table.writers(self.arc)
             self.owners += tuple(name for name in writers if name not in self.owners)
         # Of the owners in doubt one is tried: all of them would use up the time that a stand-in
         # needs, when a partition has just begun and nobody is DOWN yet.
-        ordered = requests.detector.in_order([name for name in self.owners if name != requests.me])
-        up = sum(requests.detector.state(name) is UP for name in ordered)
+        ordered = self._detector.in_order([name for name in self.owners if name != self._me])
+        up = sum(self._detector.state(name) is UP for name in ordered)
         self._left = [name for name in ordered[: up + 1] if name not in self.waiting]
 
     def silent(self, now_ms: int) -> int:
         """Give the request to the next owner; when none is left, act for them."""
-        requests = self._requests
         if now_ms < self._patient_ms:
             return self._patient_ms
         if self._once and self.waiting:
             return self.deadline_ms
-        asked = replace(self._asked, timeout_ms=requests.remaining_ms(self))
+        asked = replace(self._asked, timeout_ms=self._operations.remaining_ms(self))
         attempt = 0
         if isinstance(asked, m.Put):
             attempt = asked.attempt
@@ -86,30 +122,32 @@ class Forward(Operation):
         if self._left:
             owner = self._left.pop(0)
             if self.waiting:
-                requests.stats["forwarded_again"] += 1
+                self._stats["forwarded_again"] += 1
             self.waiting[owner] = ""
-            most_ms = requests.config.replica_timeout_ms
+            most_ms = self._config.replica_timeout_ms
             if not self.is_put:
                 # The owner may have to hedge first, if another one is deaf.
-                most_ms += 2 * requests.config.hedge_ms_max
-            due_ms = now_ms + requests.turn_ms(self, most_ms, len(self._left))
+                most_ms += 2 * self._config.hedge_ms_max
+            due_ms = now_ms + self._operations.turn_ms(self, most_ms, len(self._left))
             if not self.open:
-                requests.enter(self, due_ms)
-            requests.ahead.append((owner, m.Forward(self.req, pack(asked), *self.register[:2])))
+                self._operations.enter(self, due_ms)
+            self._replies.ahead.append(
+                (owner, m.Forward(self.req, pack(asked), *self.register[:2]))
+            )
             self._patient_ms = due_ms
             return due_ms
         self.done = True
-        requests.close(self)
+        self._operations.close(self)
         self._stand_in(attempt)
         return self.deadline_ms
 
     def again(self, peer: str) -> None:
         """Give it to the owners of the register that holds now; to `peer` first if it is one."""
         self.heard(peer)
-        register = self._requests.table.registers[self.arc]
+        register = self._table.registers[self.arc]
         if register is not self.register:
             self.register = register
-            self._requests.stats["forwards_retargeted"] += 1
+            self._stats["forwards_retargeted"] += 1
             self._aim()
         if peer in self.owners:
             self._left = [peer, *(name for name in self._left if name != peer)]
@@ -130,40 +168,77 @@ class Forward(Operation):
         if not self.waiting:
             # Under a new number, so that a second copy of an answer is not taken for one to what is
             # sent now. A request arrives once at most: whoever refuses it has done nothing.
-            self._requests.close(self)
+            self._operations.close(self)
             self._heard.clear()
-        now_ms = self._requests.now_ms
+        now_ms = self._turn.now_ms
         self._patient_ms = 0
         self.silent(now_ms)
 
     def expired(self) -> None:
         if not self.done:
-            self._requests.fail(
-                self.client, self.creq, TIMED_OUT, "no owner answered the node that forwarded",
-                1, 0, [], list(self.waiting), self.is_put,
-            )  # fmt: skip
+            self._replies.fail(
+                self.client,
+                self.creq,
+                TIMED_OUT,
+                "no owner answered the node that forwarded",
+                1,
+                0,
+                [],
+                list(self.waiting),
+                self.is_put,
+            )
 
 
 class Forwarding:
     """Passes requests on, and their answers back."""
 
-    __slots__ = ("_requests",)
+    __slots__ = ("_config", "_operations", "_replies", "_routing", "_stats", "_turn")
 
-    def __init__(self, requests: Requests) -> None:
-        self._requests = requests
+    def __init__(
+        self,
+        config: Config,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        turn: Turn,
+        stats: dict[str, int],
+    ) -> None:
+        self._config = config
+        self._routing = routing
+        self._operations = operations
+        self._replies = replies
+        self._turn = turn
+        self._stats = stats
 
     def pass_on(
-        self, client: Client, asked: m.Put | m.Get, skey: bytes, deadline_ms: int,
-        register: Register, stand_in: Callable[[int], None],
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        asked: m.Put | m.Get,
+        skey: bytes,
+        deadline_ms: int,
+        register: Register,
+        stand_in: Callable[[int], None],
+    ) -> None:
         """Give a request to an owner. `stand_in` acts for them if none answers: it is told how many
         attempts of a put there have been."""
-        op = Forward(self._requests, client, asked, skey, deadline_ms, register, stand_in)
-        op.silent(self._requests.now_ms)
+        op = Forward(
+            self._config,
+            self._routing,
+            self._operations,
+            self._replies,
+            self._turn,
+            self._stats,
+            client,
+            asked,
+            skey,
+            deadline_ms,
+            register,
+            stand_in,
+        )
+        op.silent(self._turn.now_ms)
 
     def on_forwarded(self, sender: str, message: m.Forwarded, born_ms: int) -> None:
-        requests = self._requests
-        op = requests.pending.get(message.req)
+        op = self._operations.pending.get(message.req)
         if not isinstance(op, Forward) or sender not in op.waiting:
             return
         answer = unpack(message.answer, TO_CLIENT)
@@ -171,7 +246,7 @@ class Forwarding:
             raise Malformed("a forwarded answer to another request")
         op.heard(sender)
         if isinstance(answer, m.Failed) and answer.code in (NOT_READY, NOT_A_MEMBER):
-            requests.stats["forwarded_to_a_closed_node"] += 1
+            self._stats["forwarded_to_a_closed_node"] += 1
             if not op.waiting:
                 op.next_one()
             return
@@ -184,5 +259,5 @@ class Forwarding:
             # The last one's "nothing was done" is no word about the earlier one (I2).
             answer = m.Failed(op.creq, TIMED_OUT, "an owner may have it", 1, 0, [], [], 1, 0)
         op.done = True
-        requests.reply(op.client, answer)
-        requests.close(op)
+        self._replies.reply(op.client, answer)
+        self._operations.close(op)

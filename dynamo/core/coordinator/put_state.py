@@ -6,7 +6,9 @@ from typing import Any, Protocol
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import SLOPPY, TIMED_OUT
-from dynamo.core.coordinator.requests import Operation, Requests
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Operation
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.write_quorum import WriteQuorum, of_write
 from dynamo.core.values import dvv
 
@@ -14,7 +16,7 @@ from dynamo.core.values import dvv
 class Stage(Protocol):
     """Who is at work on a put: `Writes` while others are asked about its id, then `Fanout`."""
 
-    requests: Requests
+    replies: Replies
 
     def silent(self, op: Put, now_ms: int) -> int:
         """Somebody has not answered; when to look again."""
@@ -88,12 +90,12 @@ class Put(Operation):
         self.uncovered: dict[str, None] = {}  # owners that neither hold it nor are owed it
         self.spared: dict[str, None] = {}  # owners for whom a hint was refused as W needed none
 
-    def aim(self, requests: Requests) -> None:
+    def aim(self, routing: Routing, default_w: int) -> None:
         """Make it one for the owners that its arc has now, and keep its levels within reach."""
-        register = self.register = requests.table.registers[self.arc]
-        self.owners = requests.table.writers(self.arc)
-        self.is_owner = requests.me in self.owners
-        self.quorum = of_write(requests.config.w, register.write_sets, *self.levels)
+        register = self.register = routing.table.registers[self.arc]
+        self.owners = routing.table.writers(self.arc)
+        self.is_owner = routing.me in self.owners
+        self.quorum = of_write(default_w, register.write_sets, *self.levels)
 
     def count(self, node: str, home: str) -> None:
         """Count `node` toward W, for itself or for the owner `home` that it stands in for."""
@@ -134,8 +136,14 @@ class Put(Operation):
         """Say what is known: it may have been stored, and may yet spread."""
         if not self.done:
             self.done = True
-            self.stage.requests.fail(
-                self.client, self.creq, TIMED_OUT, "too few acknowledgements by the deadline",
-                self.quorum.w, len(self.acked), self.acked, list(self.waiting),
+            self.stage.replies.fail(
+                self.client,
+                self.creq,
+                TIMED_OUT,
+                "too few acknowledgements by the deadline",
+                self.quorum.w,
+                len(self.acked),
+                self.acked,
+                list(self.waiting),
                 self.minted or self.maybe,
-            )  # fmt: skip
+            )

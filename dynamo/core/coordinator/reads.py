@@ -33,22 +33,27 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import BRIEF, DIRECT, EXPLAIN, REPAIR_FIRST, SAME, SLOPPY, TIMED_OUT
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
+from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
     Client,
     Operation,
+    Operations,
     Refused,
-    Requests,
     as_values,
     check_levels,
     unavailable,
 )
-from dynamo.core.coordinator.serving import answer_alone
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import level
+from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, seal_record
 
@@ -112,11 +117,17 @@ class Get(Operation):
             self.reads.answer(self)
         elif not self.done:
             self.done = True
-            requests = self.reads.requests
-            requests.fail(
-                self.client, self.creq, TIMED_OUT, "too few answers by the deadline",
-                self.r, len(self.acked), self.acked, list(self.waiting), False,
-            )  # fmt: skip
+            self.reads.replies.fail(
+                self.client,
+                self.creq,
+                TIMED_OUT,
+                "too few answers by the deadline",
+                self.r,
+                len(self.acked),
+                self.acked,
+                list(self.waiting),
+                False,
+            )
 
     def again(self, peer: str) -> None:
         self.reads.again(self, peer)
@@ -128,40 +139,78 @@ class Get(Operation):
 class Reads:
     """Coordinates gets, and answers what other coordinators ask."""
 
-    __slots__ = ("_behind", "_copy", "_forwarding", "_p99_ms", "requests")
+    __slots__ = (
+        "_behind",
+        "_config",
+        "_copy",
+        "_detector",
+        "_forwarding",
+        "_me",
+        "_operations",
+        "_p99_ms",
+        "_replica",
+        "_routing",
+        "_serving",
+        "_stats",
+        "_table",
+        "_turn",
+        "_visibility",
+        "replies",
+    )
 
-    def __init__(self, requests: Requests, forwarding: Forwarding, copy: LocalCopy) -> None:
-        self.requests = requests
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        visibility: Visibility,
+        forwarding: Forwarding,
+        copy: LocalCopy,
+        serving: Serving,
+    ) -> None:
+        self._config = config
+        self._replica = replica
+        self._detector = routing.detector
+        self._routing = routing
+        self._operations = operations
+        self.replies = replies
+        self._visibility = visibility
+        self._turn = replica.turn
+        self._stats = replica.stats
+        self._me = routing.me
+        self._table = routing.table
         self._forwarding = forwarding
         self._copy = copy
-        self._p99_ms = float(requests.config.hedge_ms_max)
+        self._serving = serving
+        self._p99_ms = float(config.hedge_ms_max)
         self._behind: dict[str, int] = {}  # owners whose answers do not count, and until when
 
     def start(self, client: Client, asked: m.Get, deadline_ms: int, forwarded: bool) -> None:
         """Take up a GET: hand it to an owner, or coordinate it here."""
         key, r, pr, flags = asked.key, asked.r, asked.pr, asked.flags
-        requests = self.requests
-        skey = ring.storage_key(key, requests.table.partitions)
+        skey = ring.storage_key(key, self._table.partitions)
         arc = skey[0] << 8 | skey[1]
-        register = requests.table.registers[arc]
+        register = self._table.registers[arc]
         if not register.ver:
-            raise requests.unheard()
+            raise self._routing.unheard()
         if flags & DIRECT:
-            if not forwarded and answer_alone(requests, client, asked, skey):
+            if not forwarded and self._serving.answer_alone(client, asked, skey):
                 return
             flags &= ~(DIRECT | BRIEF)
             asked = replace(asked, flags=flags)
-        owners = requests.table.owners(arc)
+        owners = self._table.owners(arc)
         op = Get(client, asked.req, key, skey, register, owners, deadline_ms, flags, 0)
         op.reads = self
-        op.newest = requests.keeps_newest(key)
+        op.newest = self._visibility.keeps_newest(key)
         if r or pr:
             check_levels(register, r=r, pr=pr)
         op.levels = (r, pr)
         if flags & EXPLAIN:
-            op.waiting = explanations.Explanation(requests)
+            op.waiting = explanations.Explanation(self._me, self._turn)
         self._aim(op)
-        if forwarded or requests.me in owners:
+        if forwarded or self._me in owners:
             self._coordinate(op)
         else:
             self._forwarding.pass_on(
@@ -170,31 +219,29 @@ class Reads:
 
     def _aim(self, op: Get) -> None:
         """Make a get one for the owners that its arc has now, and keep its levels within reach."""
-        requests = self.requests
-        op.register = requests.table.registers[op.arc]
+        op.register = self._table.registers[op.arc]
         op.owners = op.register.readers
-        (r, pr), own, count = op.levels, requests.config.r, len(op.owners)
+        (r, pr), own, count = op.levels, self._config.r, len(op.owners)
         op.r = level(r, own, count)
         op.pr = level(pr, own, count) if pr else 0
 
     def _coordinate(self, op: Get) -> None:
-        requests = self.requests
-        if requests.me in op.owners:
-            record = requests.replica.record(op.skey)
+        if self._me in op.owners:
+            record = self._replica.record(op.skey)
             op.local, op.check = record[CHECK_BYTES:], record[:CHECK_BYTES]
-            op.answers[requests.me] = op.local
-            if requests.replica.tells(op.arc, op.skey, op.local):
-                op.acked.append(requests.me)
+            op.answers[self._me] = op.local
+            if self._replica.tells(op.arc, op.skey, op.local):
+                op.acked.append(self._me)
         else:
             self._look_at_hints(op)
-        op.left = requests.detector.in_order(requests.table.others(op.arc, requests.me))[:]
+        op.left = self._detector.in_order(self._table.others(op.arc, self._me))[:]
         if self._behind:
             self._put_off(op.left)
         self._reach(op)
 
     def _put_off(self, names: list[str]) -> None:
         """Move those to the end whose answers did not count a moment ago."""
-        now_ms = self.requests.now_ms
+        now_ms = self._turn.now_ms
         self._behind = {name: due for name, due in self._behind.items() if due > now_ms}
         names.sort(key=self._behind.__contains__)
 
@@ -204,41 +251,39 @@ class Reads:
         op.local = self._copy.obj(op.skey, is_owner=False)
         op.check = seal_record(op.skey, op.local)[:CHECK_BYTES] if op.local else b""
         if op.local:
-            op.answers[self.requests.me] = op.local
+            op.answers[self._me] = op.local
             if op.flags & SLOPPY:
-                op.acked.append(self.requests.me)
+                op.acked.append(self._me)
 
     def _stand_in(self, op: Get) -> None:
         """Answer for owners none of whom answered this node, from hints."""
-        requests = self.requests
         self._aim(op)
         try:
-            if requests.me in op.owners:  # since a moment ago
+            if self._me in op.owners:  # since a moment ago
                 self._coordinate(op)
                 return
             self._look_at_hints(op)
             # Owners last: they were silent, or would not coordinate and may answer all the same.
-            op.left = requests.stand_ins(op.arc) if op.flags & SLOPPY else []
-            op.left += requests.detector.in_order(requests.table.others(op.arc, requests.me))
+            op.left = self._routing.stand_ins(op.arc) if op.flags & SLOPPY else []
+            op.left += self._detector.in_order(self._table.others(op.arc, self._me))
             self._reach(op)
         except Refused as refusal:  # `start` has returned: nobody else answers for it
             self._refuse(op, refusal)
 
     def _refuse(self, op: Get, refusal: Refused) -> None:
         op.done = True
-        self.requests.close(op)
-        self.requests.fail(
+        self._operations.close(op)
+        self.replies.fail(
             op.client, op.creq, refusal.code, str(refusal), op.r, len(op.acked), op.acked
         )
 
     def again(self, op: Get, peer: str) -> None:
         """A peer has refused to answer, or to be repaired, under the register of this read."""
-        requests = self.requests
-        moved = op.register is not requests.table.registers[op.arc]
+        moved = op.register is not self._table.registers[op.arc]
         if op.repairing:
             # The quorum of the read stands; who owns the arc no longer need not be repaired.
-            op.register = requests.table.registers[op.arc]
-            if peer not in requests.table.writers(op.arc) or not self._repair(op, [peer]):
+            op.register = self._table.registers[op.arc]
+            if peer not in self._table.writers(op.arc) or not self._repair(op, [peer]):
                 self._repaired(op, peer)
         elif op.done:
             del op.waiting[peer]
@@ -250,8 +295,8 @@ class Reads:
 
     def _restart(self, op: Get) -> None:
         """Read again, from the owners that reads ask now."""
-        self.requests.stats["gets_restarted"] += 1
-        self.requests.close(op)
+        self._stats["gets_restarted"] += 1
+        self._operations.close(op)
         self._aim(op)
         op.owner = True
         op.answers = {}
@@ -265,20 +310,19 @@ class Reads:
 
     def _reach(self, op: Get) -> None:
         """Ask as many as R needs, stand-ins where owners are missing; refuse what cannot work."""
-        requests = self.requests
-        op.step = requests.step
+        op.step = self._turn.step
         if op.flags & SLOPPY and len(op.acked) + len(op.left) < op.r:
-            op.left += [name for name in requests.stand_ins(op.arc) if name not in op.left]
+            op.left += [name for name in self._routing.stand_ins(op.arc) if name not in op.left]
         # An owner that is not synced yet will be in a moment, this node no less than others.
-        own = [requests.me] if op.owner else op.acked
+        own = [self._me] if op.owner else op.acked
         if len(own) + len(op.left) < op.r:
             raise unavailable(f"r={op.r}", op.r, len(own) + len(op.left), own + op.left)
         if op.pr:
             up = [name for name in own + op.left if name in op.owners]
             if len(up) < op.pr:
                 raise unavailable(f"pr={op.pr}", op.pr, len(up), up)
-        op.started_ms = requests.now_ms
-        op.patience_ms = requests.config.replica_timeout_ms
+        op.started_ms = self._turn.now_ms
+        op.patience_ms = self._config.replica_timeout_ms
         missing = op.r - len(op.acked)
         if op.pr:
             # A stand-in counts toward R and not toward PR: a hint alone must not answer a strict
@@ -290,20 +334,20 @@ class Reads:
         if op.pr:
             op.left.sort(key=lambda name: name not in op.owners)
         asked, op.left = op.left[:missing], op.left[missing:]
-        requests.enter(op, requests.now_ms + self._hedge_ms(op))
+        self._operations.enter(op, self._turn.now_ms + self._hedge_ms(op))
         for name in asked:
             self.ask(op, name)
 
     def _hedge_ms(self, op: Get) -> int:
-        slow_ms = min(int(self._p99_ms), self.requests.config.hedge_ms_max)
-        return max(2, self.requests.turn_ms(op, slow_ms, len(op.left)))
+        slow_ms = min(int(self._p99_ms), self._config.hedge_ms_max)
+        return max(2, self._operations.turn_ms(op, slow_ms, len(op.left)))
 
     def ask(self, op: Get, name: str) -> None:
         """Ask one node for what it holds, unless it is what is held here."""
-        requests, register = self.requests, op.register
+        register = op.register
         op.waiting[name] = ""
-        left_ms = requests.remaining_ms(op)
-        requests.ahead.append(
+        left_ms = self._operations.remaining_ms(op)
+        self.replies.ahead.append(
             (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.check))
         )
 
@@ -315,13 +359,13 @@ class Reads:
             if self._repair_others(op):
                 return op.repair_due_ms
             self.answer(op)
-            self.requests.close(op)
+            self._operations.close(op)
         elif op.done:
-            self.requests.close(op)  # stragglers had their time; exchange will find them
+            self._operations.close(op)  # stragglers had their time; exchange will find them
         elif op.left:
             if not op.hedged:
                 op.hedged = True
-                self.requests.stats["hedged"] += 1
+                self._stats["hedged"] += 1
             self._observe(now_ms - op.started_ms)
             self.ask(op, op.left.pop(0))
         elif not self._look_again(op):
@@ -338,17 +382,17 @@ class Reads:
         client may see a sibling of its own write.
         """
         others = [name for name in op.left if name in op.owners]
-        if not others or len(self.requests.shown(op.result)) < 2:
+        if not others or len(self._visibility.shown(op.result)) < 2:
             return False
-        self.requests.stats["repairs_of_others"] += 1
+        self._stats["repairs_of_others"] += 1
         op.left = []
         op.wait_for(self._repair(op, others))
-        op.repair_due_ms = self.requests.now_ms + self.requests.config.replica_timeout_ms
+        op.repair_due_ms = self._turn.now_ms + self._config.replica_timeout_ms
         return True
 
     def _look_again(self, op: Get) -> bool:
         """Count the row here if it does by now, and say whether the client has its answer."""
-        me, replica, table = self.requests.me, self.requests.replica, self.requests.table
+        me, replica, table = self._me, self._replica, self._table
         if me in op.acked or not op.owner or op.register is not table.registers[op.arc]:
             return False
         held = replica.obj(op.skey)
@@ -363,13 +407,13 @@ class Reads:
         # a hint. An owner that has just come back is asked again as well: it counts as soon as it
         # has compared the arc. Each time with twice the patience: a node that is silent for long is
         # not helped by being asked a hundred times.
-        self.requests.stats["asked_beyond"] += 1
+        self._stats["asked_beyond"] += 1
         answered = [name for name in op.answers if name in op.owners and name not in op.acked]
         for name in dict.fromkeys([*op.waiting, *answered]):
-            if name != self.requests.me:
+            if name != self._me:
                 self.ask(op, name)
         if op.flags & SLOPPY and all(name in op.owners for name in op.waiting):
-            op.left = [name for name in self.requests.stand_ins(op.arc) if name not in op.answers]
+            op.left = [name for name in self._routing.stand_ins(op.arc) if name not in op.answers]
             if op.left:
                 self.ask(op, op.left.pop(0))
 
@@ -384,7 +428,7 @@ class Reads:
 
     def on_fetched(self, sender: str, message: m.Fetched, born_ms: int) -> None:
         """Take one answer; at R the client gets its own."""
-        op = self.requests.pending.get(message.req)
+        op = self._operations.pending.get(message.req)
         if not isinstance(op, Get) or sender not in op.waiting or op.repairing:
             return
         del op.waiting[sender]
@@ -396,7 +440,7 @@ class Reads:
         if message.counts:
             op.acked.append(sender)
         elif sender in op.owners:
-            self._behind[sender] = self.requests.now_ms + BEHIND_MS
+            self._behind[sender] = self._turn.now_ms + BEHIND_MS
         if not self._enough(op) and not op.waiting:
             self._ask_last(op)
 
@@ -404,7 +448,7 @@ class Reads:
         """Answer if as many as R and PR want have."""
         if len(op.acked) < op.r or (op.pr and sum(name in op.owners for name in op.acked) < op.pr):
             return False
-        self._observe(self.requests.now_ms - op.started_ms)
+        self._observe(self._turn.now_ms - op.started_ms)
         self._complete(op)
         return True
 
@@ -415,14 +459,13 @@ class Reads:
         moment is waited for. The client hears at once, so that it can ask a node on the other side
         of a partition in time.
         """
-        requests = self.requests
         if not op.left and op.flags & SLOPPY:
-            op.left = [name for name in requests.stand_ins(op.arc) if name not in op.answers]
+            op.left = [name for name in self._routing.stand_ins(op.arc) if name not in op.answers]
         if op.left:
             self.ask(op, op.left.pop(0))
             return
-        usable = requests.detector.usable
-        if sum(name == requests.me or usable(name) for name in op.owners) >= max(op.r, op.pr):
+        usable = self._detector.usable
+        if sum(name == self._me or usable(name) for name in op.owners) >= max(op.r, op.pr):
             return
         self._refuse(op, unavailable(f"r={op.r}", op.r, len(op.acked), op.acked, "with the key"))
 
@@ -436,16 +479,16 @@ class Reads:
             self._leave(op)
             return
         self._merge(op, differing)
-        several = len(self.requests.shown(op.result)) > 1
+        several = len(self._visibility.shown(op.result)) > 1
         if (several or op.flags & REPAIR_FIRST) and op.open:
             stale = self._repair(op, list(op.answers))
             if stale:
-                self.requests.stats["repairs_awaited"] += 1
+                self._stats["repairs_awaited"] += 1
                 op.repairing = True
                 op.wait_for(stale)
-                wait_ms = self.requests.config.replica_timeout_ms
-                op.repair_due_ms = self.requests.now_ms + wait_ms
-                self.requests.wake(op, op.repair_due_ms)
+                wait_ms = self._config.replica_timeout_ms
+                op.repair_due_ms = self._turn.now_ms + wait_ms
+                self._operations.wake(op, op.repair_due_ms)
                 return
             self.answer(op)
         else:
@@ -454,16 +497,15 @@ class Reads:
         self._leave(op)
 
     def _merge(self, op: Get, differing: list[str]) -> None:
-        requests = self.requests
-        op.step = requests.step
+        op.step = self._turn.step
         clock = dvv.decode(op.local)
         for name in differing:
             clock = dvv.merge(clock, dvv.decode(op.answers[name]))
         if op.owner:
-            op.local = requests.replica.merge(op.arc, op.skey, dvv.encode(clock))
-            op.answers[requests.me] = op.local
+            op.local = self._replica.merge(op.arc, op.skey, dvv.encode(clock))
+            op.answers[self._me] = op.local
             clock = dvv.decode(op.local)
-            requests.stats["read_repairs_own"] += 1
+            self._stats["read_repairs_own"] += 1
         else:
             op.local = dvv.encode(clock)
         op.result = clock
@@ -471,27 +513,37 @@ class Reads:
     def _leave(self, op: Get) -> None:
         # Those who were asked and have not answered yet may still turn out to be behind.
         if not op.waiting:
-            self.requests.close(op)
+            self._operations.close(op)
 
     def _repair(self, op: Get, names: list[str]) -> list[str]:
         """Send the merged object to owners that hold something else; say to whom."""
-        requests = self.requests
         merged, register = op.local, op.register
         sent = []
         for name in names:
             known = op.answers.get(name)  # None: not asked
-            if name == requests.me or name not in op.owners or known == merged:
+            if name == self._me or name not in op.owners or known == merged:
                 continue
             sent.append(name)
-            wait_ms = min(requests.config.background_timeout_ms, requests.remaining_ms(op))
-            requests.outbox.append(
+            wait_ms = min(self._config.background_timeout_ms, self._operations.remaining_ms(op))
+            self.replies.outbox.append(
                 (
                     name,
-                    m.Replicate(op.req, wait_ms, op.key, register.ver, register.phase, "", 0, 0,
-                     b"", [], merged),
+                    m.Replicate(
+                        op.req,
+                        wait_ms,
+                        op.key,
+                        register.ver,
+                        register.phase,
+                        "",
+                        0,
+                        0,
+                        b"",
+                        [],
+                        merged,
+                    ),
                 )
-            )  # fmt: skip
-            requests.stats["read_repairs"] += 1
+            )
+            self._stats["read_repairs"] += 1
         return sent
 
     def on_replicate_ok(self, op: Get, sender: str, message: m.ReplicateOk) -> None:
@@ -508,30 +560,29 @@ class Reads:
         del op.waiting[peer]
         if not op.waiting:
             self.answer(op)
-            self.requests.close(op)
+            self._operations.close(op)
 
     def answer(self, op: Get) -> None:
         """Give the client what was merged."""
-        requests = self.requests
         op.done = True
         op.repairing = False
-        dead = requests.replica.dead
+        dead = self._replica.dead
         if dead and not dead.keys().isdisjoint(dvv.ids_of(op.result)):
             # The row, or at a stand-in the hint, has moved on since it was read. Ids that it has
             # left behind are hidden (D5), so what took their place must be shown; otherwise the
             # answer would be "nothing here" (I6).
-            requests.stats["gets_overtaken"] += 1
-            op.step = requests.step
+            self._stats["gets_overtaken"] += 1
+            op.step = self._turn.step
             now = self._copy.obj(op.skey, op.owner)
             op.result = dvv.merge(op.result, dvv.decode(now))
-        shown = requests.told(op.result, op.newest)
+        shown = self._visibility.told(op.result, op.newest)
         values = as_values(shown)
         answered = op.acked[:]
         if op.flags & EXPLAIN:
             behind = [name for name in op.owners if op.answers.get(name, op.local) != op.local]
             answered = explanations.told(op, behind)
-        requests.reply(
+        self.replies.reply(
             op.client,
-            m.GetOk(op.creq, requests.sealed(op.key, op.result), values, answered),
+            m.GetOk(op.creq, self._visibility.sealed(op.key, op.result), values, answered),
             op.step,
         )

@@ -24,25 +24,15 @@ from heapq import heappop, heappush
 from typing import Any
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
-from dynamo.core.base.frames import pack
+from dynamo.core.base.compat import Requests as Requests
 from dynamo.core.base.messages import (
     ALL,
     INVALID,
-    NOT_READY,
-    OVERLOADED,
     UNAVAILABLE,
-    Message,
 )
-from dynamo.core.cluster.buckets import properties_of
-from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.items import NEWEST
+from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.ring import Register
-from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.context import seal
-from dynamo.core.values.newest import shown as last_write
 
 RETRY_AFTER_MS = 50
 PUT_ID_BYTES = 16
@@ -86,9 +76,17 @@ class Operation:
     )
 
     def __init__(
-        self, client: Client, creq: int, key: bytes, skey: bytes, register: Register,
-        owners: tuple[str, ...], deadline_ms: int, flags: int, size: int,
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        creq: int,
+        key: bytes,
+        skey: bytes,
+        register: Register,
+        owners: tuple[str, ...],
+        deadline_ms: int,
+        flags: int,
+        size: int,
+    ) -> None:
         self.client = client
         self.creq = creq
         self.key = key
@@ -123,67 +121,18 @@ class Operation:
         """Ask a peer that has refused once more, or whoever the register names that holds now."""
 
 
-class Requests:
-    """The operation table of one node, and everything around it that is not put or get."""
+class Operations:
+    """The operations in flight on this node, and their timers."""
 
-    __slots__ = (
-        "_due",
-        "_seq",
-        "_times",
-        "ahead",
-        "bytes_held",
-        "cluster",
-        "config",
-        "detector",
-        "me",
-        "now_ms",
-        "outbox",
-        "pending",
-        "replica",
-        "secret",
-        "stats",
-        "step",
-        "table",
-        "turn",
-        "wall_ms",
-    )
+    __slots__ = ("_due", "_seq", "_times", "_turn", "bytes_held", "pending")
 
-    def __init__(
-        self, config: Config, me: str, secret: bytes, cluster: ClusterState, replica: Replica,
-        detector: FailureDetector, outbox: list[tuple[Any, Message]], life: int,
-    ) -> None:  # fmt: skip
-        self.config = config
-        self.me = me
-        self.secret = secret
-        self.cluster = cluster
-        self.table = cluster.table
-        self.replica = replica
-        self.detector = detector
-        self.outbox = outbox
-        self.ahead: list[tuple[Any, Message]] = []  # what rests on nothing of this step (N1)
-        self.step = 0
-        self.stats = replica.stats
-        self.turn = replica.turn
-        self.now_ms = 0
-        self.wall_ms = 0
+    def __init__(self, turn: Turn, life: int) -> None:
+        self._turn = turn
         self.pending: dict[int, Operation] = {}
         self.bytes_held = 0
         self._seq = life
-        self._due: dict[int, list[Operation]] = {}  # whom to look at, by the millisecond
-        self._times: list[int] = []  # a heap of these
-
-    # --- what requests have to know ---------------------------------------------------------------
-
-    def keeps_newest(self, key: bytes) -> bool:
-        """Whether the last write holds in the bucket of this full key."""
-        held = self.cluster.properties
-        return bool(held) and properties_of(held, key).conflicts == NEWEST
-
-    def unheard(self) -> Refused:
-        """The refusal of a request for an arc of which this node was told nothing yet."""
-        return Refused(NOT_READY, f"{self.me} has not heard yet who owns this key")
-
-    # --- the table ------------------------------------------------------------------------------
+        self._due: dict[int, list[Operation]] = {}  # operations by wake-up time
+        self._times: list[int] = []  # a heap of the keys of `_due`
 
     def enter(self, op: Operation, due_ms: int) -> None:
         """Put an operation into the table; `silent` is called at `due_ms` unless it ended."""
@@ -213,7 +162,7 @@ class Requests:
 
     def run(self) -> None:
         """Call what has waited long enough."""
-        times, now_ms = self._times, self.now_ms
+        times, now_ms = self._times, self._turn.now_ms
         while times and times[0] <= now_ms:
             for op in self._due.pop(heappop(times)):
                 if not op.open:
@@ -238,56 +187,8 @@ class Requests:
             del self._due[heappop(times)]
         return None
 
-    # --- answers --------------------------------------------------------------------------------
-
-    def reply(self, client: Client, message: Message, step: int = -1) -> None:
-        """Answer a client, here or behind the node that forwarded.
-
-        `step`: the last one of whose rows the answer tells, where that is known (N1).
-        """
-        if type(client) is tuple:
-            client, message = client[0], m.Forwarded(client[1], pack(message))
-        if 0 <= step < self.step:
-            self.ahead.append((client, message))
-        else:
-            self.outbox.append((client, message))
-
-    def fail(
-        self, client: Client, creq: int, code: int, text: str, required: int = 0,
-        received: int = 0, acked: list[str] | None = None, silent: list[str] | None = None,
-        maybe_applied: bool = False,
-    ) -> None:  # fmt: skip
-        """Answer FAILED: what was required, what was received, from whom."""
-        retry_ms = RETRY_AFTER_MS if code == OVERLOADED else 0
-        self.reply(
-            client,
-            m.Failed(creq, code, text, required, received, acked or [], silent or [],
-             int(maybe_applied), retry_ms),
-        )  # fmt: skip
-
-    def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
-        """What a reader may see of a clock, here and now."""
-        return dvv.live(clock, self.wall_ms, self.replica.dead)
-
-    def told(self, clock: dvv.Clock, newest: bool) -> list[dvv.Value]:
-        """`shown`, or the one that holds in a bucket where that is the last write."""
-        if newest:
-            return last_write(clock, self.wall_ms, self.replica.dead)
-        return self.shown(clock)
-
-    def sealed(self, key: bytes, clock: dvv.Clock) -> bytes:
-        """The context that goes with everything in `clock`."""
-        return seal(self.secret, key, clock)
-
-    # --- routing --------------------------------------------------------------------------------
-
-    def stand_ins(self, arc: int) -> list[str]:
-        """Nodes beyond the owners that may keep a hint, best first, never this one."""
-        found = self.table.fallbacks(arc, self.detector.usable)
-        return self.detector.in_order([name for name in found if name != self.me])
-
     def remaining_ms(self, op: Operation) -> int:
-        left_ms = op.deadline_ms - self.now_ms
+        left_ms = op.deadline_ms - self._turn.now_ms
         return left_ms if left_ms > 0 else 1
 
     def turn_ms(self, op: Operation, most_ms: int, left: int) -> int:
@@ -297,15 +198,6 @@ class Requests:
         speak, and so be UP.
         """
         return min(most_ms, self.remaining_ms(op) // (left + 2))
-
-    def stale(self, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
-        """Whether a request was made under another register; if so its sender gets this one."""
-        register = self.table.registers[arc]
-        if register.ver == ver and register.phase == phase:
-            return False
-        self.stats["stale_register"] += 1
-        self.outbox.append((sender, m.Refused(req, arc, *register.fields)))
-        return True
 
 
 def check_levels(register: Register, **levels: int) -> None:

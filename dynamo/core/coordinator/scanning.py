@@ -30,12 +30,16 @@ from itertools import groupby
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
 
@@ -51,32 +55,61 @@ Row = tuple[bytes, int, bytes]  # storage key, space, record
 class Scanning:
     """Answers SCAN: a bounded queue of pages to look up, a bounded share of them a step."""
 
-    __slots__ = ("_hints", "_queue", "_requests", "_store")
+    __slots__ = (
+        "_cluster",
+        "_config",
+        "_hints",
+        "_me",
+        "_queue",
+        "_replica",
+        "_replies",
+        "_stats",
+        "_store",
+        "_table",
+        "_turn",
+        "_visibility",
+    )
 
-    def __init__(self, requests: Requests, hints: Hints, store: Store) -> None:
-        self._requests = requests
+    def __init__(
+        self,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        replies: Replies,
+        visibility: Visibility,
+        hints: Hints,
+        store: Store,
+    ) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._replica = replica
+        self._replies = replies
+        self._visibility = visibility
+        self._turn = replica.turn
+        self._stats = replica.stats
+        self._me = cluster.name
+        self._table = cluster.table
         self._hints = hints
         self._store = store
         self._queue: deque[tuple[Any, m.Scan, int]] = deque()
 
     def on_scan(self, client: Any, message: m.Scan, born_ms: int) -> None:
         """Take up a request, or refuse it at once."""
-        requests = self._requests
         refusal = self._refusal(message.arc, message.start, message.limit)
-        closed = requests.cluster.closed
+        closed = self._cluster.closed
         if closed is not None:
-            requests.fail(client, message.req, *closed)
+            self._replies.fail(client, message.req, *closed)
         elif refusal:
-            requests.fail(client, message.req, INVALID, refusal)
+            self._replies.fail(client, message.req, INVALID, refusal)
         elif len(self._queue) >= QUEUE_MAX:
-            text = f"{requests.me} has {QUEUE_MAX} pages of scans waiting"
-            requests.fail(client, message.req, OVERLOADED, text)
+            text = f"{self._me} has {QUEUE_MAX} pages of scans waiting"
+            self._replies.fail(client, message.req, OVERLOADED, text)
         else:
-            wait_ms = min(message.timeout_ms, requests.config.timeout_ms_max)
+            wait_ms = min(message.timeout_ms, self._config.timeout_ms_max)
             self._queue.append((client, message, born_ms + wait_ms))
 
     def _refusal(self, arc: int, start: bytes, limit: int) -> str:
-        partitions = self._requests.table.partitions
+        partitions = self._table.partitions
         if not 0 <= arc < partitions:
             return f"arc {arc} is none of this ring, which has arcs 0 to {partitions - 1}"
         low, high = ring.arc_range(arc)
@@ -88,25 +121,25 @@ class Scanning:
 
     def run(self) -> None:
         """Answer what waits, as far as this step's share goes."""
-        queue, requests = self._queue, self._requests
+        queue = self._queue
         if not queue:
             return  # as in nearly every step
         rows = size = 0
         while queue and rows < STEP_ROWS and size < PAGE_BYTES:
             client, message, deadline_ms = queue.popleft()
-            if deadline_ms <= requests.now_ms:
-                requests.stats["expired"] += 1
+            if deadline_ms <= self._turn.now_ms:
+                self._stats["expired"] += 1
                 continue
             examined, read, answer = self._page(message)
             rows += examined
             size += read
-            requests.outbox.append((client, answer))
-            requests.stats["scan_pages"] += 1
-        requests.stats["scan_rows"] += rows
+            self._replies.outbox.append((client, answer))
+            self._stats["scan_pages"] += 1
+        self._stats["scan_rows"] += rows
 
     def next_due_ms(self) -> int | None:
         """Now, if anything waits."""
-        return self._requests.now_ms if self._queue else None
+        return self._turn.now_ms if self._queue else None
 
     # --- one page -----------------------------------------------------------------------------
 
@@ -151,8 +184,8 @@ class Scanning:
         elif intact(skey, record):
             obj = record[CHECK_BYTES:]
         else:
-            obj = self._requests.replica.obj(skey)  # which sets it aside
-        return bool(obj) and bool(self._requests.shown(dvv.decode(obj)))
+            obj = self._replica.obj(skey)  # which sets it aside
+        return bool(obj) and bool(self._visibility.shown(dvv.decode(obj)))
 
     def _stamp(self, arc: int) -> int:
         """Which register a list counts under, and among how many owners; 0 if it does not count.
@@ -160,9 +193,8 @@ class Scanning:
         Owners of different registers must not be added up: one that has not heard of a move may
         lack what the others have acknowledged since (F1).
         """
-        requests = self._requests
-        register = requests.table.registers[arc]
-        if requests.me not in register.readers or not requests.replica.counts(arc):
+        register = self._table.registers[arc]
+        if self._me not in register.readers or not self._replica.identity.counts(arc):
             return 0
         return (register.ver << 2 | register.phase) << 8 | len(register.readers)
 

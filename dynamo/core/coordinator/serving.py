@@ -17,6 +17,7 @@ Source: Dynamo §4.5-4.6.
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
     BRIEF,
     HINT_REFUSED,
@@ -31,9 +32,14 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.requests import PUT_ID_BYTES, Client, Requests, as_values
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import PUT_ID_BYTES, Client, as_values
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import level
+from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
 
@@ -41,22 +47,53 @@ from dynamo.core.values.records import CHECK_BYTES
 class Serving:
     """The replica's side of puts and gets."""
 
-    __slots__ = ("copy", "requests", "store")
+    __slots__ = (
+        "_cluster",
+        "_config",
+        "_me",
+        "_replica",
+        "_replies",
+        "_routing",
+        "_stats",
+        "_table",
+        "_turn",
+        "_visibility",
+        "copy",
+        "store",
+    )
 
-    def __init__(self, requests: Requests, copy: LocalCopy, store: Store) -> None:
-        self.requests = requests
+    def __init__(
+        self,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        routing: Routing,
+        replies: Replies,
+        visibility: Visibility,
+        copy: LocalCopy,
+        store: Store,
+    ) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._replica = replica
+        self._routing = routing
+        self._replies = replies
+        self._visibility = visibility
+        self._turn = replica.turn
+        self._stats = replica.stats
+        self._me = routing.me
+        self._table = routing.table
         self.copy = copy
         self.store = store
 
     def on_replicate(self, sender: str, message: m.Replicate, born_ms: int) -> None:
         """Store an object that somebody else minted: as an owner, or as a stand-in for `home`."""
         req, home, dead, obj = message.req, message.home, message.dead, message.obj
-        requests = self.requests
-        skey = ring.storage_key(message.key, requests.table.partitions)
+        skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey[0] << 8 | skey[1]
         # F1. A hint for an owner, brought home, and what an exchange pushes (no number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or home)
-        if counts and requests.stale(sender, req, arc, message.ver, message.phase):
+        if counts and self._routing.stale(sender, req, arc, message.ver, message.phase):
             return
         for put_id in dead:
             if type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES:
@@ -64,80 +101,81 @@ class Serving:
         status, seen, result = STORED, 0, obj
         if message.durable == SYNCED and self.store.durability == "memory":
             status = NOT_DURABLE
-        elif not requests.replica.has_room(obj):
+        elif not self._replica.has_room(obj):
             status = NO_SPACE
-        elif home and requests.cluster.gone(requests.me):
+        elif home and self._cluster.gone(self._me):
             # It will offer what it holds and be gone: its promise to keep something is worth
             # nothing. Removed with DISCARD it erases hints that may have counted toward W.
             status = HINT_REFUSED if not message.needed else NO_SPACE
         elif home:
-            if self.copy.hints.take(skey, home, obj, bool(message.needed), requests.wall_ms, dead):
+            if self.copy.hints.take(
+                skey, home, obj, bool(message.needed), self._turn.wall_ms, dead
+            ):
                 for put_id in dead:
-                    requests.replica.remember(put_id, arc)
+                    self._replica.ids.remember(put_id, arc)
             else:
                 status = HINT_REFUSED
-        elif requests.me not in requests.table.writers(arc):
+        elif self._me not in self._table.writers(arc):
             # One of the two does not know yet who owns the arc, or it would not have come here.
-            if counts or not requests.stale(sender, req, arc, message.ver, message.phase):
-                requests.stats["not_an_owner"] += 1
+            if counts or not self._routing.stale(sender, req, arc, message.ver, message.phase):
+                self._stats["not_an_owner"] += 1
             return
         else:
-            replica = requests.replica
+            replica = self._replica
             result, seen = replica.accept(arc, skey, obj, dead, message.actor)
         if message.durable and status == STORED:
-            requests.turn.sync = True
+            self._turn.sync = True
         if req:
             returned = b"" if result == obj else result
-            requests.outbox.append((sender, m.ReplicateOk(req, status, seen, returned)))
+            self._replies.outbox.append((sender, m.ReplicateOk(req, status, seen, returned)))
 
     def on_fetch(self, sender: str, message: m.Fetch, born_ms: int) -> None:
         """Say what is held here, and whether it counts toward R."""
-        requests = self.requests
-        skey = ring.storage_key(message.key, requests.table.partitions)
+        skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey[0] << 8 | skey[1]
-        if requests.stale(sender, message.req, arc, message.ver, message.phase):
+        if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
             return
         record, counts = self.copy.for_reader(arc, skey)
         if record[:CHECK_BYTES] == message.check:
             answer = m.Fetched(message.req, SAME, int(counts), b"")
         else:
             answer = m.Fetched(message.req, OBJECT, int(counts), record[CHECK_BYTES:])
-        requests.outbox.append((sender, answer))
+        self._replies.outbox.append((sender, answer))
 
     def on_ask_id(self, sender: str, message: m.AskId, born_ms: int) -> None:
         """Say whether a put id was applied here, and hand over the row."""
-        requests = self.requests
-        skey = ring.storage_key(message.key, requests.table.partitions)
+        skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey[0] << 8 | skey[1]
-        if requests.stale(sender, message.req, arc, message.ver, message.phase):
+        if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
             return
-        obj = self.copy.obj(skey, requests.me in requests.table.writers(arc))
-        known = message.put_id in requests.replica.dead or message.put_id in dvv.ids_of(
+        obj = self.copy.obj(skey, self._me in self._table.writers(arc))
+        known = message.put_id in self._replica.dead or message.put_id in dvv.ids_of(
             dvv.decode(obj)
         )
-        requests.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
+        self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
 
+    def answer_alone(self, client: Client, asked: m.Get, skey: bytes) -> bool:
+        """Answer with the copy of this node, if it counts, to a client that asks the others, too.
 
-def answer_alone(requests: Requests, client: Client, asked: m.Get, skey: bytes) -> bool:
-    """Answer with the copy of this node, if it counts, to a client that asks the others, too.
-
-    They agree if all hold the same under the same register: then nothing was to be merged.
-    """
-    arc = skey[0] << 8 | skey[1]
-    register, replica = requests.table.registers[arc], requests.replica
-    readers = register.readers
-    if requests.me not in readers or asked.pr:
-        return False
-    record = replica.record(skey)
-    if not replica.tells(arc, skey, record):
-        return False
-    needed = level(asked.r, requests.config.r, len(readers))
-    part = (register.ver << 2 | register.phase) << 8 | needed
-    context, values = b"", []
-    if not asked.flags & BRIEF:
-        clock = dvv.decode(record[CHECK_BYTES:])
-        context = requests.sealed(asked.key, clock)
-        values = as_values(requests.told(clock, requests.keeps_newest(asked.key)))
-    check = record[:CHECK_BYTES]
-    requests.reply(client, m.GetOk(asked.req, context, values, [requests.me], part, check))
-    return True
+        They agree if all hold the same under the same register: then nothing was to be merged.
+        """
+        arc = skey[0] << 8 | skey[1]
+        register, replica = self._table.registers[arc], self._replica
+        readers = register.readers
+        if self._me not in readers or asked.pr:
+            return False
+        record = replica.record(skey)
+        if not replica.tells(arc, skey, record):
+            return False
+        needed = level(asked.r, self._config.r, len(readers))
+        part = (register.ver << 2 | register.phase) << 8 | needed
+        context, values = b"", []
+        if not asked.flags & BRIEF:
+            clock = dvv.decode(record[CHECK_BYTES:])
+            context = self._visibility.sealed(asked.key, clock)
+            values = as_values(
+                self._visibility.told(clock, self._visibility.keeps_newest(asked.key))
+            )
+        check = record[:CHECK_BYTES]
+        self._replies.reply(client, m.GetOk(asked.req, context, values, [self._me], part, check))
+        return True

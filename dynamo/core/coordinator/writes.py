@@ -32,6 +32,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
     AUTO,
     BAD_CONTEXT,
@@ -55,24 +56,29 @@ from dynamo.core.base.messages import (
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
+from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Register
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
     PUT_ID_BYTES,
     Client,
+    Operations,
     Refused,
-    Requests,
     as_values,
     check_levels,
     unavailable,
 )
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum import levels
 from dynamo.core.rows.expiry_index import NEVER_MS
+from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
 from dynamo.core.values.newest import Latest
@@ -87,17 +93,51 @@ ATTEMPTS_MAX = 1 << 16
 class Writes:
     """Takes up puts and brings them to their mint; from there on they are `Fanout`'s."""
 
-    __slots__ = ("_copy", "_fanout", "_forwarding", "_store", "requests")
+    __slots__ = (
+        "_cluster",
+        "_config",
+        "_copy",
+        "_detector",
+        "_fanout",
+        "_forwarding",
+        "_me",
+        "_operations",
+        "_replica",
+        "_routing",
+        "_stats",
+        "_store",
+        "_table",
+        "_turn",
+        "_visibility",
+        "replies",
+    )
 
     def __init__(
         self,
-        requests: Requests,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        visibility: Visibility,
         forwarding: Forwarding,
         copy: LocalCopy,
         fanout: Fanout,
         store: Store,
     ) -> None:
-        self.requests = requests
+        self._config = config
+        self._cluster = cluster
+        self._replica = replica
+        self._detector = routing.detector
+        self._routing = routing
+        self._operations = operations
+        self.replies = replies
+        self._visibility = visibility
+        self._turn = replica.turn
+        self._stats = replica.stats
+        self._me = routing.me
+        self._table = routing.table
         self._forwarding = forwarding
         self._copy = copy
         self._fanout = fanout
@@ -107,24 +147,21 @@ class Writes:
 
     def start(self, client: Client, asked: m.Put, deadline_ms: int, forwarded: bool) -> None:
         """Take up a PUT: refuse it, hand it to an owner, or coordinate it here."""
-        requests = self.requests
         key = asked.key
-        skey = ring.storage_key(key, requests.table.partitions)
-        register = requests.table.registers[skey[0] << 8 | skey[1]]
+        skey = ring.storage_key(key, self._table.partitions)
+        register = self._table.registers[skey[0] << 8 | skey[1]]
         if not register.ver:
-            raise requests.unheard()
+            raise self._routing.unheard()
         # No try of a put that can have been applied is older than this one, if it is the first.
-        most_ms = requests.config.timeout_ms_max
+        most_ms = self._config.timeout_ms_max
         begun_ms = deadline_ms - (most_ms if asked.attempt else min(asked.timeout_ms, most_ms))
         asked = self._doubt_if_late(asked, deadline_ms)
         op = self._operation(client, asked, deadline_ms, skey, register)
         if op.once and asked.attempt and self._is_beyond(op, begun_ms):
             op.maybe = True
-            self._refuse(
-                op, Refused(TIMED_OUT, f"{requests.me} cannot tell whether it was applied")
-            )
+            self._refuse(op, Refused(TIMED_OUT, f"{self._me} cannot tell whether it was applied"))
         elif op.is_owner:
-            if requests.detector.doubts:
+            if self._detector.doubts:
                 self._check_reachable(op)
             self._ask_or_mint(op, asked.attempt)
         elif forwarded:
@@ -133,7 +170,7 @@ class Writes:
             if op.once:
                 # It leaves no trace here. If the arc moves to this node before the next attempt, an
                 # empty row must not pass for "never applied".
-                requests.replica.lose_ids(op.arc)
+                self._replica.ids.lose_ids(op.arc)
             stand_in = partial(self._stand_in, op)
             self._forwarding.pass_on(client, asked, skey, deadline_ms, register, stand_in)
 
@@ -143,32 +180,35 @@ class Writes:
         Its client may have retried elsewhere and gone on to other writes meanwhile. A second dot of
         a put that was superseded is to be avoided where that costs one question (D5).
         """
-        timeout_ms = min(asked.timeout_ms, self.requests.config.timeout_ms_max)
-        age_ms = timeout_ms - (deadline_ms - self.requests.now_ms)
+        timeout_ms = min(asked.timeout_ms, self._config.timeout_ms_max)
+        age_ms = timeout_ms - (deadline_ms - self._turn.now_ms)
         if asked.attempt or age_ms < max(LATE_MS, timeout_ms // LATE_SHARE):
             return asked
-        self.requests.stats["late_puts"] += 1
+        self._stats["late_puts"] += 1
         return replace(asked, attempt=1)
 
     def _is_beyond(self, op: Put, begun_ms: int) -> bool:
         """Whether another attempt of an update may lie where this node does not know of it."""
-        replica = self.requests.replica
+        replica = self._replica
         if not op.is_owner:
             return True
         if op.value[0] in replica.dead or self._copy.holds(op):
             return False
         if op.value[0] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
             return True  # it stood in for the first one, and owns the arc since
-        return not replica.knows_ids(op.arc, begun_ms)
+        return not replica.ids.knows_ids(op.arc, begun_ms)
 
     def _operation(
-        self, client: Client, asked: m.Put, deadline_ms: int, skey: bytes,
+        self,
+        client: Client,
+        asked: m.Put,
+        deadline_ms: int,
+        skey: bytes,
         register: Register,
-    ) -> Put:  # fmt: skip
+    ) -> Put:
         key, mode, w, pw, flags = asked.key, asked.mode, asked.w, asked.pw, asked.flags
         payload = asked.value
-        requests = self.requests
-        config = requests.config
+        config = self._config
         if len(payload) > config.value_bytes_max:
             raise Refused(
                 TOO_LARGE,
@@ -182,44 +222,46 @@ class Writes:
         ):
             raise Refused(INVALID, "a put without a proper id, mode or ttl")
         if flags & DURABLE and self._store.durability == "memory":
-            raise Refused(INVALID, f"durable=True, but {requests.me} keeps nothing on disk")
+            raise Refused(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
         if not flags & DELETE and not self._store.free_ok():
             raise Refused(
-                DISK_FULL, f"{requests.me} is short of disk space; reads and deletes still work"
+                DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
         op = Put(client, asked.req, key, skey, register, (), deadline_ms, flags, len(payload))
         op.stage = self
         op.mode = mode
-        op.newest = requests.keeps_newest(key)
+        op.newest = self._visibility.keeps_newest(key)
         try:
-            op.context = unseal(requests.secret, key, asked.context)
+            op.context = unseal(self._visibility.secret, key, asked.context)
         except Malformed as error:
             raise Refused(BAD_CONTEXT, str(error)) from None
         if w or pw:
             check_levels(register, w=w, pw=pw)
         op.levels = (w, pw)
-        op.aim(requests)
+        op.aim(self._routing, self._config.w)
         if flags & EXPLAIN:
-            op.waiting = explanations.Explanation(requests)
-        wall_ms = requests.wall_ms
+            op.waiting = explanations.Explanation(self._me, self._turn)
+        wall_ms = self._turn.wall_ms
         if flags & UPDATE:
             if flags & DELETE or mode != CAUSAL:
                 raise Refused(INVALID, "an update that would delete, or has another mode")
-            shown = partial(requests.told, newest=op.newest)
+            shown = partial(self._visibility.told, newest=op.newest)
             op.update = Update(payload, op.context, config.value_bytes_max, shown)
             op.once = not op.update.repeatable
         op.value = (
-            asked.put_id, dvv.MERGES if op.update else check_plain(payload, flags), wall_ms,
-            wall_ms + asked.ttl_ms if asked.ttl_ms else 0, payload,
-        )  # fmt: skip
+            asked.put_id,
+            dvv.MERGES if op.update else check_plain(payload, flags),
+            wall_ms,
+            wall_ms + asked.ttl_ms if asked.ttl_ms else 0,
+            payload,
+        )
         return op
 
     def _check_reachable(self, op: Put) -> None:
         # Refuse what cannot work before anything is done: maybe_applied is then certainly False.
-        requests = self.requests
-        usable = requests.detector.usable
+        usable = self._detector.usable
         missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
-        spare = requests.stand_ins(op.arc) if op.flags & SLOPPY else []
+        spare = self._routing.stand_ins(op.arc) if op.flags & SLOPPY else []
         kept = dict(zip(missing, spare, strict=False))
         for names, w, pw in op.quorum.lists:
             up = [name for name in names if usable(name)]
@@ -237,15 +279,14 @@ class Writes:
         A further attempt asks R owners for its id. So does an auto put on an arc that is not
         synced: what is missing here would pass for "no value", and a plain overwrite be a sibling.
         """
-        requests = self.requests
-        requests.enter(op, requests.now_ms + requests.config.replica_timeout_ms)
+        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         self._be_latest(op, attempt)
         repeated = attempt > 0 and not op.once
         if repeated or op.mode == AUTO:
             known = self._knows(op)
             if repeated or not known:
-                others = [name for name in op.register.readers if name != requests.me]
-                if self._ask_all(op, requests.detector.in_order(others), known):
+                others = [name for name in op.register.readers if name != self._me]
+                if self._ask_all(op, self._detector.in_order(others), known):
                     return
         self._mint(op)
 
@@ -257,28 +298,27 @@ class Writes:
 
     def _knows(self, op: Put) -> bool:
         """Whether this node's own silence about the put is evidence, as in a read (R4, X1)."""
-        requests = self.requests
-        if op.register.next and requests.me not in op.register.readers:
+        if op.register.next and self._me not in op.register.readers:
             return False
-        return requests.replica.counts(op.arc)
+        return self._replica.identity.counts(op.arc)
 
     def _ask_all(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
         """Ask as many as have to know; False if there is nobody to ask."""
-        enough = levels.to_know(self.requests.config, len(op.register.readers))
+        enough = levels.to_know(self._config, len(op.register.readers))
         op.asking = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
         for name in nodes if op.asking else ():
             self._ask(op, name)
         return op.asking > 0
 
     def _ask(self, op: Put, name: str) -> None:
-        requests, register = self.requests, op.register
+        register = op.register
         op.waiting[name] = ""
-        left_ms = requests.remaining_ms(op)
+        left_ms = self._operations.remaining_ms(op)
         question = m.AskId(op.req, left_ms, op.key, register.ver, register.phase, op.value[0])
-        requests.ahead.append((name, question))
+        self.replies.ahead.append((name, question))
 
     def on_id_is(self, sender: str, message: m.IdIs, born_ms: int) -> None:
-        op = self.requests.pending.get(message.req)
+        op = self._operations.pending.get(message.req)
         if not isinstance(op, Put) or not op.asking or sender not in op.waiting:
             return
         del op.waiting[sender]
@@ -287,9 +327,9 @@ class Writes:
         if message.known and not self._copy.holds(op):
             # It was applied and superseded, also if the row that came with the answer does not show
             # it. Minted again, it would stand over the value that has replaced it.
-            self.requests.replica.remember(op.value[0], op.arc)
+            self._replica.ids.remember(op.value[0], op.arc)
         if message.known:
-            self.requests.stats["ids_found"] += 1
+            self._stats["ids_found"] += 1
         op.asking = 0 if message.known else op.asking - 1
         if not op.asking:
             op.waiting.clear()
@@ -297,32 +337,31 @@ class Writes:
 
     def silent(self, op: Put, now_ms: int) -> int:
         """The questions are given up."""
-        self.requests.stats["questions_unanswered"] += 1
+        self._stats["questions_unanswered"] += 1
         op.asking = 0
         op.waiting.clear()
         self._mint(op)
-        return now_ms + self.requests.config.replica_timeout_ms
+        return now_ms + self._config.replica_timeout_ms
 
     def again(self, op: Put, peer: str) -> None:
         """A peer refuses to answer: ask it once more, or whoever the register names that holds now.
 
         There is no object yet: what is acknowledged now would count for one minted later.
         """
-        requests = self.requests
-        if op.register is requests.table.registers[op.arc]:
-            requests.stats["asked_again"] += 1
+        if op.register is self._table.registers[op.arc]:
+            self._stats["asked_again"] += 1
             self._ask(op, peer)
             return
-        requests.stats["questions_retargeted"] += 1
-        requests.close(op)
+        self._stats["questions_retargeted"] += 1
+        self._operations.close(op)
         op.asking = 0
         op.waiting.clear()
-        op.aim(requests)
-        requests.enter(op, requests.now_ms + requests.config.replica_timeout_ms)
-        others = [name for name in op.register.readers if name != requests.me]
-        nodes = requests.detector.in_order(others)
+        op.aim(self._routing, self._config.w)
+        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
+        others = [name for name in op.register.readers if name != self._me]
+        nodes = self._detector.in_order(others)
         if not op.is_owner:
-            nodes += requests.stand_ins(op.arc)
+            nodes += self._routing.stand_ins(op.arc)
         if not self._ask_all(op, nodes, op.is_owner and self._knows(op)):
             self._mint(op)
 
@@ -333,26 +372,24 @@ class Writes:
 
     def _mint(self, op: Put) -> None:
         """Mint, store and replicate; or refuse, having done nothing."""
-        requests = self.requests
-        if op.register is not requests.table.registers[op.arc]:
+        if op.register is not self._table.registers[op.arc]:
             # The arc has moved on while the put was asking. Its own copy is one of this phase.
-            op.aim(requests)
+            op.aim(self._routing, self._config.w)
         try:
             self._store_here(op)
         except Refused as refusal:
             op.done = True
-            requests.close(op)
+            self._operations.close(op)
             self._refuse(op, refusal)
             return
         if op.done:
-            requests.close(op)
+            self._operations.close(op)
         else:
             self._fanout.begin(op)
 
     def _store_here(self, op: Put) -> None:
-        requests = self.requests
         if op.is_owner:
-            record = requests.replica.record(op.skey)
+            record = self._replica.record(op.skey)
             held = record[CHECK_BYTES:]
         else:
             self._check_is_sloppy(op)
@@ -363,8 +400,8 @@ class Writes:
         if context is None:
             return
         op.context = context
-        op.minted, op.step = True, requests.step
-        op.count(requests.me, "" if op.is_owner else op.owners[0])
+        op.minted, op.step = True, self._turn.step
+        op.count(self._me, "" if op.is_owner else op.owners[0])
         if (clock or not op.is_owner) and self._is_applied(op, clock):
             op.clock, op.obj = clock, held
         else:
@@ -375,31 +412,30 @@ class Writes:
         # may be slow and not dead.
         code, silent = (TIMED_OUT, list(op.owners)) if op.maybe else (refusal.code, [])
         required = refusal.required or op.quorum.w
-        self.requests.fail(
+        self.replies.fail(
             op.client, op.creq, code, refusal.text, required, refusal.received, [], silent, op.maybe
         )
 
     def _is_applied(self, op: Put, clock: dvv.Clock) -> bool:
         put_id = op.value[0]
-        return put_id in self.requests.replica.dead or dvv.has_id(clock, put_id)
+        return put_id in self._replica.dead or dvv.has_id(clock, put_id)
 
     def _context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         """What the put covers; None if it met values it may not cover and was answered so."""
-        requests = self.requests
         if op.flags & KEEP_TTL or (op.flags & UPDATE and not op.value[3]):
             self._keep_ttl(op, clock)
         if not op.flags & UPDATE and dvv.has_merges(clock):
             if self._is_applied(op, clock):
                 return op.context
-            refuse_plain(op.value, requests.told(clock, op.newest))
+            refuse_plain(op.value, self._visibility.told(clock, op.newest))
         if op.mode == CAUSAL or not clock or self._is_applied(op, clock):
             return self._covered(op, clock)
         if op.newest and not op.flags & IF_SAME:
             return op.context
         if op.mode == BLIND:
-            shown = requests.shown(clock)
-            if len(shown) >= requests.config.siblings_max:
-                requests.stats["siblings_refused"] += 1
+            shown = self._visibility.shown(clock)
+            if len(shown) >= self._config.siblings_max:
+                self._stats["siblings_refused"] += 1
                 raise Refused(
                     TOO_MANY_SIBLINGS,
                     f"the key has {len(shown)} concurrent values: read them, and put one value "
@@ -409,10 +445,12 @@ class Writes:
         # Where an owner may have the put as well, refusing it would not be true: it stays beside.
         if op.maybe or dvv.is_covered(clock, op.context):
             return self._covered(op, clock)
-        requests.stats["conflicts"] += 1
+        self._stats["conflicts"] += 1
         op.done = True
-        values = as_values(requests.told(clock, op.newest))
-        requests.reply(op.client, m.Conflict(op.creq, requests.sealed(op.key, clock), values))
+        values = as_values(self._visibility.told(clock, op.newest))
+        self.replies.reply(
+            op.client, m.Conflict(op.creq, self._visibility.sealed(op.key, clock), values)
+        )
         return None
 
     @staticmethod
@@ -430,11 +468,11 @@ class Writes:
 
         What ends after the time of its bucket got that for want of another one, and gets it anew.
         """
-        requests = self.requests
         held = [
-            (ends_ms, ends_ms - stamp_ms) for _, _, stamp_ms, ends_ms, _ in requests.shown(clock)
+            (ends_ms, ends_ms - stamp_ms)
+            for _, _, stamp_ms, ends_ms, _ in self._visibility.shown(clock)
         ]
-        own_ms = properties_of(requests.cluster.properties, op.key).ttl_ms
+        own_ms = properties_of(self._cluster.properties, op.key).ttl_ms
         if held and all(ends_ms and took_ms != own_ms for ends_ms, took_ms in held):
             op.value = (*op.value[:3], max(held)[0], op.value[4])
 
@@ -442,22 +480,21 @@ class Writes:
 
     def _stand_in(self, op: Put, attempt: int) -> None:
         """Coordinate for owners none of whom answered this node."""
-        requests = self.requests
         op.maybe = attempt > 0
         self._be_latest(op, attempt)
-        op.aim(requests)
+        op.aim(self._routing, self._config.w)
         try:
             if op.is_owner:  # since a moment ago
                 self._check_reachable(op)
                 self._ask_or_mint(op, attempt)
                 return
-            others = requests.stand_ins(op.arc)
-            self._check_stand_ins(op, [requests.me, *others])
+            others = self._routing.stand_ins(op.arc)
+            self._check_stand_ins(op, [self._me, *others])
         except Refused as refusal:
             self._refuse(op, refusal)
             return
-        requests.stats["stood_in"] += 1
-        requests.enter(op, requests.now_ms + requests.config.replica_timeout_ms)
+        self._stats["stood_in"] += 1
+        self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         # A stand-in's own silence proves nothing: it is no owner, and others may have stood in.
         if attempt > 0 and self._ask_all(op, others, False):
             return

@@ -428,7 +428,7 @@ class Driver:
             self.stats["moves_done"] += 1
             self._create(move, ring.advanced(register))
             return
-        synced = self._replica.synced(move.arc)
+        synced = self._replica.identity.synced(move.arc)
         if rules.gaining(register) == self._me:
             if synced:  # it was whole before this node was stopped
                 self._agree(move)
@@ -462,7 +462,7 @@ class Driver:
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
-            if rules.gaining(register) == self._me and not self._replica.synced(move.arc):
+            if rules.gaining(register) == self._me and not self._replica.identity.synced(move.arc):
                 self._fail(move)  # rows were found rotten meanwhile
                 return
             self.stats["moves_switched"] += 1

@@ -41,16 +41,19 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.cluster.ring import Register
-from dynamo.core.coordinator.requests import PUT_ID_BYTES, Requests
+from dynamo.core.coordinator.requests import PUT_ID_BYTES, Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.put_ids import TOLD_MAX
+from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import collected
 from dynamo.core.tombstones.marks import Marks
 from dynamo.core.values.records import CHECK_BYTES, intact
@@ -122,9 +125,9 @@ class RowHandover:
         "_look_due_ms",
         "_marks",
         "_now_ms",
+        "_operations",
         "_outbox",
         "_replica",
-        "_requests",
         "_seen",
         "_sent",
         "_seq",
@@ -134,20 +137,30 @@ class RowHandover:
     )
 
     def __init__(
-        self, requests: Requests, hints: Hints, marks: Marks, store: Store, life: int
+        self,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        detector: FailureDetector,
+        operations: Operations,
+        outbox: list[tuple[Any, m.Message]],
+        hints: Hints,
+        marks: Marks,
+        store: Store,
+        life: int,
     ) -> None:
+        self._operations = operations
         self._marks = marks
-        self._config = requests.config
-        self._cluster = requests.cluster
-        self._replica = requests.replica
-        self._trees = requests.replica.trees
+        self._config = config
+        self._cluster = cluster
+        self._replica = replica
+        self._trees = replica.trees
         self._store = store
-        self._detector = requests.detector
+        self._detector = detector
         self._hints = hints
-        self._requests = requests
-        self._outbox = requests.outbox
+        self._outbox = outbox
         self._seq = life | 1 << 38
-        self.stats = requests.stats
+        self.stats = replica.stats
         self._now_ms = 0
         self._arcs: dict[int, _Orphan] = {}
         self._sent: dict[int, tuple[int, str]] = {}  # request -> arc and owner
@@ -267,7 +280,7 @@ class RowHandover:
     def _finish(self, orphan: _Orphan, now_ms: int) -> None:
         """All owners have confirmed all rows: drop them, if that still holds."""
         arc = orphan.arc
-        if any(op.arc == arc for op in self._requests.pending.values()):  # O3
+        if any(op.arc == arc for op in self._operations.pending.values()):  # O3
             orphan.why = "an operation on it is under way here"
         elif self._hints.owes(arc):
             orphan.why = "hints of the arc have to be delivered first"
@@ -326,7 +339,7 @@ class RowHandover:
         self._outbox.append((name, offer))
 
     def _dead(self, arc: int) -> list[bytes]:
-        return self._replica.ids_of([arc]).get(arc, [])
+        return self._replica.ids.ids_of([arc]).get(arc, [])
 
     def _page(self, arc: int, walk: _Walk) -> list[list[bytes]]:
         """The next digests, bounded in number and in bytes read."""
@@ -428,9 +441,9 @@ class RowHandover:
         ]
         self.stats["orphans_taken"] += len(objs)
         self._cluster.turn.sync = True
-        store = int.from_bytes(self._replica.incarnation[:6], "big") | 1
+        store = int.from_bytes(self._replica.identity.incarnation[:6], "big") | 1
         for put_id in message.dead[:TOLD_MAX] if message.store == store else ():  # O6
-            self._replica.remember(put_id, arc)
+            self._replica.ids.remember(put_id, arc)
         self._outbox.append((sender, m.Offered(req, store, want)))
 
     def _check_pairs(self, arc: int, pairs: list[Any]) -> None:

@@ -48,25 +48,30 @@ def _prefix(incarnation: bytes, arc: int, generation: int) -> bytes:
     return blake2b(name, digest_size=PREFIX_BYTES, key=incarnation).digest()
 
 
-class Identity(PutIds):
+class Identity:
     """What `Replica` mints under, and what of its rows counts."""
 
     __slots__ = (
+        "_config",
         "_doubted",
         "_former",
+        "_ids",
         "_incarnation",
         "_prefixes",
         "_retired",
         "_rng",
+        "_store",
         "_synced",
         "boot",
+        "events",
         "is_new",
         "lapsed",
         "retired_actors",
+        "stats",
         "stirred",
         "trust",
         "turn",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -76,8 +81,13 @@ class Identity(PutIds):
         events: list[tuple[Any, ...]],
         stats: dict[str, int],
         turn: Turn,
+        ids: PutIds,
     ) -> None:
-        super().__init__(config, store, events, stats)
+        self._config = config
+        self._store = store
+        self._ids = ids
+        self.events = events
+        self.stats = stats
         self.turn = turn
         self._rng = rng
         self._prefixes: dict[int, bytes] = {}
@@ -124,7 +134,7 @@ class Identity(PutIds):
         if self._incarnation:
             self._remember([(self._incarnation, self._retired), *self._former][:FORMER_MAX])
         self._incarnation = self._rng.randbytes(16)
-        self.lose_ids()
+        self._ids.lose_ids()
         self._retired = {}
         self._prefixes.clear()
         self._store.put(META, b"incarnation", self._incarnation)
@@ -148,6 +158,11 @@ class Identity(PutIds):
         self.boot = boot
         self._store.put(META, b"boot", boot.to_bytes(8, "big"))
 
+    @property
+    def incarnation(self) -> bytes:
+        """16 bytes that change whenever the store may have lost something it had."""
+        return bytes(self._incarnation)
+
     def prefix(self, arc: int) -> bytes:
         """The 6 bytes that mark this store's own actors on an arc, until they are retired."""
         known = self._prefixes.get(arc)
@@ -166,11 +181,12 @@ class Identity(PutIds):
 
     def retire(self, arc: int, why: str) -> None:
         """Never mint under this arc's present actors again, and say so."""
-        self._begin_generation(arc)
+        self.begin_generation(arc)
         self.stats["actors_retired"] += 1
         self.events.append(("actor retired", arc, why))
 
-    def _begin_generation(self, arc: int) -> None:
+    def begin_generation(self, arc: int) -> None:
+        """Switch to new actors for a partition without logging an event."""
         self.retired_actors.forget(self.prefix(arc))
         self._retired[arc] = self._retired.get(arc, 0) + 1
         self._store.put(META, b"retired", msgspec.msgpack.encode(self._retired))
@@ -200,6 +216,23 @@ class Identity(PutIds):
             self._synced[arc >> 3] |= 1 << (arc & 7)
         else:
             self._synced[arc >> 3] &= ~(1 << (arc & 7))
+        self._store.put(META, b"synced", bytes(self._synced))
+
+    def resync(self, arc: int) -> None:
+        """Mark a partition as unsynced and queue it for anti-entropy."""
+        if self.synced(arc):
+            self.set_synced(arc, False)
+        self._doubted[arc] = None
+
+    def forget(self, arc: int) -> None:
+        """Clear the sync state of a partition that this node has dropped."""
+        self._doubted.pop(arc, None)
+        self.set_synced(arc, False)
+
+    def forget_all(self) -> None:
+        """Clear the sync state of every partition."""
+        self._doubted.clear()
+        self._synced = bytearray(len(self._synced))
         self._store.put(META, b"synced", bytes(self._synced))
 
     def take_doubted(self) -> list[int]:

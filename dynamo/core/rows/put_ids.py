@@ -8,9 +8,8 @@ durably, in the transaction of the row that superseded them. `Replica` is built 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice
-from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
@@ -36,17 +35,34 @@ class PutIds:
     """The put ids that one store remembers; `dead` holds them."""
 
     __slots__ = (
-        "_by_arc", "_by_arc_ms", "_config", "_ghosts", "_hold_ids_ms", "_loose", "_lost",
-        "_memory_ms", "_now", "_store", "_terms", "dead", "events", "forget_due_ms", "stats",
-    )  # fmt: skip
+        "_by_arc",
+        "_by_arc_ms",
+        "_config",
+        "_ghosts",
+        "_hold_ids_ms",
+        "_loose",
+        "_lost",
+        "_memory_ms",
+        "_now",
+        "_read_object",
+        "_store",
+        "_terms",
+        "dead",
+        "forget_due_ms",
+        "stats",
+    )
 
     def __init__(
-        self, config: Config, store: Store, events: list[tuple[Any, ...]], stats: dict[str, int]
+        self,
+        config: Config,
+        store: Store,
+        stats: dict[str, int],
+        read_object: Callable[[bytes], bytes],
     ) -> None:
         self._config = config
         self._memory_ms = config.id_memory_ms
         self._store = store
-        self.events = events
+        self._read_object = read_object  # storage key -> the stored object, or b""
         self.stats = stats
         self._now = 0
         # put id -> when it may be forgotten, above ARC_BITS bits of its arc
@@ -64,10 +80,6 @@ class PutIds:
         self._ghosts: dict[bytes, bytes] = {}  # dead ids that some row still holds -> its key
         # Dead ids that the disk has lost -> arc. Which row superseded them is not known any more.
         self._loose: dict[bytes, int] = {}
-
-    def obj(self, skey: bytes) -> bytes:
-        """The stored object, b"" for none."""
-        raise AssertionError("rows are the replica's")
 
     def load_ids(self, now_ms: int) -> None:
         """Take up the put ids that an earlier run remembered, for another full term."""
@@ -262,7 +274,7 @@ class PutIds:
 
     def _haunts(self, put_id: bytes) -> bool:
         skey = self._ghosts[put_id]
-        if put_id in dvv.ids_of(dvv.decode(self.obj(skey))):
+        if put_id in dvv.ids_of(dvv.decode(self._read_object(skey))):
             return True
         del self._ghosts[put_id]
         self._store.delete(META, GHOST + put_id)

@@ -64,7 +64,7 @@ class Recount:
 
     def _load(self) -> bool:
         """Take up what the life before this one wrote down at its end, if it did."""
-        before = (self._replica.boot - 1).to_bytes(LIFE_BYTES, "big")
+        before = (self._replica.identity.boot - 1).to_bytes(LIFE_BYTES, "big")
         if self._store.unclean or self._store.get(TREES, LIFE) != before:
             return False
         packed = {}
@@ -85,7 +85,7 @@ class Recount:
         for arc, packed in self._trees.pack().items():
             name = arc.to_bytes(2, "big")
             self._store.put(TREES, name, seal_record(name, packed))
-        self._store.put(TREES, LIFE, self._replica.boot.to_bytes(LIFE_BYTES, "big"))
+        self._store.put(TREES, LIFE, self._replica.identity.boot.to_bytes(LIFE_BYTES, "big"))
 
     def _populated(self) -> list[int]:
         """The arcs that have rows, found by one seek each."""

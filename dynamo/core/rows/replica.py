@@ -13,15 +13,20 @@ Source: Dynamo §4.4.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dynamo.core.base.compat import delegate
+from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
+from dynamo.core.base.store import Store
+from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
 from dynamo.core.rows.identity import Identity
 from dynamo.core.rows.kept import keep
-from dynamo.core.rows.put_ids import ARC_BITS
+from dynamo.core.rows.put_ids import ARC_BITS, PutIds
 from dynamo.core.rows.trees import Trees
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, changed, counted, digest, intact, seed
@@ -34,18 +39,52 @@ HINT_ARC = 1 << ARC_BITS  # stands for the hint space where an arc is asked for
 Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 
 
-class Replica(Identity):
+class Replica:
     """Object rows of one node: read, put (mints), merge (takes in), and what guards them."""
 
-    __slots__ = ("expiry_index", "mend", "missing", "torn", "trees")
+    __slots__ = (
+        "_config",
+        "_now",
+        "_rng",
+        "_store",
+        "dead",
+        "events",
+        "expiry_index",
+        "identity",
+        "ids",
+        "mend",
+        "missing",
+        "stats",
+        "torn",
+        "trees",
+        "trust",
+        "turn",
+    )
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        store = self._store
+    def __init__(
+        self,
+        config: Config,
+        store: Store,
+        rng: random.Random,
+        events: list[tuple[Any, ...]],
+        stats: dict[str, int],
+        turn: Turn,
+    ) -> None:
+        self._config = config
+        self._store = store
+        self._rng = rng
+        self._now = 0
+        self.events = events
+        self.stats = stats
+        self.turn = turn
+        self.ids = PutIds(config, store, stats, self.obj)
+        self.dead = self.ids.dead  # the same dict: every read and merge consults it
+        self.identity = Identity(config, store, rng, events, stats, turn, self.ids)
+        self.trust = self.identity.trust
         self.torn = False  # the disk has lost rows, and `mend` is to conclude what follows
         self.mend: Callable[[], None] = lambda: None  # see `gaps`
         self._find_fading()
-        self.expiry_index = ExpiryIndex(store, self.boot)
+        self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = Trees()  # filled by `recount`
         # Rows that were set aside, and of which nobody has brought a good copy yet.
         self.missing = {
@@ -59,9 +98,14 @@ class Replica(Identity):
             ExpiryIndex(self._store, 0).renew(self._store.scan(OBJECTS), (), 0)
             self._store.put(META, NOTED, b"")
 
+    def begin_step(self, now_ms: int) -> None:
+        """Set the time of the current step."""
+        self._now = now_ms
+        self.ids.begin_step(now_ms)
+
     def tells(self, arc: int, skey: bytes, held: bytes) -> bool:
         """Whether `held` counts toward R: b"" does not where a damaged row was set aside."""
-        return self.counts(arc) and (held != b"" or skey not in self.missing)
+        return self.identity.counts(arc) and (held != b"" or skey not in self.missing)
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -107,15 +151,15 @@ class Replica(Identity):
         self._store.put(QUARANTINE, skey, record)
         self._store.delete(OBJECTS, skey)
         self.expiry_index.drop(skey)
-        self.doubt_ids(skey)
+        self.ids.doubt_ids(skey)
         self.missing[skey] = None
-        self.lose_ids()
+        self.ids.lose_ids()
         # Added up anew, as nobody knows what it had added: the check itself may have rotted.
         self.trees.forget(arc, gone=1)
         self.stats["records_corrupt"] += 1
-        self.doubt(arc)
-        self.set_synced(arc, False)
-        self.retire(arc, "corrupt record")
+        self.identity.doubt(arc)
+        self.identity.set_synced(arc, False)
+        self.identity.retire(arc, "corrupt record")
 
     def has_room(self, obj: bytes) -> bool:
         """Whether an object may be taken in: a disk short of space takes small ones only."""
@@ -125,7 +169,7 @@ class Replica(Identity):
         check = digest(obj, seed(skey))[:CHECK_BYTES]
         self._store.put(OBJECTS, skey, check + obj)
         if not self.trust.grown:
-            self.trust.grown = self.stirred = self.turn.awake = True
+            self.trust.grown = self.identity.stirred = self.turn.awake = True
         if self.missing and self.missing.pop(skey, self) is None:
             self._store.delete(QUARANTINE, skey)
         if old:
@@ -136,9 +180,11 @@ class Replica(Identity):
 
     def erase(self, skey: bytes, record: bytes) -> None:
         """Forget a key altogether, `record` is its row: nobody has anything that it superseded."""
-        prefix = self.prefix(skey[0] << 8 | skey[1])
+        prefix = self.identity.prefix(skey[0] << 8 | skey[1])
         clock = dvv.decode(record[CHECK_BYTES:])
-        self.retired_actors.add([actor for actor, _, _ in clock if actor.startswith(prefix)])
+        self.identity.retired_actors.add(
+            [actor for actor, _, _ in clock if actor.startswith(prefix)]
+        )
         self._remove(skey, record)
         self._store.delete(QUARANTINE, skey)
         self.missing.pop(skey, None)
@@ -156,10 +202,8 @@ class Replica(Identity):
             self._remove(skey, record)
             rows += 1
         self.trees.drop(arc)
-        self.lose_ids(arc)
-        if self.synced(arc):
-            self.set_synced(arc, False)
-        self._doubted[arc] = None
+        self.ids.lose_ids(arc)
+        self.identity.resync(arc)
         return rows
 
     def drop(self, arc: int) -> None:
@@ -168,8 +212,8 @@ class Replica(Identity):
         Its actors go, too. Else, should the arc come back, its first row with an entry of before
         looks as if rows had been lost here.
         """
-        self._begin_generation(arc)
-        self.lose_ids(arc)  # those that its rows hold
+        self.identity.begin_generation(arc)
+        self.ids.lose_ids(arc)  # those that its rows hold
         start, end = ring.arc_range(arc)
         self._store.delete_range(OBJECTS, start, end)
         self._store.delete_range(QUARANTINE, start, end)
@@ -177,8 +221,7 @@ class Replica(Identity):
         for skey in [skey for skey in self.missing if start <= skey < end]:
             del self.missing[skey]
         self.trees.drop(arc)
-        self._doubted.pop(arc, None)
-        self.set_synced(arc, False)
+        self.identity.forget(arc)
 
     def discard(self) -> None:
         """Erase all rows of all arcs."""
@@ -188,9 +231,7 @@ class Replica(Identity):
         self.expiry_index.clear()
         self.trees.clear()
         self.missing.clear()
-        self._doubted.clear()
-        self._synced = bytearray(len(self._synced))
-        self._store.put(META, b"synced", bytes(self._synced))
+        self.identity.forget_all()
 
     @property
     def keys(self) -> int:
@@ -201,11 +242,6 @@ class Replica(Identity):
     def empty(self) -> bool:
         """Whether it is certain that there is no row."""
         return not self.trees.rows and not self.trees.unknown
-
-    @property
-    def incarnation(self) -> bytes:
-        """16 bytes that change whenever the store may have lost something it had."""
-        return bytes(self._incarnation)
 
     # --- the write door -------------------------------------------------------------------------
 
@@ -221,11 +257,11 @@ class Replica(Identity):
         if update is not None:
             context = update.over(clock)
         self.notice_foresight(arc, clock, context)
-        prefix = self.prefix(arc)
+        prefix = self.identity.prefix(arc)
         for actor, n, values in clock:
             if apart and values and context.get(actor, 0) < n:
                 continue
-            if actor.startswith(prefix) and actor not in self.retired_actors.met:
+            if actor.startswith(prefix) and actor not in self.identity.retired_actors.met:
                 break
         else:
             actor = prefix + self._rng.randbytes(6)  # D3: no row, no old actor
@@ -253,7 +289,7 @@ class Replica(Identity):
         if update is None and len(clock) == 1 and (minted := self._follow(arc, clock[0], context)):
             actor, n = minted
             gone = [lost[0] for lost in clock[0][2]]
-            self.remember_all(gone, arc, skey)
+            self.ids.remember_all(gone, arc, skey)
             new: dvv.Clock = [(actor, n, [value])]
         else:
             new, actor, n = self.mint(arc, clock, context, value, update, apart)
@@ -271,8 +307,8 @@ class Replica(Identity):
         if (
             len(context) == 1
             and context.get(actor) == n
-            and actor.startswith(self.prefix(arc))
-            and actor not in self.retired_actors.met
+            and actor.startswith(self.identity.prefix(arc))
+            and actor not in self.identity.retired_actors.met
         ):
             return actor, n + 1
         return None
@@ -300,9 +336,9 @@ class Replica(Identity):
         theirs = dvv.decode(obj)
         mine = dvv.decode(held)
         if self._is_next(arc, mine, theirs):
-            self.remember_all(dead, arc, skey)
+            self.ids.remember_all(dead, arc, skey)
             if mine:
-                self.remember_all([value[0] for value in mine[0][2]], arc, skey)
+                self.ids.remember_all([value[0] for value in mine[0][2]], arc, skey)
             value = theirs[0][2][0]
             if value[1] or value[3] or self.expiry_index.arcs:
                 self.expiry_index.note(skey, theirs, self.dead, self._now)
@@ -312,7 +348,7 @@ class Replica(Identity):
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return held, seen
-        self.remember_all(dead, arc, skey)
+        self.ids.remember_all(dead, arc, skey)
         merged = dvv.merge(mine, theirs)
         if not self.notice_amnesia(arc, mine, theirs):
             merged, _ = self.settle(skey, mine, merged)
@@ -329,7 +365,11 @@ class Replica(Identity):
         if len(theirs) != 1 or len(mine) > 1:
             return False
         actor, n, values = theirs[0]
-        if len(values) != 1 or values[0][0] in self.dead or actor.startswith(self.prefix(arc)):
+        if (
+            len(values) != 1
+            or values[0][0] in self.dead
+            or actor.startswith(self.identity.prefix(arc))
+        ):
             return False
         return not mine or (mine[0][0] == actor and mine[0][1] < n)
 
@@ -339,12 +379,12 @@ class Replica(Identity):
         Then what `mine` loses by the merge may be a value under a dot that was used twice, and
         must not be remembered as superseded: its put is going to be minted anew.
         """
-        prefix = self.prefix(arc)
+        prefix = self.identity.prefix(arc)
         for actor, n, _ in theirs:
             if actor.startswith(prefix) and n > dvv.counter(mine, actor):
-                if self.retired_actors.meet(actor):
+                if self.identity.retired_actors.meet(actor):
                     continue
-                self.retire(arc, "amnesia")
+                self.identity.retire(arc, "amnesia")
                 self.stats["amnesia"] += 1
                 return True
         return False
@@ -356,12 +396,12 @@ class Replica(Identity):
         whose context says (s1,1), and mints (s2,1). With the context (s1,1) comes into the row, and
         the next put would continue it, with (s1,2) for another value.
         """
-        prefix = self.prefix(arc)
+        prefix = self.identity.prefix(arc)
         for actor, n in context.items():
             if actor.startswith(prefix) and n > dvv.counter(clock, actor):
-                if self.retired_actors.meet(actor):
+                if self.identity.retired_actors.meet(actor):
                     continue
-                self.retire(arc, "a context knows more of it")
+                self.identity.retire(arc, "a context knows more of it")
                 self.stats["foresight"] += 1
                 return
 
@@ -386,7 +426,7 @@ class Replica(Identity):
         older row, and told a sender that has not seen the successor, reads would show neither.
         """
         gone = dvv.lost_ids(mine, merged) if mine else []
-        self.remember_all(gone, skey[0] << 8 | skey[1], skey)
+        self.ids.remember_all(gone, skey[0] << 8 | skey[1], skey)
         return gone
 
     def _shed(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
@@ -400,7 +440,7 @@ class Replica(Identity):
             for put_id in dvv.ids_of(clock):
                 if put_id in self.dead:
                     self.stats["ids_hidden"] += 1
-                    self.haunt(put_id, skey)
+                    self.ids.haunt(put_id, skey)
         return clock
 
     def seen(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> int:
@@ -431,3 +471,12 @@ class Replica(Identity):
         held = self.trees.pack()
         summed = {arc: tree for arc, tree in trees.pack().items() if self.trees.known(arc)}
         assert held == summed, "M1: a tree is the sum of the rows of its arc"
+
+
+# Names that 0.3.0 had on Replica itself.
+delegate(Replica, "ids", "doubt_ids doubt_ids_between forget_due_ms forget_ids haunt")
+delegate(Replica, "ids", "hold_ids ids_of keep_missed knows_ids load_ids lose_ids miss_ids")
+delegate(Replica, "ids", "next_due_ms remember remember_all restore_ids revive")
+delegate(Replica, "identity", "boot counts disown doubt incarnation is_new is_own lapsed prefix")
+delegate(Replica, "identity", "rename renew retire retired_actors roll_back set_boot set_synced")
+delegate(Replica, "identity", "stirred synced synced_arcs take_doubted")

@@ -244,7 +244,7 @@ class Ballots:
         self._new_ms = self.now_ms = now_ms
         partitions = cluster.table.partitions
         # Arcs of which this store may have forgotten what it promised (V7).
-        self._unsure = bytes(0 if replica.synced(arc) else 1 for arc in range(partitions))
+        self._unsure = bytes(0 if replica.identity.synced(arc) else 1 for arc in range(partitions))
         self._held: dict[int, Held] = {}
         for key, value in list(store.scan(RING, b"b/", b"b0")):
             self._held[int(key[2:])] = Held(*_decode(value))
@@ -276,7 +276,9 @@ class Ballots:
 
     def abstains(self, arc: int) -> bool:
         """Whether this node has no say about the arc at present (V7)."""
-        if self._me not in self._cluster.table.registers[arc].cur or not self._replica.counts(arc):
+        if self._me not in self._cluster.table.registers[
+            arc
+        ].cur or not self._replica.identity.counts(arc):
             return True
         return bool(self._unsure[arc]) and self.now_ms < self._new_ms + ABSTAIN_MS
 

@@ -79,12 +79,19 @@ class Rollback:
         "_wait_ms",
         "boot",
         "remembered",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, config: Config, cluster: ClusterState, replica: Replica, ballots: Ballots,
-        gossip: Gossip, duplicates: Duplicates, ident: int, now_ms: int,
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        ballots: Ballots,
+        gossip: Gossip,
+        duplicates: Duplicates,
+        ident: int,
+        now_ms: int,
+    ) -> None:
         """`ident`: LIFE_BITS random bits."""
         self._duplicates = duplicates
         self._cluster = cluster
@@ -96,7 +103,7 @@ class Rollback:
         self.remembered: Life | None = None  # what others knew of the life that this disk forgot
         self._empty_since_ms = -1  # since when it is known that this disk should not be empty
         known = cluster.lives.get(cluster.name)
-        self._begin(max(replica.boot, known.number + 1 if known is not None else 1))
+        self._begin(max(replica.identity.boot, known.number + 1 if known is not None else 1))
         self._beat_ms = BEAT_ROUNDS * config.gossip_ms
         self._beat_due_ms = now_ms + self._beat_ms
         self._wait_ms = min(WAIT_MS, config.suspicion_ms)
@@ -107,8 +114,8 @@ class Rollback:
         self._held_back = duplicates.silent
         if self._held_back:
             if not replica.trust.renewed:
-                replica.rename()  # the original, should there be one, mints under the old ones
-            replica.disown()
+                replica.identity.rename()  # the original may still use the old actors
+            replica.identity.disown()
         if self._met and not self._held_back:
             self._begin_to_serve()
         else:
@@ -120,7 +127,7 @@ class Rollback:
         self._count(number)
 
     def _count(self, number: int) -> None:
-        self._replica.set_boot(number)
+        self._replica.identity.set_boot(number)
         self._cluster.change("l/" + self._cluster.name, Life(number, self._ident))
         self._item = self._cluster.lives[self._cluster.name]
 
@@ -174,7 +181,7 @@ class Rollback:
                 self._meet_others()
             elif not self._trust.vouched and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1
-                self._replica.rename()
+                self._replica.identity.rename()
                 self._begin_to_serve(alone=True)
         if self._duplicates.news is not None:
             self._overtake(self._duplicates.news, now_ms)
@@ -184,7 +191,8 @@ class Rollback:
 
     def _overtake(self, claim: m.Claim, now_ms: int) -> None:
         """Another process had this node's name, and has given it up: the ring may still take it."""
-        self._replica.roll_back()  # what was sent to that one is missing here
+        # what was sent to that one is missing here
+        self._replica.identity.roll_back()
         self._ballots.forget(now_ms)
         self._begin(max(self._item.number, claim.number) + 1)
         self._cluster.surpass(claim.incarnation)
@@ -192,14 +200,14 @@ class Rollback:
 
     def _meet(self, held: Life, now_ms: int) -> None:
         """Another life under this name, of the same number or a later one."""
-        if self._replica.is_new and self._empty_since_ms < 0:
+        if self._replica.identity.is_new and self._empty_since_ms < 0:
             self._empty_since_ms = now_ms
             self._replica.events.append(("began empty", self._cluster.name))
         if not self._trust.renewed:
             self.remembered = held
             self._replica.stats["rolled_back"] += 1
             self._replica.events.append(("rolled back", self._item.number, held.number))
-            self._replica.roll_back()
+            self._replica.identity.roll_back()
             self._ballots.forget(now_ms)
         self._begin(held.number + 1)
 

@@ -64,7 +64,7 @@ class SyncStatus:
 
     def counts(self, arc: int) -> bool:
         """Whether what this node holds of an arc is evidence."""
-        return self._replica.counts(arc) and arc not in self.open
+        return self._replica.identity.counts(arc) and arc not in self.open
 
     def lacks(self, arc: int, name: str) -> bool:
         """Whether a comparison with this owner would help an arc that is not synced."""
@@ -113,12 +113,12 @@ class SyncStatus:
         found = [met[name] for name in others if name in met]
         if sum(found) >= levels.to_copy(self._config, len(owners)) or len(found) == len(others):
             del self.open[arc], self._taught[arc]
-            self._replica.set_synced(arc, True)
+            self._replica.identity.set_synced(arc, True)
             self.stats["arcs_synced"] += 1
 
     def follow(self, arc: int, before: Register, register: Register) -> None:
         """Whether what this node holds of the arc is evidence, now that its owners changed."""
-        synced = self._replica.synced(arc)
+        synced = self._replica.identity.synced(arc)
         if self._me in register.readers:
             if arc in self.open:
                 self._judge(arc)
@@ -128,7 +128,7 @@ class SyncStatus:
         # The loser of a switched arc stays evidence for the owners that it has, until it is let go.
         gains = self._me in register.next and register.ver != before.ver
         if synced and (gains or self._me not in self._table.writers(arc)):
-            self._replica.set_synced(arc, False)
+            self._replica.identity.set_synced(arc, False)
         self.open.pop(arc, None)
         self._taught.pop(arc, None)
 
@@ -161,7 +161,7 @@ class SyncStatus:
     def remember(self, arc: int, sender: str) -> None:
         """All that a peer holds of the arc is here: what it knows as superseded is."""
         for put_id in self._heard.pop((arc, sender), ()):
-            self._replica.remember(put_id, arc)
+            self._replica.ids.remember(put_id, arc)
 
     # --- promises -------------------------------------------------------------------------------
 

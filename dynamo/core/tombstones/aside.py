@@ -112,7 +112,7 @@ class Aside:
         """Whether it has a value that this owner, who has compared its arc, knows nothing of."""
         arc = skey[0] << 8 | skey[1]
         owner = self._cluster.name in self._cluster.table.registers[arc].cur
-        if owner and not self._replica.counts(arc):
+        if owner and not self._replica.identity.counts(arc):
             self._waits = True
             return True
         return lives(self._unknown(skey, record))
@@ -166,7 +166,8 @@ class Aside:
         return [
             value
             for actor, _, values in (dvv.decode(obj) if obj else ())
-            if values and (replica.is_own(arc, actor) or replica.is_own(HINT_ARC, actor))
+            if values
+            and (replica.identity.is_own(arc, actor) or replica.identity.is_own(HINT_ARC, actor))
             for value in values
         ]
 

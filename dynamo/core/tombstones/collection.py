@@ -60,12 +60,16 @@ from typing import Any
 import mmh3
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.ring import Register
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.requests import Operations
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import Deletions
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
 from dynamo.core.values import dvv
@@ -148,38 +152,48 @@ class TombstoneGC:
         "_hints",
         "_marks",
         "_next_ms",
+        "_operations",
         "_outbox",
         "_page",
         "_proven",
         "_ready",
         "_replica",
-        "_requests",
         "_seq",
         "_sweep",
+        "_turn",
+        "_visibility",
         "kept",
         "stats",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
-        requests: Requests,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        detector: FailureDetector,
+        operations: Operations,
+        visibility: Visibility,
+        outbox: list[tuple[Any, m.Message]],
         hints: Hints,
         marks: Marks,
         deletions: Deletions,
         life: int,
     ) -> None:
+        self._operations = operations
+        self._visibility = visibility
+        self._turn = replica.turn
         self._marks = marks
         self._deletions = deletions
-        self._requests = requests
-        self._config = requests.config
-        self._cluster = requests.cluster
-        self._replica = requests.replica
-        self._expiry_index = requests.replica.expiry_index
-        self._detector = requests.detector
+        self._config = config
+        self._cluster = cluster
+        self._replica = replica
+        self._expiry_index = replica.expiry_index
+        self._detector = detector
         self._hints = hints
-        self._outbox = requests.outbox
+        self._outbox = outbox
         self._seq = life | 3 << 37
-        self.stats = requests.stats
+        self.stats = replica.stats
         self._due_ms = 0
         self._next_ms = 0  # when the next sweep may begin
         self._sweep: _Sweep | None = None
@@ -256,7 +270,7 @@ class TombstoneGC:
 
     def _led(self, number: int) -> dict[int, Proof]:
         """The arcs that are this node's to clear, and in which something is over."""
-        registers, wall_ms = self._cluster.table.registers, self._requests.wall_ms
+        registers, wall_ms = self._cluster.table.registers, self._turn.wall_ms
         found = {}
         for arc, known in self._expiry_index.arcs.items():
             if known.ends_wall_ms <= wall_ms and self._leads(arc):
@@ -329,7 +343,7 @@ class TombstoneGC:
         self._outbox.append((sender, m.Swept(message.req, kept)))
 
     def _look(self, asker: str, number: int, arcs: list[list[int]]) -> list[list[int]]:
-        busy = {op.arc for op in self._requests.pending.values()}
+        busy = {op.arc for op in self._operations.pending.values()}
         answered = self._answered.setdefault(asker, {})
         again = number in answered
         kept = []
@@ -343,7 +357,7 @@ class TombstoneGC:
             if why:
                 kept.append([arc, why, asked])
         if not again:
-            answered[number] = self._requests.now_ms
+            answered[number] = self._turn.now_ms
             while len(answered) > SWEEPS_KEPT:
                 del answered[next(iter(answered))]
         return kept
@@ -355,7 +369,7 @@ class TombstoneGC:
         if self._hints.owes(arc):
             return HINTED
         if self._cluster.name in register.cur:
-            return 0 if self._replica.counts(arc) else UNSYNCED
+            return 0 if self._replica.identity.counts(arc) else UNSYNCED
         if not self._replica.trees.known(arc) or self._replica.trees.tree(arc).rows:
             return LEFT_BEHIND
         return BUSY if busy else 0
@@ -459,7 +473,7 @@ class TombstoneGC:
             register[:2] == (ver, phase)
             and not register.next
             and self._cluster.name in register.cur
-            and self._replica.counts(arc)
+            and self._replica.identity.counts(arc)
             and not self._hints.owes(arc)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )
@@ -479,7 +493,7 @@ class TombstoneGC:
         record = self._replica.record(skey)
         if not record or record[:CHECK_BYTES] != check:
             return False
-        return not self._requests.shown(dvv.decode(record[CHECK_BYTES:]))
+        return not self._visibility.shown(dvv.decode(record[CHECK_BYTES:]))
 
     def _erase(self, arc: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.take(f"c/{arc}", [mark])  # Y5
@@ -505,7 +519,7 @@ class TombstoneGC:
     def key(self, skey: bytes) -> dict[str, Any] | None:
         """Since when a key is over, and what this node waits for; None if it is not over."""
         line = self._expiry_index.line(skey)
-        if line is None or line.ends_wall_ms > self._requests.wall_ms:
+        if line is None or line.ends_wall_ms > self._turn.wall_ms:
             return None
         arc = skey[0] << 8 | skey[1]
         kept = self.kept.get(arc)

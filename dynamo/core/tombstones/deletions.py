@@ -28,8 +28,8 @@ from dynamo.core.base.spaces import ERASED
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
-from dynamo.core.coordinator.requests import Requests
 from dynamo.core.rows.kept import beneath
+from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
 
@@ -73,17 +73,25 @@ class Deletions:
         "_cluster",
         "_kept",
         "_members",
+        "_outbox",
         "_replica",
-        "_requests",
         "_seen",
         "_store",
+        "_turn",
         "_watches",
-    )  # fmt: skip
+    )
 
-    def __init__(self, requests: Requests, store: Store) -> None:
-        self._requests = requests
-        self._cluster = requests.cluster
-        self._replica = requests.replica
+    def __init__(
+        self,
+        cluster: ClusterState,
+        replica: Replica,
+        outbox: list[tuple[Any, m.Message]],
+        store: Store,
+    ) -> None:
+        self._outbox = outbox
+        self._turn = replica.turn
+        self._cluster = cluster
+        self._replica = replica
         self._store = store
         self._watches: dict[str, _Watch] = {}
         for key, mark in store.scan(ERASED, WATCH, WATCH_END):
@@ -113,7 +121,7 @@ class Deletions:
     def follow(self) -> None:
         """Note who was removed since the last look, and which arcs this node has lost."""
         cluster = self._cluster
-        seen = cluster.people + cluster.table.changes, self._replica.synced_arcs
+        seen = cluster.people + cluster.table.changes, self._replica.identity.synced_arcs
         if seen == self._seen:
             return
         self._seen = seen
@@ -137,8 +145,8 @@ class Deletions:
 
     def _held(self) -> int:
         """The arcs that this node owns and is sure of, as bits."""
-        me, synced = self._cluster.name, self._replica.synced
-        bits = bytearray(len(self._replica.synced_arcs))
+        me, synced = self._cluster.name, self._replica.identity.synced
+        bits = bytearray(len(self._replica.identity.synced_arcs))
         for arc, register in enumerate(self._cluster.table.registers):
             if me in register.cur and synced(arc):
                 bits[arc >> 3] |= 1 << (arc & 7)
@@ -212,13 +220,13 @@ class Deletions:
             raise Malformed("ASK_DELETED is about storage keys of one arc")
         if not cluster.gone(sender) or not cluster.confirmed or cluster.gone(cluster.name):
             return
-        self._kept[sender] = message.kept, self._requests.now_ms
+        self._kept[sender] = message.kept, self._turn.now_ms
         if not message.keys:
             return
         register = table.registers[arc]
         if (message.ver, message.phase) != register[:2]:
             refusal = m.Refused(message.req, arc, *register.fields)
-            self._requests.outbox.append((sender, refusal))
+            self._outbox.append((sender, refusal))
         elif cluster.name in register.cur:
             watch = self._watches.get(sender)
             # A mark below: the asker has an old disk, and has missed more than since its removal.
@@ -226,10 +234,10 @@ class Deletions:
                 watch is not None
                 and bool(watch.arcs >> arc & 1)
                 and message.mark >= watch.marks[arc]
-                and self._replica.counts(arc)
+                and self._replica.identity.counts(arc)
             )
             rows = list(self._known(message.keys))
-            self._requests.outbox.append(
+            self._outbox.append(
                 (sender, m.DeletedAre(message.req, arc, int(knows), collected(cluster, arc), rows))
             )
 
@@ -249,7 +257,7 @@ class Deletions:
 
     def kept(self) -> dict[str, dict[str, Any]]:
         """Removed nodes that run and have set keys aside: how many, and where to ask for them."""
-        since_ms = self._requests.now_ms - 3 * REPORT_MS
+        since_ms = self._turn.now_ms - 3 * REPORT_MS
         found = {}
         for name, (keys, said_ms) in sorted(self._kept.items()):
             member = self._cluster.member(name)

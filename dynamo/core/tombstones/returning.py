@@ -20,16 +20,18 @@ so does a restart: until then the mark of the collection is not answered.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.ring import Register
-from dynamo.core.coordinator.requests import Requests
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.kept import beneath, beyond, lives
+from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.aside import Aside
 from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REPORT_MS
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
@@ -94,21 +96,30 @@ class Returning:
         "_reported",
         "_seq",
         "stats",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, requests: Requests, hints: Hints, marks: Marks, aside: Aside, life: int
+        self,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        detector: FailureDetector,
+        outbox: list[tuple[Any, m.Message]],
+        hints: Hints,
+        marks: Marks,
+        aside: Aside,
+        life: int,
     ) -> None:
         self._aside = aside
         self._marks = marks
-        self._config = requests.config
+        self._config = config
         self._hints = hints
-        self._detector = requests.detector
-        self._outbox = requests.outbox
-        self._replica = requests.replica
-        self._cluster = requests.cluster
+        self._detector = detector
+        self._outbox = outbox
+        self._replica = replica
+        self._cluster = cluster
         self._seq = life | 5 << 36
-        self.stats = requests.stats
+        self.stats = replica.stats
         self._due_ms = 0
         self._report_ms = 0
         self._reported = 0  # keys set aside, as the members were told

@@ -30,7 +30,9 @@ from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.reads import Reads
-from dynamo.core.coordinator.requests import Refused, Requests
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Operations, Refused
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
@@ -78,8 +80,8 @@ def _dropped(real: Real, roll: Roll) -> Real:
 def _silence_comes_early(real: Real, roll: Roll) -> Real:
     """Whoever was asked counts as silent after 1 ms: stand-ins, next owners, hedges."""
 
-    def enter(self: Requests, op: Any, due_ms: int) -> None:
-        real(self, op, self.now_ms + 1 if roll() else due_ms)
+    def enter(self: Operations, op: Any, due_ms: int) -> None:
+        real(self, op, self._turn.now_ms + 1 if roll() else due_ms)
 
     return enter
 
@@ -112,8 +114,8 @@ def _overloaded(real: Real, roll: Roll) -> Real:
 
     def admit(self: Dispatch, key: bytes) -> None:
         if roll():
-            pending = len(self._requests.pending)
-            raise Refused(m.OVERLOADED, f"{self._requests.me} has {pending} operations under way")
+            pending = len(self._operations.pending)
+            raise Refused(m.OVERLOADED, f"{self._me} has {pending} operations under way")
         real(self, key)
 
     return admit
@@ -136,7 +138,7 @@ def _actor_retired(real: Real, roll: Roll) -> Real:
 
     def mint(self: Replica, arc: int, *rest: Any) -> Any:
         if roll():
-            self.retire(arc, "forced")
+            self.identity.retire(arc, "forced")
         return real(self, arc, *rest)
 
     return mint
@@ -147,7 +149,7 @@ def _owner_left_out(real: Real, roll: Roll) -> Real:
 
     def spread(self: Fanout, op: Any) -> None:
         real(self, op)
-        ahead = self.requests.ahead
+        ahead = self.replies.ahead
         if ahead and isinstance(ahead[-1][1], m.Replicate) and roll():
             ahead.pop()
 
@@ -158,7 +160,7 @@ def _copies_lost(real: Real, roll: Roll) -> Real:
     """Each copy of a put may be lost on its way."""
 
     def spread(self: Fanout, op: Any) -> None:
-        ahead = self.requests.ahead
+        ahead = self.replies.ahead
         before = len(ahead)
         real(self, op)
         ahead[before:] = [
@@ -173,7 +175,7 @@ def _copies_lost(real: Real, roll: Roll) -> Real:
 def _answer_lost(real: Real, roll: Roll) -> Real:
     """The client's answer is lost on its way: it will ask again, or never know."""
 
-    def reply(self: Requests, client: Any, message: m.Message, step: int = -1) -> None:
+    def reply(self: Replies, client: Any, message: m.Message, step: int = -1) -> None:
         if not roll():
             real(self, client, message, step)
 
@@ -197,7 +199,7 @@ def _repair_lost(real: Real, roll: Roll) -> Real:
     def repair(self: Reads, op: Any, names: list[str]) -> Any:
         sent = real(self, op, names)
         if sent and roll():
-            del self.requests.outbox[-len(sent) :]
+            del self.replies.outbox[-len(sent) :]
         return sent
 
     return repair
@@ -221,9 +223,9 @@ def _arc_doubted(real: Real, roll: Roll) -> Real:
         real(self, now_ms)
         if roll():
             arc = now_ms % self._config.partitions
-            self.set_synced(arc, False)
-            self._doubted[arc] = None
-            self.stirred = self.turn.awake = True
+            self.identity.set_synced(arc, False)
+            self.identity._doubted[arc] = None
+            self.identity.stirred = self.turn.awake = True
 
     return begin_step
 
@@ -231,7 +233,7 @@ def _arc_doubted(real: Real, roll: Roll) -> Real:
 def _register_refused(real: Real, roll: Roll) -> Real:
     """A request is refused with the very register under which it was made, and made again."""
 
-    def stale(self: Requests, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
+    def stale(self: Routing, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
         # The asker's register appears older by one, so that the real code refuses it.
         found: bool = real(self, sender, req, arc, ver - 1 if roll() else ver, phase)
         return found
@@ -284,7 +286,7 @@ def _few_rows(real: int, roll: Roll) -> int:
 
 
 POINTS: dict[str, Point] = {
-    "silence comes early": Point(Requests, "enter", _silence_comes_early, 0.2),
+    "silence comes early": Point(Operations, "enter", _silence_comes_early, 0.2),
     "hedge at once": Point(Reads, "_hedge_ms", _hedge_at_once, 0.5),
     "hint refused": Point(Hints, "_closed", _hint_refused, 0.5),
     "whole object": Point(Serving, "on_fetch", _whole_object, 0.5),
@@ -292,12 +294,12 @@ POINTS: dict[str, Point] = {
     "asks first": Point(Writes, "_doubt_if_late", _asks_first, 1.0),
     "actor retired": Point(Replica, "mint", _actor_retired, 0.05, around="_follow"),
     "owner left out": Point(Fanout, "spread", _owner_left_out, 0.3),
-    "answer lost": Point(Requests, "reply", _answer_lost, 0.05),
+    "answer lost": Point(Replies, "reply", _answer_lost, 0.05),
     "repair first": Point(Reads, "start", _repair_first, 0.5),
     "repair lost": Point(Reads, "_repair", _repair_lost, 0.5),
     "suspected": Point(FailureDetector, "heard", _suspected, 0.02),
     "arc doubted": Point(Replica, "begin_step", _arc_doubted, 0.005),
-    "register refused": Point(Requests, "stale", _register_refused, 0.05),
+    "register refused": Point(Routing, "stale", _register_refused, 0.05),
     "delivery unacknowledged": Point(
         HintDelivery, "on_replicate_ok", _delivery_unacknowledged, 0.5
     ),

@@ -153,7 +153,7 @@ class Limits:
         held = disk.get(space, skey) or b""
         if not intact(skey, then) or (held and not intact(skey, held)):
             return True  # rot: nobody can tell, either
-        prefix = node.replica.prefix(int.from_bytes(skey[:2], "big"))
+        prefix = node.replica.identity.prefix(int.from_bytes(skey[:2], "big"))
         now = dvv.decode(held[CHECK_BYTES:])
         return any(
             actor.startswith(prefix) and n < dvv.counter(now, actor)

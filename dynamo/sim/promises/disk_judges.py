@@ -255,7 +255,7 @@ class Rows(Judge):
     def _collected(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
         """Whether nothing of the row is shown any more; and nobody may have what it supersedes."""
         world, node = self.world, host.node
-        if node is None or dvv.live(mine, node.requests.wall_ms, node.replica.dead):
+        if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.dead):
             return False
         world.mark("rows collected")
         world.acks.note_collected(skey, mine)
@@ -429,22 +429,22 @@ class Bounds(Judge):
 
     def stepped(self, host: Host, node: Node) -> None:
         config, peers = node.config, len(self.world.hosts) - 1
-        requests, hint_delivery, exchange, replica = (
-            node.requests, node.hint_delivery, node.exchange, node.replica,
+        operations, hint_delivery, exchange, replica = (
+            node.operations, node.hint_delivery, node.exchange, node.replica,
         )  # fmt: skip
         if (
-            len(requests.pending) > config.pending_ops_max
-            or requests.bytes_held > config.pending_bytes_max + config.value_bytes_max
+            len(operations.pending) > config.pending_ops_max
+            or operations.bytes_held > config.pending_bytes_max + config.value_bytes_max
             or len(hint_delivery._sent) > config.hint_batch * peers
             or _walks(exchange) > config.exchange_arcs * peers
             or len(exchange.asked) > QUESTIONS_KEPT * peers
-            or len(replica.dead) > config.ids_max + len(replica._ghosts)
+            or len(replica.dead) > config.ids_max + len(replica.ids._ghosts)
             or len(node.events) > EVENTS_MAX
         ):
             self.oracle.accuse(
                 "I15", b"",
-                f"{host.name} is over a limit: {len(requests.pending)} operations of "
-                f"{requests.bytes_held} bytes, {len(hint_delivery._sent)} hints on the wire, "
+                f"{host.name} is over a limit: {len(operations.pending)} operations of "
+                f"{operations.bytes_held} bytes, {len(hint_delivery._sent)} hints on the wire, "
                 f"{_walks(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.dead)} ids, {len(node.events)} events",
             )  # fmt: skip
@@ -471,7 +471,7 @@ class Bounds(Judge):
         if node is None:
             return {}
         left = {
-            "operations": len(node.requests.pending), "bytes": node.requests.bytes_held,
+            "operations": len(node.operations.pending), "bytes": node.operations.bytes_held,
             "hints on the wire": len(node.hint_delivery._sent), "walks": _walks(node.exchange),
         }  # fmt: skip
         return {what: count for what, count in left.items() if count}

@@ -145,7 +145,7 @@ class Reach(Judge):
 
     def _counts(self, name: str, arc: int) -> bool:
         node = self.world.hosts[name].node
-        return node is not None and node.replica.counts(arc)
+        return node is not None and node.replica.identity.counts(arc)
 
     @staticmethod
     def _level(asked: int, own: int, owners: int) -> int:

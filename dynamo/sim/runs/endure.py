@@ -86,7 +86,8 @@ class Endure:
         synced = [
             name
             for name in there
-            if (node := self._world.hosts[name].node) is not None and node.replica.counts(arc)
+            if (node := self._world.hosts[name].node) is not None
+            and node.replica.identity.counts(arc)
         ]
         return len(there) >= w and len(synced) >= max(r, needed)
 

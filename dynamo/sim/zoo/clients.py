@@ -12,7 +12,7 @@ from dynamo.client.protocol.op import Try
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import writes
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import context, dvv
 from dynamo.sim.clients import acts
 from dynamo.sim.clients.workload import Client
@@ -139,7 +139,7 @@ def contexts_not_checked(plant: Plant) -> None:
 @mistake("a value ends for its readers when its time is over", "I3", near=near(mortal=0.5))
 def expired_shown(plant: Plant) -> None:
     """A value whose time to live is over is shown as long as its row lies there."""
-    plant.set(Requests, "shown", lambda self, clock: dvv.live(clock, 0, self.replica.dead))
+    plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.dead))
 
 
 @mistake(

@@ -15,12 +15,14 @@ from dynamo.core.base.pace import Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.recount import LIFE, Recount
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import Trees
@@ -267,13 +269,13 @@ def trees_keep_lost_rows(plant: Plant) -> None:
 )  # fmt: skip
 def loss_not_written_down(plant: Plant) -> None:
     """What a lost block means is known to the process that found it, and to none after it."""
-    real = Replica.set_synced
+    real = Identity.set_synced
 
-    def set_synced(self: Replica, arc: int, synced: bool) -> None:
+    def set_synced(self: Identity, arc: int, synced: bool) -> None:
         if synced or arc not in self._doubted:
             real(self, arc, synced)
 
-    plant.set(Replica, "set_synced", set_synced)
+    plant.set(Identity, "set_synced", set_synced)
 
 
 @mistake(
@@ -429,13 +431,13 @@ def no_limit_to_operations(plant: Plant) -> None:
     real = Dispatch._admit
 
     def admit(self: Dispatch, key: bytes) -> None:
-        requests = self._requests
-        pending, requests.pending = requests.pending, {}
-        size, requests.bytes_held = requests.bytes_held, 0
+        operations = self._operations
+        pending, operations.pending = operations.pending, {}
+        size, operations.bytes_held = operations.bytes_held, 0
         try:
             real(self, key)
         finally:
-            requests.pending, requests.bytes_held = pending, size
+            operations.pending, operations.bytes_held = pending, size
 
     plant.set(Dispatch, "_admit", admit)
 
@@ -443,7 +445,7 @@ def no_limit_to_operations(plant: Plant) -> None:
 @mistake("I15", "I15", near=near(ids_max=8))
 def put_ids_kept_for_ever(plant: Plant) -> None:
     """Ids of superseded puts are remembered, and none is forgotten."""
-    plant.set(Replica, "forget_ids", lambda self: None)
+    plant.set(PutIds, "forget_ids", lambda self: None)
 
 
 @mistake("a generation that does not rise", "I11", near=FALLS)
@@ -456,23 +458,23 @@ def start_counter_stands_still(plant: Plant) -> None:
 @mistake("B1, riak_core#314", "I15", "I5", near=FALLS)
 def operations_never_forgotten(plant: Plant) -> None:
     """What has been answered stays in the table."""
-    real = Requests.close
+    real = Operations.close
 
-    def close(self: Requests, op: Any) -> None:
+    def close(self: Operations, op: Any) -> None:
         if op.done and op.waiting:
             return
         real(self, op)
 
-    plant.set(Requests, "close", close)
+    plant.set(Operations, "close", close)
 
 
 @mistake("N2", "I16", twice=True, near=RACES)
 def numbered_by_address(plant: Plant) -> None:
     """Request numbers depend on where in memory an operation happens to lie."""
-    real = Requests.enter
+    real = Operations.enter
 
-    def enter(self: Requests, op: Any, due_ms: int) -> None:
+    def enter(self: Operations, op: Any, due_ms: int) -> None:
         self._seq += object.__hash__(op) % 7
         real(self, op, due_ms)
 
-    plant.set(Requests, "enter", enter)
+    plant.set(Operations, "enter", enter)

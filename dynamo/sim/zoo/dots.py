@@ -12,9 +12,10 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.put_state import Put
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
+from dynamo.core.rows.identity import Identity
 from dynamo.core.rows.replica import HINT_ARC, Replica
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
@@ -39,8 +40,8 @@ def actor_survives_its_disk(plant: Plant) -> None:
 
     def init(self: Node, config: Any, me: Any, *rest: Any) -> None:
         real_init(self, config, me, *rest)
-        self.replica._incarnation = me.name.encode().ljust(16, b".")
-        self.replica._prefixes.clear()
+        self.replica.identity._incarnation = me.name.encode().ljust(16, b".")
+        self.replica.identity._prefixes.clear()
 
     plant.set(Node, "__init__", init)
     plant.set(Replica, "mint", _with_same_bytes(real_mint, lambda arc: True))
@@ -85,13 +86,13 @@ def actor_survives_its_row(plant: Plant) -> None:
 )
 def unclean_start_unnoticed(plant: Plant) -> None:
     """A store that lost its last writes is opened as if it had lost none."""
-    real = Replica._open
+    real = Identity._open
 
-    def opened(self: Replica) -> None:
+    def opened(self: Identity) -> None:
         self._store.unclean = False
         real(self)
 
-    plant.set(Replica, "_open", opened)
+    plant.set(Identity, "_open", opened)
 
 
 @mistake(
@@ -107,13 +108,13 @@ def unclean_start_unnoticed(plant: Plant) -> None:
 )  # fmt: skip
 def power_cut_unnoticed(plant: Plant) -> None:
     """A store that may lack what its peers have got of it is opened as if it lacked nothing."""
-    real = Replica._open
+    real = Identity._open
 
-    def opened(self: Replica) -> None:
+    def opened(self: Identity) -> None:
         self._store.outrun = False
         real(self)
 
-    plant.set(Replica, "_open", opened)
+    plant.set(Identity, "_open", opened)
 
 
 @mistake(
@@ -136,9 +137,9 @@ def rollback_unnoticed(plant: Plant) -> None:
 @mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
 def actors_named_alike(plant: Plant) -> None:
     """All nodes derive their actors from the key alone: two of them mint one dot."""
-    plant.set(Replica, "prefix", lambda self, arc: b"always")
+    plant.set(Identity, "prefix", lambda self, arc: b"always")
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: True))
-    plant.set(Replica, "retire", lambda self, arc, why: None)
+    plant.set(Identity, "retire", lambda self, arc, why: None)
     _never_notice_amnesia(plant)
 
 
@@ -171,7 +172,7 @@ def siblings_kept_from_the_writer(plant: Plant) -> None:
 
     def answer(self: Fanout, op: Put) -> None:
         real(self, op)
-        for sent in (self.requests.ahead, self.requests.outbox):
+        for sent in (self.replies.ahead, self.replies.outbox):
             if sent and isinstance(sent[-1][1], m.PutOk):
                 to, message = sent[-1]
                 sent[-1] = (to, replace(message, values=[]))
@@ -182,13 +183,13 @@ def siblings_kept_from_the_writer(plant: Plant) -> None:
 @mistake("D4", "I6", "I1", near=RACES)
 def context_newer_than_its_values(plant: Plant) -> None:
     """The values are those that were read, the context is that of the row as it is now."""
-    real = Requests.sealed
+    real = Visibility.sealed
 
-    def sealed(self: Requests, key: bytes, clock: dvv.Clock) -> bytes:
-        now = dvv.decode(self.replica.obj(ring.storage_key(key, self.table.partitions)))
+    def sealed(self: Visibility, key: bytes, clock: dvv.Clock) -> bytes:
+        now = dvv.decode(self._replica.obj(ring.storage_key(key, self._cluster.table.partitions)))
         return real(self, key, dvv.merge(clock, now))
 
-    plant.set(Requests, "sealed", sealed)
+    plant.set(Visibility, "sealed", sealed)
 
 
 @mistake("riak_kv#746: siblings without end", "I4", "I3", near=RACES)
@@ -200,8 +201,8 @@ def nothing_superseded(plant: Plant) -> None:
 @mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
 def last_write_wins(plant: Plant) -> None:
     """Of several values a reader is shown the newest by the clock, with a context over all."""
-    real = Requests.shown
-    plant.set(Requests, "shown", lambda self, clock: real(self, clock)[:1])
+    real = Visibility.shown
+    plant.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
 
 
 @mistake("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)

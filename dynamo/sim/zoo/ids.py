@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dynamo.core.coordinator.forwarding import Forward
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.sim.hardware.network import Weather
@@ -31,7 +32,7 @@ def forwarded_again_as_new(plant: Plant) -> None:
 @mistake("D5: a retry would be stored beside what replaced it", "I4", "I6", "I12", near=DYING)
 def put_ids_not_remembered(plant: Plant) -> None:
     """The id of a superseded put is forgotten with its value."""
-    plant.set(Replica, "remember_all", lambda self, put_ids, arc, skey: None)
+    plant.set(PutIds, "remember_all", lambda self, put_ids, arc, skey: None)
 
 
 @mistake(
@@ -51,7 +52,7 @@ def ids_compared_and_not_dots(plant: Plant) -> None:
         kept = dvv.ids_of(merged)
         gone = [put_id for put_id in dvv.ids_of(mine) if put_id not in kept]
         for put_id in gone:
-            self.remember(put_id, skey[0] << 8 | skey[1])
+            self.ids.remember(put_id, skey[0] << 8 | skey[1])
         if self.dead and len(kept) > 1:
             merged = self._shed(skey, merged, kept)
         return merged, gone
@@ -63,4 +64,4 @@ def ids_compared_and_not_dots(plant: Plant) -> None:
 def second_dot_kept(plant: Plant) -> None:
     """Nobody takes away, or hides, the second dot of a put that was superseded."""
     plant.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
-    plant.set(Requests, "shown", lambda self, clock: dvv.live(clock, self.wall_ms))
+    plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

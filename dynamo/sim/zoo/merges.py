@@ -5,8 +5,8 @@ from __future__ import annotations
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.routing import Node
-from dynamo.core.coordinator.requests import Requests
 from dynamo.core.coordinator.updates import Update
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import MAP, SET, State, Store
 from dynamo.sim.zoo.entry import Plant, Shelf
@@ -92,4 +92,4 @@ def inner_maps_not_merged(plant: Plant) -> None:
 )
 def last_write_among_others(plant: Plant) -> None:
     """A reader is shown everything that stands side by side, though the last write is to hold."""
-    plant.set(Requests, "told", lambda self, clock, newest: self.shown(clock))
+    plant.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))

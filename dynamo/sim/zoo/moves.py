@@ -9,7 +9,7 @@ from dynamo.core.cluster import planner, ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.ring import SWITCHED, Register
 from dynamo.core.coordinator.put_state import Put
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rebalancing.driving import AGREE, Driver, Move, Task
 from dynamo.core.rebalancing.moves import Moves
@@ -39,7 +39,7 @@ mistake = Shelf("membership")
 )
 def no_fence(plant: Plant) -> None:
     """A request is served under whatever register it was made."""
-    plant.set(Requests, "stale", lambda self, *request: False)
+    plant.set(Routing, "stale", lambda self, *request: False)
 
 
 @mistake(
@@ -55,8 +55,8 @@ def no_joint_quorum(plant: Plant) -> None:
     """While an arc moves a put goes to those whom readers ask, and to nobody else."""
     real = Put.aim
 
-    def aim(self: Put, requests: Requests) -> None:
-        real(self, requests)
+    def aim(self: Put, routing: Routing, default_w: int) -> None:
+        real(self, routing, default_w)
         lists = self.quorum.lists
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
         self.owners = self.register.readers
@@ -195,7 +195,7 @@ def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
     def judge(self: SyncStatus, arc: int, before: Register, register: Register) -> None:
         real(self, arc, before, register)
         if paxos.gaining(register) == self._me:
-            self._replica.set_synced(arc, True)
+            self._replica.identity.set_synced(arc, True)
 
     plant.set(SyncStatus, "follow", judge)
 

@@ -12,12 +12,12 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.put_state import Put
 from dynamo.core.coordinator.reads import Get, Reads
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
 from dynamo.core.quorum.write_quorum import WriteQuorum
-from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.identity import Identity
 from dynamo.core.values import dvv
 from dynamo.sim.clients.client_profiles import Levels
 from dynamo.sim.hardware.machine import Disk
@@ -101,8 +101,8 @@ def stand_in_counts_for_a_strict_put(plant: Plant) -> None:
         real(self, node, home)
         self.flags = flags
 
-    def aim_for_anybody(self: Put, requests: Requests) -> None:
-        aim(self, requests)
+    def aim_for_anybody(self: Put, routing: Routing, default_w: int) -> None:
+        aim(self, routing, default_w)
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.lists)
 
     plant.set(Put, "count", count)
@@ -158,7 +158,7 @@ def sent_before_the_commit(plant: Plant) -> None:
         return real(self, *given)
 
     def commit(self: Node) -> Any:
-        return self._take(self.requests.ahead) + self._take(self._outbox)
+        return self._take(self.replies.ahead) + self._take(self._outbox)
 
     plant.set(Node, "prepare", prepare)
     plant.set(Node, "commit", commit)
@@ -178,12 +178,12 @@ def empty_stand_in_counts(plant: Plant) -> None:
     real = Serving.on_fetch
 
     def on_fetch(self: Serving, sender: str, message: Any, born_ms: int) -> None:
-        before = len(self.requests.outbox)
+        before = len(self._replies.outbox)
         real(self, sender, message, born_ms)
-        for at in range(before, len(self.requests.outbox)):
-            to, answer = self.requests.outbox[at]
+        for at in range(before, len(self._replies.outbox)):
+            to, answer = self._replies.outbox[at]
             if isinstance(answer, m.Fetched):
-                self.requests.outbox[at] = (to, replace(answer, counts=1))
+                self._replies.outbox[at] = (to, replace(answer, counts=1))
 
     plant.set(Serving, "on_fetch", on_fetch)
 
@@ -205,7 +205,7 @@ def empty_stand_in_counts(plant: Plant) -> None:
 )
 def blank_owner_counts(plant: Plant) -> None:
     """'Nothing here' of a node that was just wiped is taken for evidence."""
-    plant.set(Replica, "counts", lambda self, arc: True)
+    plant.set(Identity, "counts", lambda self, arc: True)
 
 
 @mistake(
@@ -227,14 +227,13 @@ def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
     """A get hides what was superseded while it waited, and does not look at what took its place."""
 
     def answer(self: Reads, op: Get) -> None:
-        requests = self.requests
         op.done = True
         op.repairing = False
-        wall_ms, dead = requests.wall_ms, requests.replica.dead
+        wall_ms, dead = self._turn.wall_ms, self._replica.dead
         shown = [value for value in dvv.live(op.result, wall_ms) if value[0] not in dead]
         values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
-        context = requests.sealed(op.key, op.result)
-        requests.reply(op.client, m.GetOk(op.creq, context, values, op.acked[:]))
+        context = self._visibility.sealed(op.key, op.result)
+        self.replies.reply(op.client, m.GetOk(op.creq, context, values, op.acked[:]))
 
     plant.set(Reads, "answer", answer)
 
@@ -248,7 +247,7 @@ def second_refusal_passed_on(plant: Plant) -> None:
     real = Forwarding.on_forwarded
 
     def on_forwarded(self: Forwarding, sender: str, message: Any, born_ms: int) -> None:
-        op = self._requests.pending.get(message.req)
+        op = self._operations.pending.get(message.req)
         if op is not None and sender in op.waiting:
             op.waiting = {sender: ""}
         real(self, sender, message, born_ms)

@@ -17,6 +17,7 @@ from dynamo.core.admin.changes import ROUNDS, ROUNDS_STAGED, Changes
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
+from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import goals, ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import FORCED, IN, LEAVING, LEFT, OUT, REMOVED, Goal, Record, Wish
@@ -284,9 +285,9 @@ def test_the_plan_says_where_one_dead_owner_is_too_many_for_a_change(
     assert "by dynamo cluster remove n2 --force" in told
     commit(hand, "n1")
     node = hand.nodes["n1"]
-    [task] = RingView(
-        node.requests.config, node.cluster, node.changes.state, node.exchange.missed
-    ).tasks()["tasks"]
+    [task] = RingView(node.config, node.cluster, node.changes.state, node.exchange.missed).tasks()[
+        "tasks"
+    ]
     assert any("dynamo cluster remove n2 --force" in text for text in task["waiting"])
     plan = done_plan(hand, "remove", "n2", force=True)
     assert not any("--force" in text for text in plan["violations"])
@@ -534,7 +535,8 @@ class Side:
         self.hand_outbox: list[Any] = []
         self.cluster = ClusterState(config, me, founders, MemoryStore(), [], Counter())
         self.cluster.confirm()
-        self.changes = Changes(self.cluster, Alone(config), Alone(config), MemoryStore(), {})
+        alone = Alone()
+        self.changes = Changes(self.cluster, config, alone, alone, [], alone, MemoryStore(), {})
 
     def commit(self, verbs: Sequence[tuple[str, dict[str, Any]]]) -> str:
         """Stage and commit; what cannot be staged is left out. The task, "" for none."""
@@ -558,16 +560,14 @@ class Side:
 class Alone:
     """What `Changes` asks of the rest of a node, for one that hears everybody but the dead."""
 
-    def __init__(self, config: Config) -> None:
-        self.config = config
+    def __init__(self) -> None:
         self.stats: Counter[str] = Counter()
-        self.wall_ms = 1
-        self.detector = self
+        self.turn = Turn()
+        self.turn.wall_ms = 1
         self.dead: list[str] = []
         self.keys = 0
         self.empty = True
         self.trees = Trees()
-        self.replica = self
 
     def states(self) -> dict[str, str]:
         return Everybody(self.dead)
@@ -618,7 +618,7 @@ def draw(rng: random.Random, side: Side, fresh: Iterator[str]) -> list[tuple[str
     for _ in range(rng.randint(1, 3)):
         verb = rng.choice(["join", "join", "leave", "remove", "replace", "reweight"])
         node = rng.choice(inside)
-        side.changes._requests.dead = [node] if verb == "remove" or rng.random() < 0.2 else []
+        side.changes._detector.dead = [node] if verb == "remove" or rng.random() < 0.2 else []
         body = {"node": node, "weight": rng.choice([1, 1, 2, 5]), "force": rng.random() < 0.5}
         if verb in ("join", "replace"):
             newcomer = rng.choice(out) if out and rng.random() < 0.5 else next(fresh)
@@ -728,7 +728,7 @@ def rounds(side: Side, count: int, start: int = 0) -> int:
     found = 0
     for turn in range(1, count + 1):
         before = max(side.cluster.tasks)
-        side.changes.run((start + turn) * side.changes._requests.config.gossip_ms)
+        side.changes.run((start + turn) * side.changes._config.gossip_ms)
         if max(side.cluster.tasks) != before:
             assert not found, "once"
             found = turn
@@ -742,7 +742,7 @@ def test_only_the_lowest_that_is_up_plans_anew_and_only_when_all_is_steady() -> 
     assert rounds(left, 3 * ROUNDS) == ROUNDS + 1
     left, right = crossed()
     merge([left, right], random.Random(1))
-    right.changes._requests.dead = ["n1"]
+    right.changes._detector.dead = ["n1"]
     assert rounds(right, 3 * ROUNDS) == ROUNDS + 1
 
 
@@ -771,7 +771,7 @@ def test_a_node_that_starts_in_another_zone_moves_nothing_by_itself() -> None:
     assert left.changes.mend()
     record = left.cluster.records["n3"]
     left.cluster.take("n/n3", record._replace(incarnation=9, zone="b"))
-    assert not goals.fits(left.cluster, left.changes._requests.config)
+    assert not goals.fits(left.cluster, left.changes._config)
     assert not left.changes.mend()
     verbs, _, decision = left.changes._decision()
     assert verbs == []
@@ -831,7 +831,7 @@ def test_every_commit_of_a_long_history_is_valid_and_moves_no_more_than_it_must(
         before = goals.wanted(cluster)
         verb = rng.choice(["join", "join", "leave", "remove", "replace", "reweight"])
         node = rng.choice(inside)
-        side.changes._requests.dead = [node] if verb == "remove" else []
+        side.changes._detector.dead = [node] if verb == "remove" else []
         body: dict[str, Any] = {"node": node, "weight": 1 if flat else rng.choice([1, 2, 5])}
         newcomer = f"j{step}"
         if verb in ("join", "replace"):
@@ -857,7 +857,7 @@ def test_every_commit_of_a_long_history_is_valid_and_moves_no_more_than_it_must(
 
 def test_a_forced_removal_after_the_fact_gives_the_copies_up() -> None:
     side = Side("n1", founders(random.Random(1), 5, 1), Config(n=3, partitions=16))
-    side.changes._requests.dead = ["n4"]
+    side.changes._detector.dead = ["n4"]
     assert side.commit([("remove", {"node": "n4"})])
     assert not side.cluster.forced("n4")
     with pytest.raises(Refusal, match="already"):

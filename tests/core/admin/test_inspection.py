@@ -125,7 +125,7 @@ def test_a_retired_actor_still_counts_as_the_stores_own() -> None:
     hand = Hand(3)
     a, _, _ = hand.owners()
     hand.put(a, "tea")
-    hand.nodes[a].replica.retire(hand.arc(), "test")
+    hand.nodes[a].replica.identity.retire(hand.arc(), "test")
     assert shown(ask_key(hand, a)["row"]) == [("tea", True)]
 
 

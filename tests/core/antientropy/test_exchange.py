@@ -131,7 +131,7 @@ def test_a_corrupt_record_is_unknown_set_aside_and_healed():
     hand.put(a, "v2")
     store = hand.stores[a]
     good = hand.record(a)
-    prefix = hand.nodes[a].replica.prefix(hand.arc())
+    prefix = hand.nodes[a].replica.identity.prefix(hand.arc())
     store.put(OBJECTS, hand.skey(), good[:-1] + b"?")
     store.commit()
     hand.hold = lambda src, dst, message: isinstance(message, (m.RootsAre, m.KeysAre))
@@ -140,7 +140,7 @@ def test_a_corrupt_record_is_unknown_set_aside_and_healed():
     assert sorted(answer.acked) == sorted([b, c]), "the doubted owner does not count"
     assert hand.nodes[a].stats["records_corrupt"] == 1
     assert not hand.nodes[a].ready
-    assert hand.nodes[a].replica.prefix(hand.arc()) != prefix, "D3"
+    assert hand.nodes[a].replica.identity.prefix(hand.arc()) != prefix, "D3"
     assert list(store.scan(QUARANTINE)) == [], "the read has brought a good copy"
     hand.release()
     hand.run(1500)
@@ -266,8 +266,8 @@ def test_a_node_that_has_let_go_of_an_arc_does_not_pull_it_back():
         for name in (src, dst)
     }
     assert asked == {new, b, c}
-    assert hand.nodes[new].replica.synced(arc)
-    assert not hand.nodes[a].replica.synced(arc)
+    assert hand.nodes[new].replica.identity.synced(arc)
+    assert not hand.nodes[a].replica.identity.synced(arc)
 
 
 def test_a_new_owner_is_repaired_like_any_other():
@@ -301,15 +301,15 @@ def test_an_unsynced_owner_counts_nobody_that_holds_another_register():
     for name in (b, c):
         hand.nodes[name].cluster.adopt(arc, coming)
     hand.kill(other)
-    hand.nodes[a].replica.set_synced(arc, False)
+    hand.nodes[a].replica.identity.set_synced(arc, False)
     hand.nodes[a].exchange.watch(arc)
     hand.nodes[a].exchange.hurry_all()
     hand.run(1500)
-    assert not hand.nodes[a].replica.synced(arc)
+    assert not hand.nodes[a].replica.identity.synced(arc)
     hand.lose = lambda src, dst, message: type(message) in told
     hand.run(1500)
     assert hand.nodes[a].table.registers[arc] == coming
-    assert hand.nodes[a].replica.synced(arc)
+    assert hand.nodes[a].replica.identity.synced(arc)
 
 
 def test_what_an_owner_knows_as_superseded_counts_where_its_rows_have_come():
@@ -491,7 +491,7 @@ def test_between_two_rounds_only_what_is_not_synced_is_asked_about():
     hand.run(6_000)
     exchange = hand.nodes["n1"].exchange
     hand.lose = lambda src, dst, message: isinstance(message, m.RootsAre)
-    hand.nodes["n1"].replica.set_synced(3, False)
+    hand.nodes["n1"].replica.identity.set_synced(3, False)
     exchange.watch(3)
     exchange.hurry_all()
     hand.run(4)

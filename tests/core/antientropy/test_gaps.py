@@ -86,7 +86,7 @@ def test_an_owner_that_has_lost_rows_does_not_count_until_it_has_compared_them()
     hand.stores[b].damage(OBJECTS, *arc_of(hand, key))
     answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
     assert isinstance(answer, m.Failed), "nothing was said of a key that the others have"
-    assert not hand.nodes[b].replica.counts(hand.arc(key))
+    assert not hand.nodes[b].replica.identity.counts(hand.arc(key))
     hand.heal()
     settled(hand)
     assert hand.read(b, key=key, r=1) == [f"v-{key}"]
@@ -126,7 +126,7 @@ def test_whoever_dies_before_it_has_written_down_the_loss_hears_of_it_again():
     assert hand.nodes["n2"].replica.torn
     hand.kill("n2")
     node = hand.start("n2")
-    assert not node.replica.synced(hand.arc(keys[0]))
+    assert not node.replica.identity.synced(hand.arc(keys[0]))
     assert gaps(hand, "n2")["healing"]["counted"] is False, "the trees are gone with the process"
     settled(hand)
     assert hand.values("n2", keys[0]) == [f"v-{keys[0]}"]
@@ -248,7 +248,7 @@ def test_a_retry_is_not_taken_for_new_where_ids_are_lost():
     hand.run(2)
     hand.kill("n1")
     node = hand.start("n1")
-    assert not node.replica.knows_ids(hand.arc(), hand.now - 1)
+    assert not node.replica.ids.knows_ids(hand.arc(), hand.now - 1)
     hand.run(400)
     assert isinstance(hand.put("n1", "first", put_id="p1", attempt=1, ms=60), m.PutOk)
     settled(hand)

@@ -36,7 +36,7 @@ def test_an_owner_that_compares_anew_does_not_wait_for_one_that_was_given_up():
     x = hand.spare[0]
     hand.kill(hand.a)
     hand.run(400)
-    hand.nodes[hand.b].replica.set_synced(hand.arc(), False)
+    hand.nodes[hand.b].replica.identity.set_synced(hand.arc(), False)
     hand.nodes[hand.b].exchange.sync_status.doubt(hand.arc())
     hand.go(x, hand.b, hand.c)
     hand.run(3_000)
@@ -55,14 +55,14 @@ def test_a_comparison_from_before_a_doubt_is_none():
     node.exchange.compare([hand.arc()], hand.now)
     hand.run(5)
     assert hand.held
-    node.replica.set_synced(hand.arc(), False)
+    node.replica.identity.set_synced(hand.arc(), False)
     node.exchange.watch(hand.arc())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))
     hand.release()
     hand.run(5)
-    assert not node.replica.synced(hand.arc())
+    assert not node.replica.identity.synced(hand.arc())
     hand.settle()
-    assert node.replica.synced(hand.arc())
+    assert node.replica.identity.synced(hand.arc())
 
 
 def test_a_page_with_a_rotten_row_is_no_end_of_the_arc():

@@ -16,7 +16,7 @@ from dynamo.core.cluster.items import JUMP_MAX, REMOVED
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
 from dynamo.core.coordinator import epoch_check
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.requests import Requests
+from dynamo.core.coordinator.routing import Routing
 from tests.support.hand import Hand, value_id
 
 pytestmark = pytest.mark.thorough
@@ -61,7 +61,7 @@ class Still(Hand):
             node = self.nodes[name]
             node.cluster.adopt(self.arc(), self.phases[phase])
             node.step(self.now, [])  # drops what moves has to say about it
-            node.replica.set_synced(self.arc(), phase >= SWITCHED or name != self.d)
+            node.replica.identity.set_synced(self.arc(), phase >= SWITCHED or name != self.d)
 
     def register(self, name: str) -> Register:
         return self.nodes[name].table.registers[self.arc()]
@@ -166,7 +166,7 @@ def test_what_an_owner_holds_whom_reads_do_not_ask_is_shown_and_does_not_count(p
     hand.put(hand.a, "v")
     hand.at(phase)
     name = getattr(hand, writer)
-    hand.nodes[name].replica.set_synced(hand.arc(), True)
+    hand.nodes[name].replica.identity.set_synced(hand.arc(), True)
     hand.ask(name, hand.replicate(hand.phases[phase]))
     (answer,) = hand.ask(name, m.Fetch(7, 500, hand.full(), *hand.phases[phase][:2], b""))
     assert (type(answer), answer.req, answer.status, answer.counts) == (m.Fetched, 7, m.OBJECT, 0)
@@ -349,7 +349,7 @@ def test_a_coordinator_two_phases_behind_does_not_succeed(monkeypatch):
     stale = hand.get(hand.a, r=2, flags=0, ms=400, timeout_ms=300)
     assert isinstance(stale, m.Failed), "nor does a read"
 
-    monkeypatch.setattr(Requests, "stale", lambda *_: False)
+    monkeypatch.setattr(Routing, "stale", lambda *_: False)
     hand, answer = two_phases_behind()
     assert ok(answer), "without the fence it is acknowledged"
     hand.forget_row(hand.b)
@@ -403,7 +403,7 @@ def test_a_put_that_was_answered_still_brings_its_value_to_the_owner_that_refuse
     hand.release()
     hand.run(6)
     assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
-    assert not hand.nodes[hand.a].requests.pending
+    assert not hand.nodes[hand.a].operations.pending
 
 
 def left_by_the_coordinator() -> tuple[Still, m.Message | None]:
@@ -421,7 +421,7 @@ def test_a_coordinator_that_owns_the_arc_no_longer_does_not_count_itself(monkeyp
     assert answer is None, "b alone has it"
     hand.heal()
     hand.run(200)
-    assert hand.nodes[hand.a].requests.pending == {} or hand.answer() is None
+    assert hand.nodes[hand.a].operations.pending == {} or hand.answer() is None
     hand, answer = left_by_the_coordinator()
     hand.lose = lambda src, dst, message: False
     answer = hand.put(hand.b, "w", mode=m.BLIND, w=3)
@@ -466,7 +466,7 @@ def test_an_acknowledgement_as_a_stand_in_is_none_as_an_owner():
     hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
     hand.at(COPYING, hand.b, hand.d)
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate) and dst == hand.d
-    hand.ask_again = hand.nodes[hand.a].requests.pending
+    hand.ask_again = hand.nodes[hand.a].operations.pending
     (op,) = hand.ask_again.values()
     hand.nodes[hand.a].cluster.adopt(hand.arc(), hand.r1)
     op.again(hand.c)
@@ -489,7 +489,7 @@ def test_a_stand_in_that_comes_to_own_the_arc_has_a_row_of_its_own_and_counts_on
     hand.run(600)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.put(hand.d, "v", w=2, ms=5)
-    (op,) = hand.nodes[hand.d].requests.pending.values()
+    (op,) = hand.nodes[hand.d].operations.pending.values()
     assert op.acked == [hand.d]
     hand.nodes[hand.d].cluster.adopt(hand.arc(), hand.r1)
     op.again(next(iter(op.waiting)))
@@ -516,7 +516,7 @@ def test_a_put_asks_everybody_under_its_own_register_until_it_is_refused():
     hand.release()
     hand.run(4)
     assert ok(hand.answer())
-    (op,) = hand.nodes[hand.a].requests.pending.values()
+    (op,) = hand.nodes[hand.a].operations.pending.values()
     assert op.register == hand.r1
 
 
@@ -525,7 +525,7 @@ def test_the_questions_of_a_retry_are_asked_anew_and_its_copy_is_one_of_the_new_
     hand.at(COPYING, hand.b, hand.c, hand.d)
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
     answer = hand.put(hand.a, "v", attempt=1, ms=6)
-    (op,) = hand.nodes[hand.a].requests.pending.values()
+    (op,) = hand.nodes[hand.a].operations.pending.values()
     assert answer is None
     assert op.register == hand.r1
     assert op.homes == {hand.a: hand.a}
@@ -708,7 +708,7 @@ def test_answers_of_two_phases_do_not_add_up_to_one_quorum():
     hand.hold = lambda src, dst, message: isinstance(message, m.Fetched)
     hand.flying += late
     hand.run(4)
-    (op,) = hand.nodes[hand.a].requests.pending.values()
+    (op,) = hand.nodes[hand.a].operations.pending.values()
     assert op.register == hand.r2
     assert op.acked == [hand.a]
     assert late[0][2].req != op.req
@@ -791,7 +791,7 @@ def test_a_request_passed_on_to_an_owner_that_does_not_know_it_yet_is_served_onc
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     via = hand.rest[0]
     hand.at(DONE, via)
-    hand.nodes[hand.d].replica.set_synced(hand.arc(), True)
+    hand.nodes[hand.d].replica.identity.set_synced(hand.arc(), True)
     assert ok(hand.put(via, "v"))
     assert hand.register(hand.d) == hand.r3
     asked = [dst for src, dst, msg in hand.sent if src == via and isinstance(msg, m.Forward)]

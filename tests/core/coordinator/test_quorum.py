@@ -201,7 +201,7 @@ def test_a_silent_owner_gets_a_stand_in_after_the_replica_timeout():
     held = [name for name in hand.names if hand.hints(name)]
     assert len(held) == 1
     assert held[0] not in (a, b, c)
-    assert not hand.nodes[a].requests.pending, "the operation is over once everybody is covered"
+    assert not hand.nodes[a].operations.pending, "the operation is over once everybody is covered"
 
 
 def test_a_value_over_the_limit_and_a_key_over_the_limit_are_refused_with_the_numbers():
@@ -451,7 +451,7 @@ def test_an_owner_whose_copy_is_no_evidence_coordinates_the_read():
     hand = Hand()
     a, *_ = hand.owners()
     hand.put(a, "v")
-    hand.nodes[a].replica.set_synced(hand.arc(), False)
+    hand.nodes[a].replica.identity.set_synced(hand.arc(), False)
     answer = hand.get(a, flags=m.SLOPPY | m.DIRECT | m.BRIEF)
     assert (answer.part, [value[1] for value in answer.values]) == (0, [b"v"])
     assert a not in answer.acked

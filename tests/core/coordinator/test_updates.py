@@ -99,7 +99,7 @@ def test_a_node_that_lost_its_disk_cannot_tell_and_says_so():
     count(hand, b, "p2")  # and p1 is in no row any more
     hand.start(a)
     hand.run(300)
-    hand.nodes[a].replica.revive(b"p1".ljust(16, b"."))  # as if nobody had told it
+    hand.nodes[a].replica.ids.revive(b"p1".ljust(16, b"."))  # as if nobody had told it
     answer = count(hand, a, "p1", attempt=1, timeout_ms=500)
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.TIMED_OUT, 1)
     assert hand.merged(b) == 2
@@ -314,8 +314,8 @@ def test_values_that_merge_are_not_let_go_with_their_put():
     count(hand, a, "p2")
     count(hand, c, "p3", w=1)
     node = hand.nodes[c]
-    node.replica.remember(b"p1".ljust(16, b"."), hand.arc())
-    node.replica.remember(b"p3".ljust(16, b"."), hand.arc())
+    node.replica.ids.remember(b"p1".ljust(16, b"."), hand.arc())
+    node.replica.ids.remember(b"p3".ljust(16, b"."), hand.arc())
     count(hand, c, "p4", w=1)
     hand.settle()
     assert hand.merged(b, r=3) == 4
@@ -359,7 +359,7 @@ def test_many_ids_are_forgotten_some_at_a_time_and_not_step_after_step():
     hand = at_work()
     node, term_ms = hand.nodes["n1"], hand.config.id_memory_ms
     for number in range(1_000):
-        node.replica.remember(b"%016d" % number, 0)
+        node.replica.ids.remember(b"%016d" % number, 0)
     hand.run(term_ms - 1)
     assert len(node.replica.dead) == 1_000
     left = [1_000]

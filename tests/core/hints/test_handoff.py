@@ -84,7 +84,7 @@ def test_a_home_that_is_away_for_long_is_owed_no_more():
         assert (type(answer), sorted(answer.acked)) == (m.PutOk, sorted([a, b]))
     assert hand.nodes[spare].hints.counts() == {home: 1}
     assert hand.nodes[spare].stats["hints_refused"] == 3
-    assert not hand.nodes[a].requests.pending
+    assert not hand.nodes[a].operations.pending
     hand.start(home)
     hand.run(1_000)
     assert [hand.values(home, key) for key in keys[1:]] == [[f"late {key}"] for key in keys[1:]]
@@ -194,7 +194,7 @@ def test_the_cap_refuses_hints_that_are_not_needed_and_keeps_those_that_are():
     hand.release()
     hand.run(5)
     assert hand.nodes[spare].stats["hints_refused"] == 1
-    assert not hand.nodes[a].requests.pending
+    assert not hand.nodes[a].operations.pending
     hand.kill(b)
     hand.run(500)
     hand.lose = lambda src, dst, message: dst == b

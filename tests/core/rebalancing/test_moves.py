@@ -40,7 +40,7 @@ def test_an_arc_moves_in_eight_delays_and_nobody_waits_for_a_timer():
     assert hand.until_done(*goal) <= 6, "two more, and news of it for all others"
     hand.check_data()
     assert not hand.values(hand.b), "the loser has dropped it"
-    assert not hand.nodes[hand.b].replica.synced(hand.arc())
+    assert not hand.nodes[hand.b].replica.identity.synced(hand.arc())
 
 
 def test_an_empty_arc_moves_in_eight_delays():
@@ -561,7 +561,9 @@ def test_the_split_brain_history_of_a_register_that_is_superseded(monkeypatch):
     new, there = play(hand)
     assert there.phase == STABLE, "an owner list of the past, above everything"
     hand.until(lambda: hand.register(new)[:3] == there[:3])
-    assert not hand.nodes[hand.a].replica.synced(hand.arc()), "it might have dropped its rows"
+    assert not hand.nodes[hand.a].replica.identity.synced(hand.arc()), (
+        "it might have dropped its rows"
+    )
 
 
 # --- disks ----------------------------------------------------------------------------------------
@@ -598,7 +600,7 @@ def test_after_a_lost_disk_an_owner_has_no_say_for_as_long_as_promises_are_used(
     hand.start(hand.a)
     began = hand.now
     node = hand.nodes[hand.a]
-    hand.until(lambda: node.replica.synced(hand.arc()))
+    hand.until(lambda: node.replica.identity.synced(hand.arc()))
     assert node.elector.ballots.abstains(hand.arc())
     hand.until(lambda: not node.elector.ballots.abstains(hand.arc()))
     assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
@@ -863,7 +865,7 @@ def test_a_gaining_node_makes_no_owner_look_unready():
         hand.run(1)
         assert all(node.ready for node in hand.nodes.values())
     assert hand.register(new).phase == COPYING
-    assert not hand.nodes[new].replica.synced(0)
+    assert not hand.nodes[new].replica.identity.synced(0)
 
 
 def test_a_gaining_node_that_had_been_an_owner_before_begins_unsynced():
@@ -876,7 +878,7 @@ def test_a_gaining_node_that_had_been_an_owner_before_begins_unsynced():
     hand.go(hand.a, hand.b, hand.c)
     hand.until_sent("confirm")
     hand.run(5)
-    assert not hand.nodes[hand.a].replica.synced(hand.arc())
+    assert not hand.nodes[hand.a].replica.identity.synced(hand.arc())
     hand.release()
     hand.until_done(hand.a, hand.b, hand.c)
     hand.check_data()

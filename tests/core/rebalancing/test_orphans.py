@@ -48,7 +48,7 @@ class Ring(Hand):
     def sync(self, *names: str) -> None:
         for name in names:
             for arc in range(self.config.partitions):
-                self.nodes[name].replica.set_synced(arc, True)
+                self.nodes[name].replica.identity.set_synced(arc, True)
 
     def give(self, *owners: str, only: tuple[str, ...] = (), arcs: tuple[int, ...] = ()) -> None:
         """Every node learns that these own the arc, or all arcs."""
@@ -135,7 +135,7 @@ def test_rows_go_to_all_owners_and_are_then_dropped(hand):
     for node in hand.nodes.values():
         node.check_rows()
         assert node.row_handover.view() == []
-    assert [hand.nodes[name].replica.synced(0) for name in OLD] == [False] * 3
+    assert [hand.nodes[name].replica.identity.synced(0) for name in OLD] == [False] * 3
     hand.sync(*NEW)
     assert hand.read("n4", "v3") == ["v"]
 
@@ -402,13 +402,13 @@ def test_nothing_is_dropped_under_a_put(hand):
     hand.put("n1", "late", key="v1", mode=m.BLIND, timeout_ms=1000, ms=3, again=False)
     hand.give("n4", "n5", "n6")
     hand.run(60)
-    assert hand.nodes["n1"].requests.pending
+    assert hand.nodes["n1"].operations.pending
     assert hand.nodes["n1"].replica.keys == 3
     assert hand.why("n1") == "an operation on it is under way here"
     hand.release()
     hand.heal()
     hand.run(1500)
-    assert not hand.nodes["n1"].requests.pending
+    assert not hand.nodes["n1"].operations.pending
     hand.run(300)
     assert hand.nodes["n1"].replica.keys == 0
     assert "late" in hand.values("n6", "v1")

@@ -269,7 +269,7 @@ def test_trees_grow_quickly_where_no_owner_counts_in_reads_before(monkeypatch):
         node = hand.start("n1")
         hand.isolate("n1")  # it cannot be compared
         for arc in range(node.config.partitions):
-            node.replica.set_synced(arc, False)
+            node.replica.identity.set_synced(arc, False)
             node.exchange.watch(arc)
         if others_too:
             node.pace.set_rate(node.pace.rate // 100)
@@ -294,15 +294,15 @@ def test_equal_or_different_is_said_of_known_arcs_only(monkeypatch):
         hand.start(name)
     node = hand.nodes["n1"]
     assert node.replica.trees.unknown
-    node.replica.set_synced(0, False)
+    node.replica.identity.set_synced(0, False)
     node.exchange.watch(0)
     hand.run(3_000)
-    assert not node.replica.synced(0)
+    assert not node.replica.identity.synced(0)
     monkeypatch.undo()
     for each in hand.nodes.values():
         each.recount._pause_ms = 0
     hand.run(3_000)
-    assert node.replica.synced(0)
+    assert node.replica.identity.synced(0)
 
 
 def test_what_was_not_asked_about_is_not_found_equal(monkeypatch):
@@ -314,7 +314,7 @@ def test_what_was_not_asked_about_is_not_found_equal(monkeypatch):
     hand.kill("n1")
     monkeypatch.setattr(recount, "SLICE_ROWS", 0)
     node = hand.start("n1")
-    node.replica.set_synced(0, False)
+    node.replica.identity.set_synced(0, False)
     node.exchange.watch(0)
     let = (m.Ping, m.Pong, m.Gossip, m.Buckets, m.Items, m.Roots, m.RootsAre)
     hand.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
@@ -326,7 +326,7 @@ def test_what_was_not_asked_about_is_not_found_equal(monkeypatch):
     assert not node.replica.trees.unknown
     hand.release()
     hand.run(2)
-    assert not node.replica.synced(0)
+    assert not node.replica.identity.synced(0)
 
 
 def test_a_record_adds_its_check():

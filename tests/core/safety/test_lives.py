@@ -54,12 +54,12 @@ def test_an_old_copy_is_noticed_before_it_mints(starts):
     before = hand.stores[a].get(3, b"incarnation")
     node = hand.start(a)
     assert node.cluster.closed[0] == m.NOT_READY
-    assert not node.replica.counts(hand.arc())
+    assert not node.replica.identity.counts(hand.arc())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(5)
     assert node.cluster.closed is None, "it serves after a round trip"
     assert node.stats["rolled_back"] == 1
-    assert node.replica.incarnation != before
+    assert node.replica.identity.incarnation != before
     assert not node.ready, "X1: it is no evidence before it has compared"
     assert written_after(hand, a) == ["v2", "v3"]
     assert node.ready
@@ -82,13 +82,13 @@ def test_a_plain_restart_keeps_its_actors_and_stays_evidence():
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "v1")
-    before = hand.nodes[a].replica.incarnation
+    before = hand.nodes[a].replica.identity.incarnation
     hand.kill(a)
     node = hand.start(a)
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(5)
     assert node.ready
-    assert (node.replica.incarnation, node.stats["rolled_back"]) == (before, 0)
+    assert (node.replica.identity.incarnation, node.stats["rolled_back"]) == (before, 0)
 
 
 def test_a_wiped_disk_counts_on_from_the_one_before():
@@ -99,13 +99,13 @@ def test_a_wiped_disk_counts_on_from_the_one_before():
         hand.start(a)
         hand.run(10)
     hand.run(60)
-    before = hand.nodes[a].replica.boot
+    before = hand.nodes[a].replica.identity.boot
     hand.kill(a)
     hand.wipe(a)
     node = hand.start(a)
-    assert node.replica.boot == 1
+    assert node.replica.identity.boot == 1
     hand.run(60)
-    assert node.replica.boot > before
+    assert node.replica.identity.boot > before
     assert node.stats["rolled_back"] == 0, "a new store has nothing to give up"
 
 

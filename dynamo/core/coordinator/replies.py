@@ -1,0 +1,66 @@
+"""Queues outgoing messages and decides which responses must wait for the commit (N1)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.frames import pack
+from dynamo.core.base.messages import (
+    OVERLOADED,
+    Message,
+)
+from dynamo.core.base.turn import Turn
+from dynamo.core.coordinator.requests import RETRY_AFTER_MS, Client
+
+
+class Replies:
+    """The outgoing messages of the current step."""
+
+    __slots__ = ("_turn", "ahead", "outbox")
+
+    def __init__(self, turn: Turn, outbox: list[tuple[Any, Message]]) -> None:
+        self._turn = turn
+        self.outbox = outbox  # sent after the commit
+        self.ahead: list[tuple[Any, Message]] = []  # may be sent before the commit
+
+    def reply(self, client: Client, message: Message, step: int = -1) -> None:
+        """Answer a client, here or behind the node that forwarded.
+
+        `step`: the last one of whose rows the answer tells, where that is known (N1).
+        """
+        if type(client) is tuple:
+            client, message = client[0], m.Forwarded(client[1], pack(message))
+        if 0 <= step < self._turn.step:
+            self.ahead.append((client, message))
+        else:
+            self.outbox.append((client, message))
+
+    def fail(
+        self,
+        client: Client,
+        creq: int,
+        code: int,
+        text: str,
+        required: int = 0,
+        received: int = 0,
+        acked: list[str] | None = None,
+        silent: list[str] | None = None,
+        maybe_applied: bool = False,
+    ) -> None:
+        """Answer FAILED: what was required, what was received, from whom."""
+        retry_ms = RETRY_AFTER_MS if code == OVERLOADED else 0
+        self.reply(
+            client,
+            m.Failed(
+                creq,
+                code,
+                text,
+                required,
+                received,
+                acked or [],
+                silent or [],
+                int(maybe_applied),
+                retry_ms,
+            ),
+        )

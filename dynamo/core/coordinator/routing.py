@@ -1,0 +1,52 @@
+"""Chooses fallback nodes and rejects requests routed with a different ownership record."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import (
+    NOT_READY,
+    Message,
+)
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.ring import Table
+from dynamo.core.coordinator.requests import Refused
+
+
+class Routing:
+    """This node's view of partition ownership and peer reachability."""
+
+    __slots__ = ("_outbox", "_stats", "detector", "me", "table")
+
+    def __init__(
+        self,
+        me: str,
+        table: Table,
+        detector: FailureDetector,
+        outbox: list[tuple[Any, Message]],
+        stats: dict[str, int],
+    ) -> None:
+        self.me = me
+        self.table = table
+        self.detector = detector
+        self._outbox = outbox
+        self._stats = stats
+
+    def unheard(self) -> Refused:
+        """The refusal of a request for an arc of which this node was told nothing yet."""
+        return Refused(NOT_READY, f"{self.me} has not heard yet who owns this key")
+
+    def stand_ins(self, arc: int) -> list[str]:
+        """Nodes beyond the owners that may keep a hint, best first, never this one."""
+        found = self.table.fallbacks(arc, self.detector.usable)
+        return self.detector.in_order([name for name in found if name != self.me])
+
+    def stale(self, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
+        """Whether a request was made under another register; if so its sender gets this one."""
+        register = self.table.registers[arc]
+        if register.ver == ver and register.phase == phase:
+            return False
+        self._stats["stale_register"] += 1
+        self._outbox.append((sender, m.Refused(req, arc, *register.fields)))
+        return True

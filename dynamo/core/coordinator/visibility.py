@@ -1,0 +1,42 @@
+"""Turns a stored clock into what a client receives: the live values and a sealed context."""
+
+from __future__ import annotations
+
+from dynamo.core.cluster.buckets import properties_of
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.items import NEWEST
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+from dynamo.core.values.context import seal
+from dynamo.core.values.newest import shown as last_write
+
+
+class Visibility:
+    """Hides tombstones, expired values and superseded writes, and seals contexts."""
+
+    __slots__ = ("_cluster", "_replica", "_turn", "secret")
+
+    def __init__(self, secret: bytes, cluster: ClusterState, replica: Replica) -> None:
+        self.secret = secret
+        self._cluster = cluster
+        self._replica = replica
+        self._turn = replica.turn
+
+    def keeps_newest(self, key: bytes) -> bool:
+        """Whether the last write holds in the bucket of this full key."""
+        held = self._cluster.properties
+        return bool(held) and properties_of(held, key).conflicts == NEWEST
+
+    def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
+        """What a reader may see of a clock, here and now."""
+        return dvv.live(clock, self._turn.wall_ms, self._replica.dead)
+
+    def told(self, clock: dvv.Clock, newest: bool) -> list[dvv.Value]:
+        """`shown`, or the one that holds in a bucket where that is the last write."""
+        if newest:
+            return last_write(clock, self._turn.wall_ms, self._replica.dead)
+        return self.shown(clock)
+
+    def sealed(self, key: bytes, clock: dvv.Clock) -> bytes:
+        """The context that goes with everything in `clock`."""
+        return seal(self.secret, key, clock)
