@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import Self
 
 from dynamo.client.errors import DynamoError, NotConverged
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.demo import scene as sc
 from dynamo.demo.records import LICENCE
@@ -320,7 +321,7 @@ class Director:
 
 def _arc(key: str) -> int:
     full = full_key(b"default", key.encode())
-    return int.from_bytes(storage_key(full, LOCAL["partitions"])[:2], "big")
+    return skey_arc(storage_key(full, LOCAL["partitions"]))
 
 
 def _first_line(error: Exception) -> str:

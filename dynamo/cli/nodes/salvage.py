@@ -29,6 +29,7 @@ from dynamo.cli.common.shared import Shell, command
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base import spaces
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.storage_keys import skey_key
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.items import KINDS, NEWEST, Properties
 from dynamo.core.cluster.ring import split_key
@@ -187,10 +188,10 @@ def lines_of(
         clock: dvv.Clock = []
         for _, known in found:
             clock = dvv.merge(clock, known)
-        values = _shown(remains, origin, skey[4:], clock)
+        values = _shown(remains, origin, skey_key(skey), clock)
         if values:
-            context = seal(origin.secret, skey[4:], clock) if origin.secret else b""
-            line = line_of(skey[4:], [x[4] for x in values], context, [x[3] for x in values])
+            context = seal(origin.secret, skey_key(skey), clock) if origin.secret else b""
+            line = line_of(skey_key(skey), [x[4] for x in values], context, [x[3] for x in values])
             counts.keys += 1
             counts.siblings += len(values)
             counts.bytes += len(line)
@@ -219,7 +220,7 @@ def _rows(store: Remains, space: int, counts: Counts, aside: bool, told: Any) ->
             continue
         body = record[CHECK_BYTES:] if intact(skey, record) else _corrected(skey, record)
         if body is None:
-            counts.rotten.append(skey[4:])
+            counts.rotten.append(skey_key(skey))
             continue
         clock = _clock(body)
         if clock is not None:
@@ -403,7 +404,7 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
 def _key_json(skey: bytes | None) -> Any:
     if skey is None:
         return None
-    bucket, key = split_key(skey[4:])
+    bucket, key = split_key(skey_key(skey))
     return {"bucket": show.key_json(bucket), "key": show.key_json(key)}
 
 
@@ -411,5 +412,5 @@ def _key_text(skey: bytes | None) -> str:
     """A storage key for people, with its bucket where that is not the usual one."""
     if skey is None:
         return "the end"
-    bucket, key = split_key(skey[4:])
+    bucket, key = split_key(skey_key(skey))
     return show.key_text(key) if bucket == b"default" else show.key_text(bucket + b"/" + key)

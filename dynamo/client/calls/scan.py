@@ -60,6 +60,7 @@ from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.storage_keys import skey_arc, skey_key, skey_leaf
 from dynamo.core.cluster import ring as rings
 
 PAGE_ROWS = 256  # asked for at a time: a node's share of one step
@@ -152,7 +153,7 @@ class Walk:
             return None
         found = self._ready.popleft()
         skey = rings.storage_key(found.full, self.partitions)
-        self._taken = (skey[0] << 8 | skey[1], skey)
+        self._taken = (skey_arc(skey), skey)
         return found
 
     @property
@@ -182,7 +183,7 @@ class Walk:
     def share(self) -> float:
         """How much of the ring lies behind, 0 to 1."""
         arc, skey = self.position
-        leaf = (skey[2] << 8 | skey[3]) / rings.LEAVES if skey else 0.0
+        leaf = skey_leaf(skey) / rings.LEAVES if skey else 0.0
         return (arc + leaf) / self._partitions if self._partitions else 0.0
 
     def fetch(self) -> Fetch:
@@ -346,7 +347,7 @@ class Walk:
         found = []
         for key in keys:
             skey = rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
-            if not skey or skey[0] << 8 | skey[1] != arc or not key.startswith(self.match):
+            if not skey or skey_arc(skey) != arc or not key.startswith(self.match):
                 raise Malformed(f"an owner of arc {arc} names a key that is not of it")
             found.append(skey)
         return found
@@ -442,15 +443,15 @@ class Walk:
                     raise self._unreadable(skey, error)
                 return
             self._keys.popleft()
-            self._read_upto = (skey[0] << 8 | skey[1], skey)
-            found = Found(skey[4:], results.found[skey], began)
+            self._read_upto = (skey_arc(skey), skey)
+            found = Found(skey_key(skey), results.found[skey], began)
             if found.answer.values:
                 self._ready.append(found)
                 size += sum(len(value[1]) for value in found.answer.values)
         self._value_bytes = max(size // count, 1)
 
     def _get_one(self, skey: bytes) -> Flow[Op]:
-        op = self._get(skey[4:], self._count(skey[0] << 8 | skey[1]))
+        op = self._get(skey_key(skey), self._count(skey_arc(skey)))
         yield op
         if op.error is not None:
             raise op.error
@@ -468,13 +469,13 @@ class Walk:
         """What the end of a read means for the scan: it may go on from here later."""
         if not isinstance(error, OperationError | ConnectionFailed):
             return error
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         stopped = ScanUnavailable(
             f"the scan stopped at arc {arc} of {self._partitions}: {error}",
             arc=arc,
             cursor=self.cursor,
             op="scan",
-            key=shown_key(skey[4:]),
+            key=shown_key(skey_key(skey)),
             required=getattr(error, "required", 0),
             received=getattr(error, "received", 0),
         )

@@ -37,6 +37,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
@@ -316,7 +317,7 @@ class Inspection:
     def key(self, full: bytes) -> dict[str, Any]:
         """Where a key lies, and what this node holds of it, as owner and as stand-in."""
         skey = ring.storage_key(full, self._config.partitions)
-        arc = int.from_bytes(skey[:2], "big")
+        arc = skey_arc(skey)
         register = self._table.registers[arc]
         record: bytes = self._store.get(OBJECTS, skey) or b""
         # Looked at and left alone: setting a corrupt record aside is for those who serve it.
@@ -348,7 +349,7 @@ class Inspection:
         return {"homes": homes, "since_wall_ms": since_wall_ms, "obj": shown}
 
     def _object(self, skey: bytes, obj: bytes) -> dict[str, Any]:
-        arc = int.from_bytes(skey[:2], "big")
+        arc = skey_arc(skey)
         return {
             "digest": seal_record(skey, obj)[:CHECK_BYTES].hex(),
             "entries": [

@@ -20,6 +20,7 @@ from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.cluster.ring import Table
 from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.rows.replica import Replica
@@ -68,9 +69,9 @@ class Repair:
         """Full keys, in hex, that were set aside here, and of which nobody had a good copy."""
         registers, me = self._table.registers, self._me
         open_ = self._exchange.sync_status.open  # may yet be healed
-        missing = [(skey, skey[0] << 8 | skey[1]) for skey in self._replica.missing]
+        missing = [(skey, skey_arc(skey)) for skey in self._replica.missing]
         lost = [
-            skey[4:].hex()
+            skey_key(skey).hex()
             for skey, arc in missing
             if me in registers[arc].readers and arc not in open_
         ]

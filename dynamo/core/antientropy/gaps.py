@@ -45,6 +45,7 @@ from dynamo.core.base.spaces import (
     QUARANTINE,
     TREES,
 )
+from dynamo.core.base.storage_keys import arcs_between
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
@@ -127,22 +128,13 @@ class Gaps:
         if space in (OBJECTS, HINTS, IDS):
             replica.ids.miss_ids()
         if space == OBJECTS or (self._starting and space in (QUARANTINE, TREES)):
-            for arc in self._arcs(start, end):
+            for arc in arcs_between(start, end, self._partitions):
                 if space == OBJECTS and (replica.trees.loaded or not self._starting):
                     replica.trees.forget(arc)
                 elif space != QUARANTINE:
                     replica.trees.begin(arc)
                 if space != TREES and not self._is_alone(arc):
                     replica.identity.doubt(arc)
-
-    def _arcs(self, start: bytes, end: bytes | None) -> range:
-        """The arcs in which a range of storage keys lies."""
-        first = int.from_bytes(start[:2].ljust(2, b"\0"), "big")
-        last = self._partitions - 1
-        if end is not None:
-            whole = end[2:].strip(b"\0") == b""  # it ends where its last arc begins
-            last = min(last, int.from_bytes(end[:2].ljust(2, b"\0"), "big") - whole)
-        return range(first, last + 1)
 
     def _is_alone(self, arc: int) -> bool:
         """Whether nobody else could have a row of this arc."""
@@ -169,11 +161,15 @@ class Gaps:
             if space in settled:
                 settled[space](start, end)
             replica.stats["ranges_lost"] += 1
-            arcs = self._arcs(start, end) if space not in (IDS, ERASED) else range(0)
+            arcs = (
+                arcs_between(start, end, self._partitions)
+                if space not in (IDS, ERASED)
+                else range(0)
+            )
             replica.events.append(("rows lost", NAMES[space] + _listed(arcs, " in")))
 
     def _lose_rows(self, start: bytes, end: bytes | None) -> None:
-        replica, arcs = self._replica, self._arcs(start, end)
+        replica, arcs = self._replica, arcs_between(start, end, self._partitions)
         for arc in arcs:
             if not self._is_alone(arc):
                 replica.identity.set_synced(arc, False)
@@ -200,7 +196,7 @@ class Gaps:
 
     def _lose_lines(self, start: bytes, end: bytes | None) -> None:
         fading, trees = self._replica.expiry_index, self._replica.trees
-        arcs = self._arcs(start, end)
+        arcs = arcs_between(start, end, self._partitions)
         fading.lose(arcs)
         for arc in arcs:
             trees.recount(arc)
@@ -211,7 +207,7 @@ class Gaps:
             if inside and self._store.get(QUARANTINE, skey) is None:
                 self._store.put(QUARANTINE, skey, b"")
         if self._starting:
-            for arc in self._arcs(start, end):
+            for arc in arcs_between(start, end, self._partitions):
                 if not self._is_alone(arc):
                     self._replica.identity.set_synced(arc, False)
 

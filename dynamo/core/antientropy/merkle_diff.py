@@ -32,6 +32,7 @@ from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
@@ -234,9 +235,9 @@ class MerkleDiff:
         self.stats["compare_bytes"] += sum(map(len, want))
 
     def _take(self, walk: Walk, skey: bytes, obj: bytes) -> None:
-        if skey != ring.storage_key(skey[4:], self._config.partitions) or not obj:
+        if skey != ring.storage_key(skey_key(skey), self._config.partitions) or not obj:
             raise Malformed("KEYS_ARE with a misplaced key")
-        if int.from_bytes(skey[:2], "big") != walk.arc:
+        if skey_arc(skey) != walk.arc:
             raise Malformed("KEYS_ARE with a key of another arc")
         if not self._replica.has_room(obj):
             walk.moved = True  # looked at again, until there is room
@@ -250,7 +251,7 @@ class MerkleDiff:
 
     def _push(self, walk: Walk, skey: bytes, theirs: bytes) -> None:
         """Send a row that the peer lacks, or has in another form, unless its own form holds all."""
-        if int.from_bytes(skey[:2], "big") != walk.arc:
+        if skey_arc(skey) != walk.arc:
             raise Malformed("KEYS_ARE wants a key of another arc")
         obj = self._replica.obj(skey)
         if obj and obj != theirs:
@@ -262,7 +263,7 @@ class MerkleDiff:
             register = self._table.registers[walk.arc]
             wait_ms = self._config.background_timeout_ms
             message: Message = m.Replicate(
-                0, wait_ms, skey[4:], register.ver, register.phase, "", 0, 0, b"", dead, obj,
+                0, wait_ms, skey_key(skey), register.ver, register.phase, "", 0, 0, b"", dead, obj,
             )  # fmt: skip
             self._outbox.append((walk.peer, message))
             walk.bytes += len(skey) + len(obj)

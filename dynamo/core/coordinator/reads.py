@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import BRIEF, DIRECT, EXPLAIN, REPAIR_FIRST, SAME, SLOPPY, TIMED_OUT
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -191,7 +192,7 @@ class Reads:
         """Take up a GET: hand it to an owner, or coordinate it here."""
         key, r, pr, flags = asked.key, asked.r, asked.pr, asked.flags
         skey = ring.storage_key(key, self._table.partitions)
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         register = self._table.registers[arc]
         if not register.ver:
             raise self._routing.unheard()

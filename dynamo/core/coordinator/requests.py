@@ -30,6 +30,7 @@ from dynamo.core.base.messages import (
     INVALID,
     UNAVAILABLE,
 )
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.ring import Register
 from dynamo.core.values import dvv
@@ -91,7 +92,7 @@ class Operation:
         self.creq = creq
         self.key = key
         self.skey = skey
-        self.arc = skey[0] << 8 | skey[1]
+        self.arc = skey_arc(skey)
         self.register = register  # under which everybody is asked (F1)
         self.owners = owners
         self.refusals = 0

@@ -33,6 +33,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.base.storage_keys import skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -154,7 +155,7 @@ class Scanning:
         # By key, so that a page never ends between the two rows of one: the second would be lost.
         rows = self._rows(start + b"\0" if start else low, high, limit)
         for skey, group in groupby(rows, key=_storage_key):
-            key = skey[4:]
+            key = skey_key(skey)
             for _, space, record in group:
                 examined += 1
                 size += len(record)

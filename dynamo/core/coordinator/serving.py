@@ -30,6 +30,7 @@ from dynamo.core.base.messages import (
     SYNCED_IF_KEPT,
     Malformed,
 )
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -90,7 +91,7 @@ class Serving:
         """Store an object that somebody else minted: as an owner, or as a stand-in for `home`."""
         req, home, dead, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         # F1. A hint for an owner, brought home, and what an exchange pushes (no number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or home)
         if counts and self._routing.stale(sender, req, arc, message.ver, message.phase):
@@ -132,7 +133,7 @@ class Serving:
     def on_fetch(self, sender: str, message: m.Fetch, born_ms: int) -> None:
         """Say what is held here, and whether it counts toward R."""
         skey = ring.storage_key(message.key, self._table.partitions)
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
             return
         record, counts = self.copy.for_reader(arc, skey)
@@ -145,7 +146,7 @@ class Serving:
     def on_ask_id(self, sender: str, message: m.AskId, born_ms: int) -> None:
         """Say whether a put id was applied here, and hand over the row."""
         skey = ring.storage_key(message.key, self._table.partitions)
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
             return
         obj = self.copy.obj(skey, self._me in self._table.writers(arc))
@@ -159,7 +160,7 @@ class Serving:
 
         They agree if all hold the same under the same register: then nothing was to be merged.
         """
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         register, replica = self._table.registers[arc], self._replica
         readers = register.readers
         if self._me not in readers or asked.pr:

@@ -53,6 +53,7 @@ from dynamo.core.base.messages import (
     UPDATE,
     Malformed,
 )
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
@@ -149,7 +150,7 @@ class Writes:
         """Take up a PUT: refuse it, hand it to an owner, or coordinate it here."""
         key = asked.key
         skey = ring.storage_key(key, self._table.partitions)
-        register = self._table.registers[skey[0] << 8 | skey[1]]
+        register = self._table.registers[skey_arc(skey)]
         if not register.ver:
             raise self._routing.unheard()
         # No try of a put that can have been applied is older than this one, if it is the first.

@@ -39,6 +39,7 @@ from typing import Any, NamedTuple
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT, Message
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -167,7 +168,7 @@ class HintDelivery:
             if row is None:
                 continue
             if row.obj:
-                self._replica.merge(skey[0] << 8 | skey[1], skey, row.obj, row.gone)
+                self._replica.merge(skey_arc(skey), skey, row.obj, row.gone)
             hints.owe(skey, row, [])
             self.stats["hints_rerouted"] += len(row.homes)
 
@@ -200,7 +201,7 @@ class HintDelivery:
         if size >= self._config.hint_batch_bytes:
             return  # an answer, or none, lets it go on
         for skey in list(islice(owed, self._config.hint_batch * 2)) if room > 0 else ():
-            if skey in flying or self._hints.is_wrong(home, skey[0] << 8 | skey[1]):
+            if skey in flying or self._hints.is_wrong(home, skey_arc(skey)):
                 continue
             sent = self._deliver(home, skey, now_ms)
             if not sent:
@@ -230,12 +231,12 @@ class HintDelivery:
         req = self._seq
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` rests on that
-        register = self._table.registers[int.from_bytes(skey[:2], "big")]
+        register = self._table.registers[skey_arc(skey)]
         self._sent[req] = Sent(home, skey, obj, now_ms + wait_ms)
         self._outbox.append(
             (
                 home,
-                m.Replicate(req, wait_ms, skey[4:], register.ver, register.phase, "", 0,
+                m.Replicate(req, wait_ms, skey_key(skey), register.ver, register.phase, "", 0,
                  SYNCED_IF_KEPT, b"", list(gone), obj),
             )
         )  # fmt: skip

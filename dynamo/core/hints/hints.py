@@ -28,6 +28,7 @@ import msgspec
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, QUARANTINE
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
@@ -218,7 +219,7 @@ class Hints:
         size = len(row.obj) + ROW_OVERHEAD_BYTES
         if skey not in owed:
             self.stats["hints_created"] += 1
-            arc = skey[0] << 8 | skey[1]
+            arc = skey_arc(skey)
             arcs = self.arcs.setdefault(home, {})
             arcs[arc] = arcs.get(arc, 0) + 1
             if self.is_wrong(home, arc):
@@ -240,7 +241,7 @@ class Hints:
 
     def drop(self, home: str, skey: bytes) -> None:
         self._bytes[home] -= self.owed[home].pop(skey)
-        arcs, arc = self.arcs[home], skey[0] << 8 | skey[1]
+        arcs, arc = self.arcs[home], skey_arc(skey)
         arcs[arc] -= 1
         if not arcs[arc]:
             del arcs[arc]
@@ -323,7 +324,7 @@ class Hints:
         indexed = {home: sorted(owed) for home, owed in self.owed.items() if owed}
         assert indexed == {home: sorted(keys) for home, keys in stored.items()}, "H4"
         for home, owed in self.owed.items():
-            arcs = Counter(skey[0] << 8 | skey[1] for skey in owed)
+            arcs = Counter(skey_arc(skey) for skey in owed)
             assert arcs == self.arcs[home], "H5: arcs in which something is owed"
 
 

@@ -44,6 +44,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -453,8 +454,8 @@ class RowHandover:
             skey = pair[0]
             if (
                 len(skey) < 5
-                or skey[0] << 8 | skey[1] != arc
-                or skey != ring.storage_key(skey[4:], self._config.partitions)
+                or skey_arc(skey) != arc
+                or skey != ring.storage_key(skey_key(skey), self._config.partitions)
             ):
                 raise Malformed("OFFER with a misplaced key")
 

@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from dynamo.core.base.spaces import FADING, META
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
@@ -90,7 +91,7 @@ class ExpiryIndex:
         return Line(*rest) if boot == self._boot else Line(self._began_ms, *rest[1:])
 
     def _count(self, skey: bytes, line: Line) -> None:
-        arc = self.arcs.setdefault(skey[0] << 8 | skey[1], Arc())
+        arc = self.arcs.setdefault(skey_arc(skey), Arc())
         arc.rows += 1
         arc.see(line)
 
@@ -108,13 +109,13 @@ class ExpiryIndex:
         line = Line(now_ms, *[min(at_ms, NEVER_MS) for at_ms in found])
         self._store.put(FADING, skey, _LINE.pack(self._boot, *line))
         if known:
-            self.arcs[skey[0] << 8 | skey[1]].see(line)
+            self.arcs[skey_arc(skey)].see(line)
         else:
             self._count(skey, line)
 
     def drop(self, skey: bytes) -> None:
         """A row is gone, or has something again that stays."""
-        number = skey[0] << 8 | skey[1]
+        number = skey_arc(skey)
         arc = self.arcs.get(number)
         if arc is None or self._store.get(FADING, skey) is None:
             return
@@ -180,6 +181,6 @@ class ExpiryIndex:
         """Assert that lines are counted. Reads every line."""
         rows: dict[int, int] = {}
         for skey, _ in self._store.scan(FADING):
-            number = skey[0] << 8 | skey[1]
+            number = skey_arc(skey)
             rows[number] = rows.get(number, 0) + 1
         assert rows == {number: arc.rows for number, arc in self.arcs.items()}, "M2: lines"

@@ -13,6 +13,7 @@ from itertools import islice
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
+from dynamo.core.base.storage_keys import skey_arc, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 
@@ -179,7 +180,7 @@ class PutIds:
         """A row is lost: believe no more what it had superseded."""
         for put_id in [put_id for put_id, value in self._store.scan(IDS) if value[2:] == skey]:
             self.revive(put_id)
-        self._doubt_loose([skey[0] << 8 | skey[1]])
+        self._doubt_loose([skey_arc(skey)])
 
     def doubt_ids_between(self, start: bytes, end: bytes | None, arcs: Collection[int]) -> None:
         """The same for rows of a range, which lies in these arcs, as far as they are lost."""
@@ -211,8 +212,8 @@ class PutIds:
             if is_lost(put_id) and self._has_row(skey):
                 self._loose.pop(put_id, None)
                 if put_id not in self.dead:
-                    self._note(put_id, skey[0] << 8 | skey[1], self._now + self._memory_ms)
-                self._store.put(IDS, put_id, skey[:2] + skey)
+                    self._note(put_id, skey_arc(skey), self._now + self._memory_ms)
+                self._store.put(IDS, put_id, skey_prefix(skey) + skey)
 
     def hold_ids(self) -> None:
         """Forget no id for its age for another full term: a node is away.

@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from dynamo.core.base.pace import NEVER_MS, USUAL_BYTES_PER_S, Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
@@ -92,7 +93,7 @@ class Recount:
         found: list[int] = []
         start = b""
         while row := next(iter(self._store.scan(OBJECTS, start, None, 1)), None):
-            found.append(row[0][0] << 8 | row[0][1])
+            found.append(skey_arc(row[0]))
             start = ring.arc_range(found[-1])[1]
         return found
 

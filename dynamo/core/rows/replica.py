@@ -20,6 +20,7 @@ from typing import Any
 from dynamo.core.base.compat import delegate
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import ring
@@ -147,7 +148,7 @@ class Replica:
     def _quarantine(self, skey: bytes, record: bytes) -> None:
         # Corrupt is not absent: treating it as empty would start a new history below what the
         # peers know (riak_kv#679). The arc stops counting toward R until it has synced again.
-        arc = int.from_bytes(skey[:2], "big")
+        arc = skey_arc(skey)
         self._store.put(QUARANTINE, skey, record)
         self._store.delete(OBJECTS, skey)
         self.expiry_index.drop(skey)
@@ -180,7 +181,7 @@ class Replica:
 
     def erase(self, skey: bytes, record: bytes) -> None:
         """Forget a key altogether, `record` is its row: nobody has anything that it superseded."""
-        prefix = self.identity.prefix(skey[0] << 8 | skey[1])
+        prefix = self.identity.prefix(skey_arc(skey))
         clock = dvv.decode(record[CHECK_BYTES:])
         self.identity.retired_actors.add(
             [actor for actor, _, _ in clock if actor.startswith(prefix)]
@@ -426,7 +427,7 @@ class Replica:
         older row, and told a sender that has not seen the successor, reads would show neither.
         """
         gone = dvv.lost_ids(mine, merged) if mine else []
-        self.ids.remember_all(gone, skey[0] << 8 | skey[1], skey)
+        self.ids.remember_all(gone, skey_arc(skey), skey)
         return gone
 
     def _shed(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
@@ -466,7 +467,9 @@ class Replica:
         """Assert that rows lie where they belong, and trees are their sums. Reads every row."""
         trees = Trees()
         for skey, record in self._store.scan(OBJECTS):
-            assert skey == ring.storage_key(skey[4:], self._config.partitions), "misplaced row"
+            assert skey == ring.storage_key(skey_key(skey), self._config.partitions), (
+                "misplaced row"
+            )
             trees.change(skey, counted(record), 1)
         held = self.trees.pack()
         summed = {arc: tree for arc, tree in trees.pack().items() if self.trees.known(arc)}

@@ -39,6 +39,8 @@ import sys
 from array import array
 from collections.abc import Iterable
 
+from dynamo.core.base.storage_keys import skey_arc, skey_leaf
+
 FAN = 64  # parents of a root, and leaves of a parent
 GROUP_BYTES = 8 * FAN
 
@@ -80,11 +82,12 @@ class Tree:
         self._parents: array[int] | None = None
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
-        number = skey[2] << 2 | skey[3] >> 6
+        leaf = skey_leaf(skey)
+        number = leaf >> 6
         group = self.groups[number]
         if group is None:
             group = self.groups[number] = _ZEROS[:]
-        group[skey[3] & 63] ^= delta
+        group[leaf & 63] ^= delta
         if self._parents is not None:
             self._parents[number] ^= delta
         self.root ^= delta
@@ -180,7 +183,7 @@ class Trees:
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
         """A row came, went or changed; see above."""
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         if arc not in self.unknown:
             tree = self._trees.get(arc)
             if tree is None:

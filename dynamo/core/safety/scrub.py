@@ -24,6 +24,7 @@ from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
+from dynamo.core.base.storage_keys import skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -98,11 +99,11 @@ class Scrub:
         """Read so many rows of one space, and set aside what has rotted; how many there were."""
         rows = size = 0
         rotten: list[bytes] = []
-        arc = self._at[:2]
+        arc = skey_prefix(self._at)
         for skey, record in self._store.scan(_SPACES[self._space], self._at, None, rows_max):
-            if skey[:2] != arc:
+            if skey_prefix(skey) != arc:
                 self._end_arc(arc)
-                arc = skey[:2]
+                arc = skey_prefix(skey)
             rows += 1
             size += len(record)
             if not intact(skey, record):

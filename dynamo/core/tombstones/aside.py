@@ -22,6 +22,7 @@ from base64 import b64encode
 from typing import Any
 
 from dynamo.core.base.spaces import ASIDE, HINTS
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.verbs import Refusal
@@ -110,7 +111,7 @@ class Aside:
 
     def _is_needed(self, skey: bytes, record: bytes) -> bool:
         """Whether it has a value that this owner, who has compared its arc, knows nothing of."""
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         owner = self._cluster.name in self._cluster.table.registers[arc].cur
         if owner and not self._replica.identity.counts(arc):
             self._waits = True
@@ -157,7 +158,7 @@ class Aside:
 
     def _alone(self, skey: bytes) -> list[dvv.Value]:
         """The values that were written through this process, if no other owner has them."""
-        row, arc, replica = self._hints.row(skey), int.from_bytes(skey[:2], "big"), self._replica
+        row, arc, replica = self._hints.row(skey), skey_arc(skey), self._replica
         writers = self._cluster.table.writers(arc)
         others = [name for name in writers if name != self._duplicates.name]
         if row is None or any(name not in row.homes for name in others):
@@ -196,7 +197,7 @@ class Aside:
         for skey, record in list(self._store.scan(ASIDE, limit=LET_GO)):
             clock = clock_of(skey, record) if offer else []
             if clock:
-                self._replica.merge(skey[0] << 8 | skey[1], skey, dvv.encode(clock))
+                self._replica.merge(skey_arc(skey), skey, dvv.encode(clock))
             self._store.delete(ASIDE, skey)
             done, size = done + 1, size + len(record)
             if size >= PAGE_BYTES:
@@ -207,7 +208,7 @@ class Aside:
 def _told(skey: bytes, values: list[dvv.Value]) -> dict[str, Any]:
     alive = [value for value in values if not value[1] & dvv.TOMBSTONE]
     return {
-        "key": skey[4:].hex(),
+        "key": skey_key(skey).hex(),
         "deleted": len(alive) < len(values),
         "values": [[b64encode(value[4]).decode("ascii"), value[3]] for value in alive],
     }

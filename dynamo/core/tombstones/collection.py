@@ -62,6 +62,7 @@ import mmh3
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -457,7 +458,7 @@ class TombstoneGC:
         for row in message.rows:
             if type(row) is not list or list(map(type, row)) != [bytes, bytes]:
                 raise Malformed("BURY names rows as [storage key, check]")
-            if int.from_bytes(row[0][:2], "big") != arc:
+            if skey_arc(row[0]) != arc:
                 raise Malformed("BURY with a key of another arc")
         gone: dict[bytes, bytes] = {}
         if 0 <= arc < self._config.partitions and self._stands(arc, message.ver, message.phase):
@@ -521,7 +522,7 @@ class TombstoneGC:
         line = self._expiry_index.line(skey)
         if line is None or line.ends_wall_ms > self._turn.wall_ms:
             return None
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         kept = self.kept.get(arc)
         silent = [why for why in self._kept_by().values() if why.endswith(SILENT)]
         why = WHY[kept[1]].format(kept[0]) if kept else next(iter(silent), "")

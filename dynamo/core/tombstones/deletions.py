@@ -25,6 +25,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import ERASED
+from dynamo.core.base.storage_keys import skey_arc, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
@@ -192,10 +193,10 @@ class Deletions:
 
     def note(self, skey: bytes, obj: bytes) -> None:
         """A row that is over is being erased."""
-        arc = skey[0] << 8 | skey[1]
+        arc = skey_arc(skey)
         if not self._arcs >> arc & 1:
             return
-        count_key, key = KEYS + skey[:2], _key(skey)
+        count_key, key = KEYS + skey_prefix(skey), _key(skey)
         count = int.from_bytes(self._store.get(ERASED, count_key) or b"", "big") + 1
         if count > max(ARC_KEYS_MIN, KEYS_MAX // self._cluster.table.partitions):
             self.forget(arc)
@@ -215,7 +216,8 @@ class Deletions:
         if not 0 <= arc < table.partitions:
             raise Malformed("ASK_DELETED of an arc that this ring has not")
         if not all(
-            type(skey) is bytes and skey[:2] == arc.to_bytes(2, "big") for skey in message.keys
+            type(skey) is bytes and skey_prefix(skey) == arc.to_bytes(2, "big")
+            for skey in message.keys
         ):
             raise Malformed("ASK_DELETED is about storage keys of one arc")
         if not cluster.gone(sender) or not cluster.confirmed or cluster.gone(cluster.name):
@@ -283,4 +285,4 @@ def _bare(clock: dvv.Clock) -> dvv.Clock:
 
 
 def _key(skey: bytes) -> bytes:
-    return KEYS + skey[:2] + digest(skey)[:8]
+    return KEYS + skey_prefix(skey) + digest(skey)[:8]

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -280,7 +281,7 @@ class Returning:
         """What was deleted here is to be deleted everywhere, whatever was written beside it."""
         rest = beneath(clock)
         if dvv.values_of(rest) and not lives(rest):
-            self._replica.merge(skey[0] << 8 | skey[1], skey, dvv.encode(rest))
+            self._replica.merge(skey_arc(skey), skey, dvv.encode(rest))
 
 
 def _has(mine: dvv.Clock, known: dvv.Clock) -> bool:

@@ -20,6 +20,7 @@ it may lose whatever a disk may lose.
 from __future__ import annotations
 
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster.items import Life
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
@@ -153,7 +154,7 @@ class Limits:
         held = disk.get(space, skey) or b""
         if not intact(skey, then) or (held and not intact(skey, held)):
             return True  # rot: nobody can tell, either
-        prefix = node.replica.identity.prefix(int.from_bytes(skey[:2], "big"))
+        prefix = node.replica.identity.prefix(skey_arc(skey))
         now = dvv.decode(held[CHECK_BYTES:])
         return any(
             actor.startswith(prefix) and n < dvv.counter(now, actor)
@@ -168,7 +169,7 @@ class Limits:
 
     def _all_others_hold(self, name: str, skey: bytes, clock: dvv.Clock) -> bool:
         world = self._world
-        others = [x for x in world.table.owners(int.from_bytes(skey[:2], "big")) if x != name]
+        others = [x for x in world.table.owners(skey_arc(skey)) if x != name]
         for other in others:
             record = world.hosts[other].disk.get(OBJECTS, skey)
             if record is None or not intact(skey, record):

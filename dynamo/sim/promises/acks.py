@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.base.spaces import IDS
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
@@ -56,7 +57,7 @@ class Acks:
         w = min(w, self._needed(key, put.w))  # "all" are fewer where one has left meanwhile
         durable = bool(flags & m.DURABLE)
         skey = ring.storage_key(key, world.config.partitions)
-        register = world.table.registers[skey[0] << 8 | skey[1]]
+        register = world.table.registers[skey_arc(skey)]
         owners = register.readers
         names = list(owners)
         # Stand-ins count where the put is sloppy (C3). And where the arc has moved, an owner of one

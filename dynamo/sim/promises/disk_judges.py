@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
 from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, QUARANTINE
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
@@ -70,7 +71,7 @@ def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
 
 def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
     """What each owner's disk holds of a key, b"" for nothing."""
-    owners = world.table.writers(int.from_bytes(skey[:2], "big"))
+    owners = world.table.writers(skey_arc(skey))
     records = {name: world.hosts[name].disk.peek(OBJECTS, skey) for name in owners}
     return {name: record[CHECK_BYTES:] if record else b"" for name, record in records.items()}
 
@@ -132,7 +133,7 @@ class Dots(Judge):
             if record is None or record in self._records:
                 continue  # the same as on another disk
             if not intact(skey, record):
-                self.oracle.accuse("I14", skey[4:], f"{host.name} commits a damaged record")
+                self.oracle.accuse("I14", skey_key(skey), f"{host.name} commits a damaged record")
                 continue
             if len(self._records) >= CLOCKS_MAX:
                 self._records.clear()
@@ -171,7 +172,7 @@ class Dots(Judge):
                 self._note(value[0], actor, n - i)
                 if first != value[0]:
                     self.oracle.accuse(
-                        "D1", skey[4:],
+                        "D1", skey_key(skey),
                         f"({actor.hex()}, {n - i}) is {self._named(value[0])} on {host.name}, and "
                         f"was {self._named(first)} before: one dot, two writes",
                     )  # fmt: skip
@@ -197,7 +198,7 @@ class Dots(Judge):
         return self.world.uids.get(put_id, put_id.hex())
 
     def _judge_value(self, host: Host, skey: bytes, value: dvv.Value) -> None:
-        oracle, key = self.oracle, skey[4:]
+        oracle, key = self.oracle, skey_key(skey)
         uid = self._named(value[0])
         write = oracle.writes.get(uid)
         if write is None or write.key != key:
@@ -236,7 +237,9 @@ class Rows(Judge):
                     self._handed_over(host, skey, mine) or self._collected(host, skey, mine)
                 ):
                     number = "I1" if any(not v[1] for v in dvv.values_of(mine)) else "I3"
-                    self.oracle.accuse(number, skey[4:], f"{host.name} drops its row of the key")
+                    self.oracle.accuse(
+                        number, skey_key(skey), f"{host.name} drops its row of the key"
+                    )
                 continue
             now = clock_of(after[CHECK_BYTES:])
             why = fallen(mine, now)
@@ -246,7 +249,7 @@ class Rows(Judge):
                 or (not dvv.lost_ids(now, mine) and self._collected(host, skey, mine))
             ):
                 number = "I3" if "let go" in why else "I1"
-                self.oracle.accuse(number, skey[4:], f"{host.name} {why}")
+                self.oracle.accuse(number, skey_key(skey), f"{host.name} {why}")
                 continue
             if len(self._grown) >= CLOCKS_MAX:
                 self._grown.clear()
@@ -267,14 +270,14 @@ class Rows(Judge):
                 if left:
                     ids = ", ".join(world.uids.get(put_id, put_id.hex()) for put_id in left)
                     self.oracle.accuse(
-                        "I3", skey[4:],
+                        "I3", skey_key(skey),
                         f"{host.name} forgets what superseded {ids}, which {name} still has",
                     )  # fmt: skip
         return True
 
     def _handed_over(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
         """Whether the row is not this node's to keep, and every owner holds what it says."""
-        world, arc = self.world, int.from_bytes(skey[:2], "big")
+        world, arc = self.world, skey_arc(skey)
         if world.census.discarded(host.name) or host.node is None:
             return True
         if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
@@ -352,7 +355,7 @@ class Hints(Judge):
                 why = fallen(clock_of(owed), clock_of(record[CHECK_BYTES:]))
             if why:
                 self.oracle.accuse(
-                    "I9", skey[4:], f"{host.name} erases its hint for {home}, which {why}"
+                    "I9", skey_key(skey), f"{host.name} erases its hint for {home}, which {why}"
                 )
 
     def _passed_on(self, skey: bytes, home: str, owed: bytes) -> bool:
@@ -361,7 +364,7 @@ class Hints(Judge):
         It may have stored the hint, handed the arc over and let the row go, while its
         acknowledgement is still under way.
         """
-        owners = self.world.table.writers(int.from_bytes(skey[:2], "big"))
+        owners = self.world.table.writers(skey_arc(skey))
         clock = clock_of(owed)
         return home not in owners and all(holds(self.world, name, skey, clock) for name in owners)
 
@@ -376,7 +379,7 @@ class Hints(Judge):
         cluster = host.node.cluster
         if not cluster.belongs(host.name) and holds(world, host.name, skey, clock_of(owed)):
             return True
-        writers = cluster.table.writers(int.from_bytes(skey[:2], "big"))
+        writers = cluster.table.writers(skey_arc(skey))
         owners = [name for name in writers if not cluster.gone(name)]
         if home in owners:
             return False

@@ -14,6 +14,7 @@ from functools import cache, partial
 
 from dynamo.core.antientropy.merkle_diff import LATE_MAX, WALK_TIMEOUT_MS
 from dynamo.core.base.spaces import ASIDE, OBJECTS
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
@@ -246,12 +247,12 @@ def _judge_rows(world: World, rows: Rows) -> None:
     }
     for name, found in rows.items():
         for skey, record in found.items():
-            key = skey[4:]
+            key = skey_key(skey)
             if key not in known:
                 oracle.accuse("I2", key, f"{name} holds a row of a key that nobody wrote to")
             if not intact(skey, record):
                 oracle.accuse("I14", key, f"the row on {name} is damaged, at rest and after a read")
-            owners = owned[str(int.from_bytes(skey[:2], "big"))]
+            owners = owned[str(skey_arc(skey))]
             if name in owners:
                 owners[name][key] = record
             else:

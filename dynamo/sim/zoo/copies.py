@@ -13,6 +13,7 @@ from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.requests import Operations
@@ -123,7 +124,7 @@ def hint_kept_as_an_own_row(plant: Plant) -> None:
     """A stand-in stores what it was given among its own rows, and owes and offers it to nobody."""
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
-        self._replica.merge(int.from_bytes(skey[:2], "big"), skey, obj)
+        self._replica.merge(skey_arc(skey), skey, obj)
         return True
 
     plant.set(RowHandover, "_look", lambda self, now_ms: None)  # which would find it there
@@ -226,7 +227,7 @@ def corrupt_taken_for_absent(plant: Plant) -> None:
 
     def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, skey)
-        self.trees.forget(int.from_bytes(skey[:2], "big"))
+        self.trees.forget(skey_arc(skey))
         self.stats["records_corrupt"] += 1
 
     plant.set(Replica, "_quarantine", quarantine)

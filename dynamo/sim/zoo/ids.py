@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.coordinator.forwarding import Forward
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PutIds
@@ -52,7 +53,7 @@ def ids_compared_and_not_dots(plant: Plant) -> None:
         kept = dvv.ids_of(merged)
         gone = [put_id for put_id in dvv.ids_of(mine) if put_id not in kept]
         for put_id in gone:
-            self.ids.remember(put_id, skey[0] << 8 | skey[1])
+            self.ids.remember(put_id, skey_arc(skey))
         if self.dead and len(kept) > 1:
             merged = self._shed(skey, merged, kept)
         return merged, gone

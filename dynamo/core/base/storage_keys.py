@@ -1,0 +1,37 @@
+"""Decodes the storage keys that `ring.storage_key` builds.
+
+    partition (arc), 2 bytes | Merkle leaf, 2 bytes | full key
+
+The numbers are big-endian, so each partition and each leaf is one contiguous range of the store.
+"""
+
+from __future__ import annotations
+
+
+def skey_arc(skey: bytes) -> int:
+    """Return the partition of a storage key. A truncated key from a peer does not raise."""
+    return skey[0] << 8 | skey[1] if len(skey) > 1 else int.from_bytes(skey, "big")
+
+
+def skey_leaf(skey: bytes) -> int:
+    """Return the Merkle leaf of a storage key, from 0 to 4095."""
+    return skey[2] << 8 | skey[3]
+
+
+def skey_key(skey: bytes) -> bytes:
+    """Return the full key (bucket and key) of a storage key."""
+    return skey[4:]
+
+
+def skey_prefix(skey: bytes) -> bytes:
+    """Return the leading bytes that all storage keys of this key's partition share."""
+    return skey[:2]
+
+
+def arcs_between(start: bytes, end: bytes | None, partitions: int) -> range:
+    """Return the partitions that overlap start <= key < end. The bounds may be partial keys."""
+    last = partitions - 1
+    if end is not None:
+        on_boundary = end[2:].strip(b"\0") == b""
+        last = min(last, skey_arc(end.ljust(2, b"\0")) - on_boundary)
+    return range(skey_arc(start.ljust(2, b"\0")), last + 1)
