@@ -144,7 +144,7 @@ class FakeStore:
                 as_values(self._live(key, clock, wall_ms)),
             )
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
-            value = (put_id, value[1] | dvv.UNREAD, *value[2:])
+            value = dvv.with_flags(value, dvv.UNREAD)
         clock = _put(clock, context, value)
         self._rows[key] = clock
         self._applied[put_id] = None
@@ -166,7 +166,7 @@ class FakeStore:
         self, key: bytes, clock: dvv.Clock, flags: int, ttl_ms: int, wall_ms: int
     ) -> int:  # fmt: skip
         """When a value ends: as what it replaces, or after its time to live; 0 for never."""
-        held = [value[3] for value in self._live(key, clock, wall_ms)]
+        held = [value[dvv.EXPIRES_MS] for value in self._live(key, clock, wall_ms)]
         keeps = flags & m.KEEP_TTL or (flags & m.UPDATE and not ttl_ms)
         if keeps and held and all(held):
             return max(held)

@@ -191,7 +191,12 @@ def lines_of(
         values = _shown(remains, origin, skey_key(skey), clock)
         if values:
             context = seal(origin.secret, skey_key(skey), clock) if origin.secret else b""
-            line = line_of(skey_key(skey), [x[4] for x in values], context, [x[3] for x in values])
+            line = line_of(
+                skey_key(skey),
+                [x[dvv.PAYLOAD] for x in values],
+                context,
+                [x[dvv.EXPIRES_MS] for x in values],
+            )
             counts.keys += 1
             counts.siblings += len(values)
             counts.bytes += len(line)

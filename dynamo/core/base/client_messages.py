@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -170,6 +170,12 @@ class Answer(Message):
     """What a client hears."""
 
     req: int
+
+
+# The fields of a value in a response. The last is present only if the value expires.
+VALUE_STAMP_MS: Final = 0
+VALUE_PAYLOAD: Final = 1
+VALUE_EXPIRES_MS: Final = 2
 
 
 class WithValues(Answer):

@@ -144,6 +144,20 @@ def only_claims(messages: list[Message]) -> bool:
     return bool(messages) and all(type(message) is Claim for message in messages)
 
 
+class _Offset:
+    """The clock offset of one sender, and the late frames since it was last confirmed."""
+
+    __slots__ = ("at_ms", "first_late_ms", "last_late_ms", "least", "least_late", "moments")
+
+    def __init__(self, least: int, at_ms: int) -> None:
+        self.least = least  # the smallest difference between arrival time and send time
+        self.at_ms = at_ms  # when that was measured
+        self.least_late = 0
+        self.first_late_ms = 0
+        self.last_late_ms = 0
+        self.moments = 0  # separate moments at which late frames arrived
+
+
 class Ages:
     """How old a frame is on arrival, from the two monotonic clocks and the fastest frame lately.
 
@@ -168,9 +182,7 @@ class Ages:
     __slots__ = ("_base", "_limit")
 
     def __init__(self, limit: int = 10_000) -> None:
-        # -> the least difference, and when it was seen. Of the late frames since: when the first
-        # came, the least difference, how many moments had one, and the last of them
-        self._base: OrderedDict[tuple[str, int], list[int]] = OrderedDict()
+        self._base: OrderedDict[tuple[str, int], _Offset] = OrderedDict()
         self._limit = limit
 
     def age_ms(self, sender: str, boot: int, sent_ms: int, now_ms: int) -> int:
@@ -179,21 +191,22 @@ class Ages:
         if seen is None:
             if len(self._base) >= self._limit:
                 self._base.popitem(last=False)
-            self._base[sender, boot] = [diff, now_ms, 0, 0, 0, 0]
+            self._base[sender, boot] = _Offset(diff, now_ms)
             return 0
-        base = seen[0] + (now_ms - seen[1]) // self.CREEP_MS
+        base = seen.least + (now_ms - seen.at_ms) // self.CREEP_MS
         if diff <= base:
-            seen[0], seen[1], seen[4] = diff, now_ms, 0
+            seen.least, seen.at_ms, seen.moments = diff, now_ms, 0
             return 0
-        if not seen[4]:
-            seen[2:] = [now_ms, diff, 1, now_ms]
+        if not seen.moments:
+            seen.first_late_ms = seen.last_late_ms = now_ms
+            seen.least_late, seen.moments = diff, 1
             return diff - base
-        if now_ms - seen[5] >= self.MOMENT_MS:
-            seen[4] += 1
-            seen[5] = now_ms
-        if diff < seen[3]:
-            seen[3] = diff
-        if seen[4] >= self.MOMENTS_MIN and now_ms - seen[2] >= self.WINDOW_MS:
-            base = seen[0] = seen[3]
-            seen[1], seen[4] = now_ms, 0
+        if now_ms - seen.last_late_ms >= self.MOMENT_MS:
+            seen.moments += 1
+            seen.last_late_ms = now_ms
+        if diff < seen.least_late:
+            seen.least_late = diff
+        if seen.moments >= self.MOMENTS_MIN and now_ms - seen.first_late_ms >= self.WINDOW_MS:
+            base = seen.least = seen.least_late
+            seen.at_ms, seen.moments = now_ms, 0
         return diff - base

@@ -213,7 +213,7 @@ class Fanout:
         op.aim(self._routing, self._config.w)
         owners = op.owners
         op.homes = {owner: node for owner, node in op.homes.items() if owner in owners}
-        op.stand_ins = [pair for pair in op.stand_ins if pair[1] in owners]
+        op.stand_ins = [[node, home] for node, home in op.stand_ins if home in owners]
         op.acked = list(dict.fromkeys(op.homes.values()))
         op.waiting.clear()
         op.uncovered.clear()
@@ -294,7 +294,7 @@ class Fanout:
             return False
         record = replica.record(op.skey)
         if op.actor.startswith(replica.identity.prefix(op.arc)):
-            if op.value[0] not in dvv.ids_of(dvv.decode(record[CHECK_BYTES:])):
+            if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECK_BYTES:])):
                 return False
             replica.identity.retire(op.arc, "a peer knows more of it")
             self._stats["amnesia"] += 1
@@ -306,7 +306,7 @@ class Fanout:
         # A new number: acknowledgements of the first object must not count for this one.
         self._operations.close(op)
         op.aim(self._routing, self._config.w)
-        replica.ids.revive(op.value[0])
+        replica.ids.revive(op.value[dvv.PUT_ID])
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECK_BYTES:]))
         try:
             op.clock, op.obj, op.actor, op.n, op.gone = replica.put(
@@ -361,9 +361,9 @@ class Fanout:
     def _answer(self, op: Put) -> None:
         op.done = True
         shown = self._visibility.shown(op.clock) if op.update is None else []
-        if shown and (len(shown) > 1 or shown[0][0] != op.value[0]):
+        if shown and (len(shown) > 1 or shown[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):
             values = as_values(shown)
-            covered = {**op.context, **dvv.dot_of(op.clock, op.value[0])}
+            covered = {**op.context, **dvv.dot_of(op.clock, op.value[dvv.PUT_ID])}
             own = seal_context(self._visibility.secret, op.key, covered)
         else:
             values, own = [], b""

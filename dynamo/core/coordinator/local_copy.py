@@ -50,7 +50,7 @@ class LocalCopy:
 
     def holds(self, op: Put) -> bool:
         """Whether the put is in there, and nothing has replaced it."""
-        return op.value[0] in dvv.ids_of(dvv.decode(self.obj(op.skey, op.is_owner)))
+        return op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self.obj(op.skey, op.is_owner)))
 
     def take_in(self, op: Put, obj: bytes) -> None:
         """Merge what another node knows of the key."""

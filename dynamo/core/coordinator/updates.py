@@ -97,7 +97,7 @@ class Update:
     def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """The value that is minted as (actor, n)."""
         try:
-            made = packed.apply(self._base, self._ops, actor, n, value[2], self._context)
+            made = packed.apply(self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context)
         except Mismatch as error:
             raise Refused(WRONG_TYPE, str(error)) from None
         except Unseen as error:
@@ -116,7 +116,7 @@ class Update:
                 f"{self.size_max:,} fit",
             )
         self._made = payload
-        return *value[:4], payload
+        return *value[: dvv.PAYLOAD], payload
 
 
 def check_plain(payload: bytes, flags: int) -> int:
@@ -134,8 +134,8 @@ def check_plain(payload: bytes, flags: int) -> int:
 
 def refuse_plain(value: dvv.Value, shown: list[dvv.Value]) -> None:
     """Refuse a plain value where there are only convergent ones: it would undo them in passing."""
-    if not value[1] and shown and all(other[1] & dvv.MERGES for other in shown):
-        kind = NAMES[convergent.kind_of(shown[0][4])]
+    if not value[dvv.FLAGS] and shown and all(other[dvv.FLAGS] & dvv.MERGES for other in shown):
+        kind = NAMES[convergent.kind_of(shown[0][dvv.PAYLOAD])]
         raise Refused(
             WRONG_TYPE,
             f"the key holds a {kind}, which a plain value cannot replace: delete it first",

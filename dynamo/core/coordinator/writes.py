@@ -193,9 +193,9 @@ class Writes:
         replica = self._replica
         if not op.is_owner:
             return True
-        if op.value[0] in replica.dead or self._copy.holds(op):
+        if op.value[dvv.PUT_ID] in replica.dead or self._copy.holds(op):
             return False
-        if op.value[0] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
+        if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
             return True  # it stood in for the first one, and owns the arc since
         return not replica.ids.knows_ids(op.arc, begun_ms)
 
@@ -294,7 +294,7 @@ class Writes:
     @staticmethod
     def _be_latest(op: Put, attempt: int) -> None:
         """Where the last write holds, make a plain put one that replaces whatever is there."""
-        if op.newest and not op.value[1] & dvv.MERGES:
+        if op.newest and not op.value[dvv.FLAGS] & dvv.MERGES:
             op.update = Latest(op.context, first=not attempt)
 
     def _knows(self, op: Put) -> bool:
@@ -315,7 +315,9 @@ class Writes:
         register = op.register
         op.waiting[name] = ""
         left_ms = self._operations.remaining_ms(op)
-        question = m.AskId(op.req, left_ms, op.key, register.ver, register.phase, op.value[0])
+        question = m.AskId(
+            op.req, left_ms, op.key, register.ver, register.phase, op.value[dvv.PUT_ID]
+        )
         self.replies.ahead.append((name, question))
 
     def on_id_is(self, sender: str, message: m.IdIs, born_ms: int) -> None:
@@ -328,7 +330,7 @@ class Writes:
         if message.known and not self._copy.holds(op):
             # It was applied and superseded, also if the row that came with the answer does not show
             # it. Minted again, it would stand over the value that has replaced it.
-            self._replica.ids.remember(op.value[0], op.arc)
+            self._replica.ids.remember(op.value[dvv.PUT_ID], op.arc)
         if message.known:
             self._stats["ids_found"] += 1
         op.asking = 0 if message.known else op.asking - 1
@@ -418,12 +420,12 @@ class Writes:
         )
 
     def _is_applied(self, op: Put, clock: dvv.Clock) -> bool:
-        put_id = op.value[0]
+        put_id = op.value[dvv.PUT_ID]
         return put_id in self._replica.dead or dvv.has_id(clock, put_id)
 
     def _context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         """What the put covers; None if it met values it may not cover and was answered so."""
-        if op.flags & KEEP_TTL or (op.flags & UPDATE and not op.value[3]):
+        if op.flags & KEEP_TTL or (op.flags & UPDATE and not op.value[dvv.EXPIRES_MS]):
             self._keep_ttl(op, clock)
         if not op.flags & UPDATE and dvv.has_merges(clock):
             if self._is_applied(op, clock):
@@ -461,7 +463,7 @@ class Writes:
             return op.context
         covered = op.context if op.mode == CAUSAL else dvv.overwritten(clock, op.context)
         if op.mode == CAUSAL or covered is not op.context:
-            op.value = (op.value[0], op.value[1] | dvv.UNREAD, *op.value[2:])
+            op.value = dvv.with_flags(op.value, dvv.UNREAD)
         return covered
 
     def _keep_ttl(self, op: Put, clock: dvv.Clock) -> None:
@@ -475,7 +477,8 @@ class Writes:
         ]
         own_ms = properties_of(self._cluster.properties, op.key).ttl_ms
         if held and all(ends_ms and took_ms != own_ms for ends_ms, took_ms in held):
-            op.value = (*op.value[:3], max(held)[0], op.value[4])
+            put_id, flags, stamp_ms, _, payload = op.value
+            op.value = (put_id, flags, stamp_ms, max(ends_ms for ends_ms, _ in held), payload)
 
     # --- for owners that do not answer ------------------------------------------------------------
 

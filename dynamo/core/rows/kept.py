@@ -50,7 +50,7 @@ def beyond(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:
 
 def lives(clock: dvv.Clock) -> bool:
     """Whether there is a value that is no tombstone."""
-    return any(not value[1] & dvv.TOMBSTONE for value in dvv.values_of(clock))
+    return any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(clock))
 
 
 def beneath(clock: dvv.Clock) -> dvv.Clock:
@@ -58,7 +58,9 @@ def beneath(clock: dvv.Clock) -> dvv.Clock:
     is deleted."""
     found = []
     for actor, n, values in clock:
-        top = next((i for i, value in enumerate(values) if value[1] & dvv.TOMBSTONE), len(values))
+        top = next(
+            (i for i, value in enumerate(values) if value[dvv.FLAGS] & dvv.TOMBSTONE), len(values)
+        )
         if n > top:
             found.append((actor, n - top, values[top:]))
     return found

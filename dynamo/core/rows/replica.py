@@ -289,13 +289,13 @@ class Replica:
         """
         if update is None and len(clock) == 1 and (minted := self._follow(arc, clock[0], context)):
             actor, n = minted
-            gone = [lost[0] for lost in clock[0][2]]
+            gone = [lost[dvv.PUT_ID] for lost in clock[0][dvv.VALUES]]
             self.ids.remember_all(gone, arc, skey)
             new: dvv.Clock = [(actor, n, [value])]
         else:
             new, actor, n = self.mint(arc, clock, context, value, update, apart)
             new, gone = self.settle(skey, clock, new)
-        if value[1] or value[3] or self.expiry_index.arcs:
+        if value[dvv.FLAGS] or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
             self.expiry_index.note(skey, new, self.dead, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, gone
 
@@ -339,9 +339,11 @@ class Replica:
         if self._is_next(arc, mine, theirs):
             self.ids.remember_all(dead, arc, skey)
             if mine:
-                self.ids.remember_all([value[0] for value in mine[0][2]], arc, skey)
-            value = theirs[0][2][0]
-            if value[1] or value[3] or self.expiry_index.arcs:
+                self.ids.remember_all(
+                    [value[dvv.PUT_ID] for value in mine[0][dvv.VALUES]], arc, skey
+                )
+            value = theirs[0][dvv.VALUES][0]
+            if value[dvv.FLAGS] or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
                 self.expiry_index.note(skey, theirs, self.dead, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
         if actor and mine:
@@ -368,11 +370,11 @@ class Replica:
         actor, n, values = theirs[0]
         if (
             len(values) != 1
-            or values[0][0] in self.dead
+            or values[0][dvv.PUT_ID] in self.dead
             or actor.startswith(self.identity.prefix(arc))
         ):
             return False
-        return not mine or (mine[0][0] == actor and mine[0][1] < n)
+        return not mine or (mine[0][dvv.ACTOR] == actor and mine[0][dvv.COUNTER] < n)
 
     def notice_amnesia(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
         """Retire the arc's actors if `theirs` knows more of them than `mine` does; say whether.
@@ -414,7 +416,7 @@ class Replica:
         A retry's dot may be superseded while the first attempt's is still arriving.
         """
         gone = self.lose(skey, mine, merged)
-        if self.dead and merged and (len(merged) > 1 or len(merged[0][2]) > 1):
+        if self.dead and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
             ids = dvv.ids_of(merged)
             if len(ids) > 1:  # the last one stays, whatever is known of it
                 merged = self._shed(skey, merged, ids)
@@ -457,7 +459,7 @@ class Replica:
         n, values = next(((n, v) for a, n, v in theirs if a == actor), (0, []))
         if prior < n or not values:
             return 0
-        put_id = values[0][0]
+        put_id = values[0][dvv.PUT_ID]
         held = next(v for a, _, v in mine if a == actor)
         if put_id in self.dead or put_id in dvv.ids_of(mine) or (prior == n and not held):
             return 0

@@ -149,10 +149,11 @@ class SyncStatus:
         for row in dead:
             if type(row) is not list or list(map(type, row)) != [int, list]:
                 raise Malformed("ids are [arc, [put id, ...]]")
-            if any(type(told) is not bytes or len(told) != PUT_ID_BYTES for told in row[1]):
+            arc, put_ids = row
+            if any(type(told) is not bytes or len(told) != PUT_ID_BYTES for told in put_ids):
                 raise Malformed("put ids have 16 bytes")
-            if row[0] in wanted:
-                self._heard[row[0], sender] = dict.fromkeys(row[1][:TOLD_MAX])
+            if arc in wanted:
+                self._heard[arc, sender] = dict.fromkeys(put_ids[:TOLD_MAX])
 
     def heard(self, arc: int, sender: str) -> Collection[bytes]:
         """What a peer knows as superseded, and this node does not believe yet."""
@@ -179,11 +180,12 @@ class SyncStatus:
         for row in ballots:
             if type(row) is not list or list(map(type, row)) != [int] * 7:
                 raise Malformed("ballots are [arc, ver, phase, promised, about, ballot, kill]")
-            if row[0] not in self.open:
+            arc, ver, phase, *held = row
+            if arc not in self.open:
                 continue
-            if self._table.registers[row[0]][:2] == (row[1], row[2]):
-                self._ballots.learn(row[0], Held(*row[3:]))
-                self._taught[row[0]][sender] = None
+            if self._table.registers[arc][:2] == (ver, phase):
+                self._ballots.learn(arc, Held(*held))
+                self._taught[arc][sender] = None
             else:
-                other[row[0]] = None
+                other[arc] = None
         return other

@@ -206,9 +206,12 @@ class Aside:
 
 
 def _told(skey: bytes, values: list[dvv.Value]) -> dict[str, Any]:
-    alive = [value for value in values if not value[1] & dvv.TOMBSTONE]
+    alive = [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]
     return {
         "key": skey_key(skey).hex(),
         "deleted": len(alive) < len(values),
-        "values": [[b64encode(value[4]).decode("ascii"), value[3]] for value in alive],
+        "values": [
+            [b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS]]
+            for value in alive
+        ],
     }

@@ -251,7 +251,7 @@ class Deletions:
             erased = self._store.get(ERASED, _key(skey))
             if not row and erased is None:
                 continue
-            over = any(value[1] & dvv.TOMBSTONE for value in dvv.values_of(row))
+            over = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))
             before = dvv.decode(erased or b"")
             deleted = NOT_TOLD if erased == b"" else DELETED if over or erased else NOT_DELETED
             known, gone = (dvv.merge(_bare(clock), before) for clock in (row, beneath(row)))

@@ -244,7 +244,8 @@ class Returning:
             if row[0] not in page.keys or not NOT_DELETED <= row[1] <= NOT_TOLD:
                 raise Malformed("DELETED_ARE of what was not asked")
         told = [
-            (row[0], _Told(row[1], dvv.decode(row[2]), dvv.decode(row[3]))) for row in message.rows
+            (skey, _Told(status, *map(dvv.decode, clocks)))
+            for skey, status, *clocks in message.rows
         ]
         for skey, one in told:
             other = page.found.get(skey, UNKNOWN)

@@ -17,6 +17,7 @@ from hmac import compare_digest
 import msgspec
 
 from dynamo.core.base.messages import Malformed
+from dynamo.core.values import dvv
 from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Clock, Context
 
 VERSION = 1
@@ -31,9 +32,9 @@ _decode = msgspec.msgpack.Decoder(list[bytes | int]).decode
 def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
     """The context of everything `clock` knows, for clients."""
     if len(clock) == 1:  # as nearly always
-        body = _encode(clock[0][:2])
+        body = _encode(clock[0][: dvv.VALUES])
     else:
-        body = _encode([part for entry in clock for part in entry[:2]])
+        body = _encode([part for entry in clock for part in entry[: dvv.VALUES]])
     return b"\x01" + _tag(secret, key, body) + body
 
 

@@ -35,7 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import pairwise
-from typing import Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -45,6 +45,18 @@ Value = tuple[bytes, int, int, int, bytes]
 Entry = tuple[bytes, int, list[Value]]
 Clock = list[Entry]
 Context = dict[bytes, int]
+
+# The fields of a Value. Values and entries are plain tuples because callers pass them as such and
+# every put builds several. mypy infers the type of each field from these constants.
+PUT_ID: Final = 0
+FLAGS: Final = 1
+STAMP_MS: Final = 2
+EXPIRES_MS: Final = 3
+PAYLOAD: Final = 4
+# The fields of an Entry.
+ACTOR: Final = 0
+COUNTER: Final = 1
+VALUES: Final = 2
 
 
 class Mintable(Protocol):
@@ -103,11 +115,11 @@ def merge(mine: Clock, theirs: Clock) -> Clock:
     i = j = 0
     while i < len(mine) and j < len(theirs):
         a, b = mine[i], theirs[j]
-        if a[0] == b[0]:
-            merged.append(_sync(a, b) if a[1] >= b[1] else _sync(b, a))
+        if a[ACTOR] == b[ACTOR]:
+            merged.append(_sync(a, b) if a[COUNTER] >= b[COUNTER] else _sync(b, a))
             i += 1
             j += 1
-        elif a[0] < b[0]:
+        elif a[ACTOR] < b[ACTOR]:
             merged.append(a)
             i += 1
         else:
@@ -121,7 +133,7 @@ def merge(mine: Clock, theirs: Clock) -> Clock:
 def _sync(newer: Entry, older: Entry) -> Entry:
     # `older` lists what it still holds of dots up to its n; anything below has been superseded.
     actor, n, values = newer
-    keep = n - older[1] + len(older[2])
+    keep = n - older[COUNTER] + len(older[VALUES])
     return newer if keep >= len(values) else (actor, n, values[:keep])
 
 
@@ -161,13 +173,19 @@ def shed(clock: Clock, dead: Iterable[bytes]) -> Clock:
     for entry in clock:
         actor, n, values = entry
         end = len(values)
-        while end and values[end - 1][0] in dead and not values[end - 1][1] & MERGES:
+        while end and values[end - 1][PUT_ID] in dead and not values[end - 1][FLAGS] & MERGES:
             end -= 1
         if end != len(values):
             changed = True
             entry = (actor, n, values[:end])
         result.append(entry)
     return result if changed else clock
+
+
+def with_flags(value: Value, added: int) -> Value:
+    """Return `value` with additional flags set."""
+    put_id, flags, stamp_ms, expires_ms, payload = value
+    return put_id, flags | added, stamp_ms, expires_ms, payload
 
 
 def context_of(clock: Clock) -> Context:
@@ -189,14 +207,14 @@ def overwritten(clock: Clock, context: Context) -> Context:
     dot and all below it, so an UNREAD one that lies above others stays, too: mints keep them apart.
     """
     if all(counter(clock, actor) >= n for actor, n in context.items()):
-        plain = [value for value in values_of(clock) if not value[1] & (UNREAD | TOMBSTONE)]
+        plain = [value for value in values_of(clock) if not value[FLAGS] & (UNREAD | TOMBSTONE)]
         if len(plain) < 2:
             return context
     found: Context = {}
     for actor, n, values in clock:
         low = n - len(values)
         for at, value in enumerate(reversed(values), low + 1):
-            if not value[1] & UNREAD or context.get(actor, 0) < at:
+            if not value[FLAGS] & UNREAD or context.get(actor, 0) < at:
                 break
             found[actor] = at
     return found
@@ -205,7 +223,7 @@ def overwritten(clock: Clock, context: Context) -> Context:
 def dot_of(clock: Clock, put_id: bytes) -> Context:
     """What covers the value of a put and no other; {} if it is gone, or lies above others."""
     for actor, n, values in clock:
-        if values and values[-1][0] == put_id:
+        if values and values[-1][PUT_ID] == put_id:
             return {actor: n - len(values) + 1}
     return {}
 
@@ -225,14 +243,14 @@ def values_of(clock: Clock) -> list[Value]:
 
 def ids_of(clock: Clock) -> list[bytes]:
     """The put ids of all values, in clock order."""
-    return [value[0] for _, _, values in clock for value in values]
+    return [value[PUT_ID] for _, _, values in clock for value in values]
 
 
 def has_id(clock: Clock, put_id: bytes) -> bool:
     """Whether one of the values is that of this put."""
     for _, _, values in clock:
         for value in values:
-            if value[0] == put_id:
+            if value[PUT_ID] == put_id:
                 return True
     return False
 
@@ -241,7 +259,7 @@ def has_merges(clock: Clock) -> bool:
     """Whether one of the values is a state of `convergent`."""
     for _, _, values in clock:
         for value in values:
-            if value[1] & MERGES:
+            if value[FLAGS] & MERGES:
                 return True
     return False
 
@@ -250,7 +268,7 @@ def lost_ids(before: Clock, after: Clock) -> list[bytes]:
     """The put ids of dots whose values are in `before` and superseded in `after`."""
     low = {actor: n - len(values) for actor, n, values in after}
     return [
-        value[0]
+        value[PUT_ID]
         for actor, n, values in before
         for i, value in enumerate(values)
         if n - i <= low.get(actor, 0)
@@ -269,9 +287,9 @@ def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
         return [] if flags & TOMBSTONE or (expires_ms and expires_ms <= wall_ms) else values
     shown: dict[bytes | Value, Value] = {}
     for value in standing(values, dead):
-        if value[1] & TOMBSTONE or (value[3] and value[3] <= wall_ms):
+        if value[FLAGS] & TOMBSTONE or (value[EXPIRES_MS] and value[EXPIRES_MS] <= wall_ms):
             continue
-        shown.setdefault(value if value[1] & MERGES else value[0], value)
+        shown.setdefault(value if value[FLAGS] & MERGES else value[PUT_ID], value)
     found = list(shown.values())
     if len(found) > 1:
         found.sort(key=by_age)
@@ -282,12 +300,12 @@ def standing(values: list[Value], dead: Iterable[bytes]) -> list[Value]:
     """Those of the values that count: what is known as superseded does not, beside others."""
     if not dead:
         return values
-    return [v for v in values if v[0] not in dead or v[1] & MERGES] or values
+    return [v for v in values if v[PUT_ID] not in dead or v[FLAGS] & MERGES] or values
 
 
 def by_age(value: Value) -> tuple[int, bytes]:
     """Sorts the newest stamp first; of equal ones it matters only that all agree."""
-    return -value[2], value[0]
+    return -value[STAMP_MS], value[PUT_ID]
 
 
 def fading(clock: Clock, dead: Iterable[bytes] = ()) -> tuple[int, int] | None:
@@ -311,6 +329,6 @@ def fading(clock: Clock, dead: Iterable[bytes] = ()) -> tuple[int, int] | None:
 
 def check(clock: Clock) -> None:
     """Assert the shape that all functions here keep."""
-    assert all(a[0] < b[0] for a, b in pairwise(clock)), "D2: sorted"
+    assert all(a[ACTOR] < b[ACTOR] for a, b in pairwise(clock)), "D2: sorted"
     for _, n, values in clock:
         assert len(values) <= n, "D2: more values than events"

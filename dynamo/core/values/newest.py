@@ -37,9 +37,9 @@ def shown(clock: dvv.Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[dv
     if not found or len(standing) < 2:
         return found
     last = min(standing, key=dvv.by_age)
-    if last[1] & dvv.MERGES:
-        return [value for value in found if value[1] & dvv.MERGES]
-    return [value for value in found if value[0] == last[0]]
+    if last[dvv.FLAGS] & dvv.MERGES:
+        return [value for value in found if value[dvv.FLAGS] & dvv.MERGES]
+    return [value for value in found if value[dvv.PUT_ID] == last[dvv.PUT_ID]]
 
 
 class Latest:
@@ -55,9 +55,10 @@ class Latest:
 
     def over(self, clock: dvv.Clock) -> dvv.Context:
         """Take in what a row holds; return what the value covers."""
-        self._after_ms = max((value[2] + 1 for value in dvv.values_of(clock)), default=0)
+        self._after_ms = max((value[dvv.STAMP_MS] + 1 for value in dvv.values_of(clock)), default=0)
         return both(self._context, dvv.context_of(clock)) if self._first else self._context
 
     def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """The value with its stamp."""
-        return *value[:2], max(value[2], self._after_ms), *value[3:]
+        put_id, flags, stamp_ms, expires_ms, payload = value
+        return put_id, flags, max(stamp_ms, self._after_ms), expires_ms, payload

@@ -154,7 +154,7 @@ class Dots(Judge):
             obj = body if space == OBJECTS else decode_hint(body).obj
             for actor, n, values in clock_of(obj):
                 for i, value in enumerate(values):
-                    self._note(value[0], actor, n - i)
+                    self._note(value[dvv.PUT_ID], actor, n - i)
 
     def _note(self, put_id: bytes, actor: bytes, n: int) -> None:
         known = self._of.setdefault(put_id, {})
@@ -168,13 +168,13 @@ class Dots(Judge):
                 continue
             dots = self._dots.setdefault((skey, actor), {})
             for i, value in enumerate(values):
-                first = dots.setdefault(n - i, value[0])
-                self._note(value[0], actor, n - i)
-                if first != value[0]:
+                first = dots.setdefault(n - i, value[dvv.PUT_ID])
+                self._note(value[dvv.PUT_ID], actor, n - i)
+                if first != value[dvv.PUT_ID]:
                     self.oracle.accuse(
                         "D1", skey_key(skey),
-                        f"({actor.hex()}, {n - i}) is {self._named(value[0])} on {host.name}, and "
-                        f"was {self._named(first)} before: one dot, two writes",
+                        f"({actor.hex()}, {n - i}) is {self._named(value[dvv.PUT_ID])} on "
+                        f"{host.name}, and was {self._named(first)} before: one dot, two writes",
                     )  # fmt: skip
                 self._judge_value(host, skey, value)
 
@@ -199,13 +199,13 @@ class Dots(Judge):
 
     def _judge_value(self, host: Host, skey: bytes, value: dvv.Value) -> None:
         oracle, key = self.oracle, skey_key(skey)
-        uid = self._named(value[0])
+        uid = self._named(value[dvv.PUT_ID])
         write = oracle.writes.get(uid)
         if write is None or write.key != key:
             oracle.accuse("I2", key, f"{host.name} stores {uid}, which nobody put here")
             return
         if not write.delete:
-            oracle.compare(key, write, value[4], host.where)
+            oracle.compare(key, write, value[dvv.PAYLOAD], host.where)
         if not write.kept:
             oracle.committed(write)
 
@@ -236,7 +236,7 @@ class Rows(Judge):
                 if not _set_aside(first, skey) and not (
                     self._handed_over(host, skey, mine) or self._collected(host, skey, mine)
                 ):
-                    number = "I1" if any(not v[1] for v in dvv.values_of(mine)) else "I3"
+                    number = "I1" if any(not v[dvv.FLAGS] for v in dvv.values_of(mine)) else "I3"
                     self.oracle.accuse(
                         number, skey_key(skey), f"{host.name} drops its row of the key"
                     )

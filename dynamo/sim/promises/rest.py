@@ -45,7 +45,7 @@ def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
         node = world.hosts[name].node
         for skey, _ in node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ():
             values = dvv.values_of(dvv.decode(node.replica.obj(skey))) if node else []
-            if values and all(value[1] & dvv.TOMBSTONE for value in values):
+            if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
                 kept = {
                     x: y
                     for x, host in world.hosts.items()

@@ -176,7 +176,7 @@ class _Teller:
         if isinstance(answer, m.Failed):
             certain = "it may have happened" if answer.maybe_applied else "nothing was done"
             return f"says it failed, {certain}: {answer.text}"
-        values = [self._payload(value[1]) for value in answer.values]
+        values = [self._payload(value[m.VALUE_PAYLOAD]) for value in answer.values]
         if isinstance(answer, m.Conflict):
             return f"refuses, as it holds {listed(values)}"
         if isinstance(answer, m.GetOk):
@@ -269,7 +269,7 @@ class _Teller:
     def _newest(self, actor: bytes, obj: bytes) -> tuple[str, str]:
         for other, n, values in _decoded(obj):
             if other == actor and values:
-                return self._uid(values[0][0]), f"{self.names.of(actor)}{n}"
+                return self._uid(values[0][dvv.PUT_ID]), f"{self.names.of(actor)}{n}"
         return "a value", self.names.of(actor)
 
     def _clock(self, obj: bytes) -> str:
@@ -280,8 +280,8 @@ class _Teller:
         for actor, n, values in _decoded(obj):
             name = self.names.of(actor)
             for i, value in enumerate(values):
-                what = "delete " if value[1] & dvv.TOMBSTONE else ""
-                held.append(f"{what}{self._uid(value[0])} ({name}{n - i})")
+                what = "delete " if value[dvv.FLAGS] & dvv.TOMBSTONE else ""
+                held.append(f"{what}{self._uid(value[dvv.PUT_ID])} ({name}{n - i})")
             if n > len(values):
                 past.append(f"{name}{n - len(values)}")
         if not held and not past:

@@ -193,16 +193,17 @@ def _judge_key(
         if record is None or not intact(skey, record):
             continue
         values = dvv.values_of(clock_of(record[CHECK_BYTES:]))
-        named = [world.uids.get(value[0], value[0].hex()) for value in values]
+        named = [world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex()) for value in values]
         held.update(dict.fromkeys(named))
         # A row may hold a second dot of a superseded put, which readers do not get to see (D5).
         views[f"the disk of {name}"] = [
-            world.uids.get(value[0], value[0].hex())
+            world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex())
             for value in dvv.live(clock_of(record[CHECK_BYTES:]), 0, dead)
         ]
         for uid, value in zip(named, values, strict=True):
-            if value[3]:  # a put under two dots has two ends, by the clocks of two coordinators
-                ends[uid] = max(ends.get(uid, 0), value[3])
+            # A put with two dots has two expiry times, one from each coordinator's clock.
+            if value[dvv.EXPIRES_MS]:
+                ends[uid] = max(ends.get(uid, 0), value[dvv.EXPIRES_MS])
     for reader in readers:
         if key not in reader.answers:
             continue

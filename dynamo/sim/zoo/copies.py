@@ -139,7 +139,7 @@ def deletes_not_handed_off(plant: Plant) -> None:
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
         values = dvv.values_of(dvv.decode(obj))
-        if values and all(value[1] & dvv.TOMBSTONE for value in values):
+        if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
             return True
         return real(self, skey, home, obj, *rest)
 
@@ -361,7 +361,7 @@ def newest_row_wins(plant: Plant) -> None:
     """An owner that is sent a row keeps the newer of the two by the clock, and not both."""
 
     def newest(obj: bytes) -> int:
-        return max((value[2] for value in dvv.values_of(dvv.decode(obj))), default=0)
+        return max((value[dvv.STAMP_MS] for value in dvv.values_of(dvv.decode(obj))), default=0)
 
     def accept(self: Replica, arc: int, skey: bytes, obj: bytes, *rest: Any) -> tuple[bytes, int]:
         old = self.record(skey)
@@ -404,7 +404,7 @@ def deletes_not_exchanged(plant: Plant) -> None:
         found = []
         for skey, record in real(self, start, end, limit, bytes_max):
             values = dvv.values_of(dvv.decode(record[CHECK_BYTES:]))
-            if not values or any(not value[1] & dvv.TOMBSTONE for value in values):
+            if not values or any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
                 found.append((skey, record))
         return found
 

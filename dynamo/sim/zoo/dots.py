@@ -295,7 +295,7 @@ def tombstone_dropped_at_once(plant: Plant) -> None:
     real = Replica._write
 
     def write(self: Replica, skey: bytes, old: bytes, obj: bytes) -> bytes:
-        if not all(value[1] & dvv.TOMBSTONE for value in dvv.values_of(dvv.decode(obj))):
+        if not all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(dvv.decode(obj))):
             return real(self, skey, old, obj)
         if old:
             self._store.delete(OBJECTS, skey)

@@ -103,7 +103,7 @@ def siblings_that_are_missing_replaced(plant: Plant) -> None:
         held = dvv.context_of(clock)
         if all(held.get(actor, 0) >= n for actor, n in context.items()):
             return real(clock, context)
-        plain = [v for v in dvv.values_of(clock) if not v[1] & (dvv.UNREAD | dvv.TOMBSTONE)]
+        plain = [v for v in dvv.values_of(clock) if not v[dvv.FLAGS] & (dvv.UNREAD | dvv.TOMBSTONE)]
         return context if len(plain) < 2 else real(clock, context)
 
     plant.set(dvv, "overwritten", overwritten)
@@ -146,7 +146,9 @@ def own_context_covers_siblings(plant: Plant) -> None:
     """What a writer is given to replace his own value covers the siblings that lie below it."""
 
     def dot_of(clock: dvv.Clock, put_id: bytes) -> dvv.Context:
-        return {actor: n for actor, n, values in clock if values and values[0][0] == put_id}
+        return {
+            actor: n for actor, n, values in clock if values and values[0][dvv.PUT_ID] == put_id
+        }
 
     _never_apart(plant)
     plant.set(dvv, "dot_of", dot_of)
