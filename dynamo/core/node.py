@@ -632,6 +632,7 @@ class Node:
             replies=self.replies,
             routing=self.routing,
             visibility=self.visibility,
+            serving=self.serving,
         )
 
     @property
