@@ -8,6 +8,7 @@ with its first call.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import sys
@@ -72,9 +73,9 @@ class Lineage:
 
     forks = 0
     pid = os.getpid()
-    _noticing: ClassVar[dict[int, threading.Lock]] = {}  # by process, so none is the parent's
+    _noticing: ClassVar[dict[int, threading.RLock]] = {}  # by process, so none is the parent's
     # Held by the thread that begins a client anew, the first that uses it in a child.
-    arriving: threading.Lock = freed_in_children(threading.Lock())
+    arriving: threading.RLock = freed_in_children(threading.RLock())
 
     @classmethod
     def forked(cls) -> None:
@@ -90,12 +91,37 @@ class Lineage:
         """Catch up on a fork of which Python has not told."""
         pid = os.getpid()
         if cls.pid != pid:
-            with cls._noticing.setdefault(pid, threading.Lock()):
+            with cls._noticing.setdefault(pid, threading.RLock()):
                 if cls.pid != pid:
                     cls.forked()
 
 
-os.register_at_fork(after_in_child=Lineage.forked)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=Lineage.forked)
+
+
+class _OnRelease:
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+        self._pid = os.getpid()
+        self._exiting = False
+
+    def __call__(self) -> None:
+        self._exiting = True
+
+    def __del__(self) -> None:
+        # `multiprocessing` may clear the registry in a new child, which is not an exit.
+        if self._exiting or self._pid == os.getpid():
+            self._function()
+
+
+def after_atexit(function: Callable[[], None]) -> None:
+    """Call `function` at exit, after every `atexit` function, whenever those were registered.
+
+    CPython releases the registered callables once all of them have run, and before it tears down
+    any module, so the finalizer of one runs at exactly that point.
+    """
+    atexit.register(_OnRelease(function))
 
 
 def creation_line() -> str:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
-import select
+import selectors
 import socket
 import threading
 import time
@@ -87,7 +87,7 @@ class Names:
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may re-enter `look`
         self._leads: dict[str, Lead] = {}  # the last one that is done
         self._searches: dict[str, Lead] = {}
 
@@ -120,7 +120,7 @@ class Names:
         return search if search.done else _so_far(address, search)
 
     def _has_room(self, address: str, now_ms: int) -> bool:
-        patient = [s for s in self._searches.values() if now_ms - s.began_ms < PATIENCE_MS]
+        patient = [s for s in [*self._searches.values()] if now_ms - s.began_ms < PATIENCE_MS]
         # Why many machines do not answer is of less use than where one name leads.
         most = SEARCHES_MAX if is_name(address) else SEARCHES_MAX // 2
         return len(patient) < most and len(self._searches) < THREADS_MAX
@@ -151,7 +151,8 @@ def shared() -> Names:
     return _of_process[0]
 
 
-os.register_at_fork(after_in_child=_of_process.clear)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_of_process.clear)
 
 
 # --- a search -------------------------------------------------------------------------------------
@@ -203,7 +204,7 @@ def _knock(places: dict[str, tuple[int, tuple[Any, ...]]]) -> tuple[str, int]:
     """The first place that takes a connection, and 0; else the first of all, and an error."""
     failed: dict[str, int] = {}
     with ExitStack() as opened:
-        poll = select.poll()
+        poll = getattr(selectors, "PollSelector", selectors.SelectSelector)()
         trying: dict[int, tuple[str, socket.socket]] = {}
         for place, (family, where) in places.items():
             try:
@@ -215,16 +216,16 @@ def _knock(places: dict[str, tuple[int, tuple[Any, ...]]]) -> tuple[str, int]:
             number = knocking.connect_ex(where)
             if number == 0:
                 return place, 0
-            if number == errno.EINPROGRESS:
+            if number in (errno.EINPROGRESS, errno.EWOULDBLOCK):
                 trying[knocking.fileno()] = place, knocking
-                poll.register(knocking, select.POLLOUT)
+                poll.register(knocking, selectors.EVENT_WRITE)
             else:
                 failed[place] = number
         until_ms = _now_ms() + KNOCK_MS
         while trying and (left_ms := until_ms - _now_ms()) > 0:
-            for descriptor, _ in poll.poll(left_ms):
-                place, knocking = trying.pop(descriptor)
-                poll.unregister(descriptor)
+            for key, _ in poll.select(left_ms / 1000):
+                place, knocking = trying.pop(key.fd)
+                poll.unregister(key.fd)
                 failed[place] = knocking.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 if failed[place] == 0:
                     return place, 0

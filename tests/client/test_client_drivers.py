@@ -435,15 +435,19 @@ def test_a_cancelled_call_is_forgotten() -> None:
         asyncio.run(story(fake.url))
 
 
-def test_an_asyncio_client_belongs_to_one_loop(ring: FakeRing) -> None:
+def test_an_asyncio_client_belongs_to_one_open_loop(ring: FakeRing) -> None:
     kv = dynamo.connect_async(ring.url)
 
     async def use() -> None:
         await kv.put("k", 1)
 
-    asyncio.run(use())
-    with pytest.raises(dynamo.ConfigurationError, match="one client per loop"):
+    with asyncio.Runner() as first:
+        first.run(use())
+        with pytest.raises(dynamo.ConfigurationError, match="one client per loop"):
+            asyncio.run(use())
+    for _ in range(20):
         asyncio.run(use())
+    assert len(ring.clients) == 1, "it keeps its connections"
     asyncio.run(kv.aclose())
     with pytest.raises(dynamo.ClientClosed):
         asyncio.run(use())

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import pickle
+import time
 
 import pytest
 
+import dynamo
 from dynamo.client import errors
+from tests.support.client_fakes import FakeRing, silent
 
 KINDS = [x for x in vars(errors).values() if isinstance(x, type) and issubclass(x, Exception)]
 
@@ -23,3 +27,37 @@ def test_an_error_can_be_rebuilt_from_its_class_and_args(kind, maybe_applied):
         assert str(found).startswith("it failed. Try again")
         assert found.maybe_applied is maybe_applied
         assert found.args == error.args
+
+
+@pytest.mark.parametrize("connected", [False, True])
+def test_a_value_larger_than_the_send_queue_is_too_large(connected):
+    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
+        if connected:
+            kv.ping()
+        results = kv.put_many({"a": 1, "huge": bytes(70_000_000), "b": 2})
+        assert {key: type(x) for key, x in results.failed.items()} == {"huge": dynamo.ValueTooLarge}
+
+
+def test_a_slow_modify_function_is_not_blamed_on_the_nodes():
+    with FakeRing() as ring, dynamo.connect(ring.url, wait=10) as kv:
+        with pytest.raises(dynamo.DeadlineExceeded, match="modify") as caught:
+            kv.modify("k", lambda _: time.sleep(0.6), default=0, timeout=0.5)
+        assert not caught.value.maybe_applied
+
+
+@pytest.mark.parametrize("turns", [1, 5])  # before and after the request is sent
+@pytest.mark.parametrize("connected", [False, True])
+def test_a_blocked_event_loop_is_not_blamed_on_the_nodes(turns, connected):
+    async def story(url):
+        async with dynamo.connect_async(url, timeout=10) as kv:
+            if connected:
+                await kv.ping()
+            call = asyncio.ensure_future(kv.put("k", 1, timeout=0.3))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            time.sleep(0.45)
+            with pytest.raises(dynamo.DeadlineExceeded, match="blocked event loop"):
+                await call
+
+    with FakeRing(answer=silent) as ring:
+        asyncio.run(story(ring.url))

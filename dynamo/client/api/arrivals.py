@@ -13,7 +13,6 @@ unpickled. So a key file that is missing here is told by the first call.
 
 from __future__ import annotations
 
-import atexit
 import dataclasses
 import threading
 from collections import OrderedDict
@@ -30,7 +29,7 @@ from dynamo.client.drivers.thread_driver import Core
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ClientClosed, WrongType
 from dynamo.client.options import Options
-from dynamo.client.origin import freed_in_children, keep, told_of_forks
+from dynamo.client.origin import after_atexit, freed_in_children, keep, told_of_forks
 from dynamo.client.protocol.figures import Figures
 from dynamo.client.protocol.op import Op
 
@@ -177,7 +176,7 @@ class _Cores:
     """By the client they come from. One that is neither used nor kept is finalized, and closes."""
 
     def __init__(self) -> None:
-        self._lock = freed_in_children(threading.Lock())
+        self._lock = freed_in_children(threading.RLock())
         self._all: WeakValueDictionary[bytes, Core] = WeakValueDictionary()
         self._kept: OrderedDict[bytes, Core] = OrderedDict()
 
@@ -203,7 +202,7 @@ class _Cores:
 
 
 _cores = _Cores()
-atexit.register(_cores.close)
+after_atexit(_cores.close)
 
 
 # --- asyncio --------------------------------------------------------------------------------------
@@ -265,7 +264,7 @@ class _InLoops:
     """By the client they come from, and the loop."""
 
     def __init__(self) -> None:
-        self._lock = freed_in_children(threading.Lock())
+        self._lock = freed_in_children(threading.RLock())
         self._kept: OrderedDict[tuple[bytes, AbstractEventLoop], _InLoop] = OrderedDict()
         told_of_forks(self)
 
@@ -307,4 +306,4 @@ class _InLoops:
 
 
 _in_loops = _InLoops()
-atexit.register(_in_loops.close)
+after_atexit(_in_loops.close)

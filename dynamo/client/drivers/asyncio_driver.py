@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Generator
 from contextlib import suppress
 from threading import get_ident
@@ -25,7 +26,7 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
 from dynamo.client.drivers.thread_driver import end, loosely
-from dynamo.client.drivers.wires import Wires, read_key
+from dynamo.client.drivers.wires import Discover, Wires, read_key
 from dynamo.client.errors import ClientClosed, ClientForked, ConfigurationError
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -61,6 +62,7 @@ class AsyncCore:
         self.created_at = origin.creation_line()  # "": nobody has to close it
         self._options = options
         self._key = key
+        self._discover: Discover | None = None
         self._move_in()
         origin.told_of_forks(self)
         self.closed = False  # last: what was never whole is nobody's to close
@@ -82,11 +84,17 @@ class AsyncCore:
         self.callers.loop = None
         self._thread = 0  # that the loop runs in
         self._wires = Wires(self.engine, loosely(self._opened), loosely(self._closing), self._key)
+        self._wires.discover = self._discover
         self._flushing = False
+        self._scheduled_ms = NEVER_MS  # when the pending flush was scheduled
         self._reads = 0  # submitted since the last flush
         self._timer: asyncio.TimerHandle | None = None
         self._armed_ms = NEVER_MS
         self._forks = forks
+
+    def discover_with(self, discover: Discover) -> None:
+        """Look up further seeds with `discover` whenever a node is unreachable."""
+        self._discover = self._wires.discover = discover
 
     def _arrive(self) -> None:
         """Begin anew in a child, in its event loop."""
@@ -142,8 +150,7 @@ class AsyncCore:
         op.waiter = future = loop.create_future()
         self.engine.submit(now_ms(), op)
         if not self._flushing:
-            self._flushing = True
-            loop.call_soon(self._flush)
+            self._schedule()
         if op.kind is m.Get:
             self._reads += 1
             if self._reads == READS_TOGETHER:
@@ -204,24 +211,43 @@ class AsyncCore:
         if self._loop is not loop:
             if os.getpid() != origin.Lineage.pid:  # a fork that Python has not told of
                 self._arrive()
-            if self._loop is not None:
-                raise ConfigurationError(
-                    "this client is in use in another event loop: make one client per loop"
-                )
-            self._loop = self.callers.loop = loop
+            with origin.Lineage.arriving:  # loops in two threads may both find the old one closed
+                self._attach(loop)
         self._thread = get_ident()
         return loop
+
+    def _attach(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Move to `loop`, keeping the connections. The previous loop must be closed."""
+        if self._loop is not None and not self._loop.is_closed():
+            raise ConfigurationError(
+                "this client is in use in another event loop: make one client per loop"
+            )
+        if isinstance(loop, BaseProactorEventLoop):
+            raise ConfigurationError(
+                "the asyncio client needs an event loop that supports add_reader()",
+                hint="On Windows, use asyncio.SelectorEventLoop",
+            )
+        self.engine.fail_all(now_ms(), lambda: ClientClosed("the call's event loop was closed"))
+        self.engine.take_completed()  # their tasks can never resume
+        self._flushing, self._timer, self._armed_ms = False, None, NEVER_MS
+        self._loop = self.callers.loop = loop
+        for address, descriptor in self._wires.descriptors().items():
+            self._opened(address, descriptor)
+            loop.call_soon(self._readable, address)  # the old loop may have consumed the edge
 
     # --- callbacks of the loop ----------------------------------------------------------------
 
     def _schedule(self) -> None:
         if not self._flushing and self._loop is not None:
             self._flushing = True
+            self._scheduled_ms = now_ms()
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         self._flushing = False
         self._reads = 0
+        self.engine.stalled(now_ms(), min(self._scheduled_ms, self._armed_ms))
+        self._scheduled_ms = NEVER_MS
         if not self.closed:
             try:
                 self._wires.flush()
@@ -231,6 +257,7 @@ class AsyncCore:
     def _readable(self, address: str) -> None:
         if self.closed:
             return
+        self.engine.stalled(now_ms(), self._armed_ms)
         if self._wires.arrived(address):
             assert self._loop is not None, "descriptors are watched by the loop"
             self._loop.call_soon(self._readable, address)

@@ -29,6 +29,7 @@ import os
 import random
 import selectors
 import socket
+import sys
 import threading
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import suppress
@@ -39,15 +40,20 @@ from dynamo.client import origin
 from dynamo.client.calls.batch import Flow
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.wires import Wires, read_key
-from dynamo.client.errors import ClientClosed
+from dynamo.client.drivers.wires import Discover, Wires, read_key
+from dynamo.client.errors import ClientClosed, DeadlineExceeded
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.figures import Figures
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS
+from dynamo.core.base import messages as m
+from dynamo.storage.secretfile import ClientKey
 
 R = TypeVar("R")
+
+POLL_S = 0.05  # how often a sleeping call polls the sockets, in case the leader is suspended
+STUCK_S = 0.25  # a thread that holds the lock for this long counts as suspended
 
 
 class Waiter:
@@ -65,13 +71,20 @@ class Waiter:
 class Core:
     """Engine, sockets, the lock and who leads. Shared by all views of one client."""
 
-    def __init__(self, options: Options) -> None:
-        self._key = read_key(options.key)  # before there is anything to close
+    def __init__(self, options: Options, parent: Core | None = None) -> None:
+        """`parent` is the core whose reentrant calls this one serves."""
+        self._key: ClientKey | None = parent._key if parent else read_key(options.key)
         self.callers = Callers()
         self.ident = os.urandom(16)  # the same in all processes that this client goes to
-        self.created_at = origin.creation_line()  # "": nobody has to close it
+        self.created_at = "" if parent else origin.creation_line()  # "": no unclosed warning
         self._options = options
-        self._seeds = dict.fromkeys(options.seeds)
+        self._seeds: dict[str, None] = (
+            parent._addresses() if parent else dict.fromkeys(options.seeds)
+        )
+        self._discover: Discover | None = parent._discover if parent else None
+        self._calling: dict[int, None] = {}  # threads that are inside an exchange
+        self._spare: Core | None = None
+        self._close_pending = False
         self._move_in()
         origin.told_of_forks(self)
         self.closed = False  # last: what was never whole is nobody's to close
@@ -82,7 +95,8 @@ class Core:
         forks = origin.Lineage.forks
         self.figures = Figures()
         self._inside = False  # somebody is in a section under the lock, or never came out of it
-        self._lock = threading.Lock()
+        self._lock: Any = threading.RLock()  # never re-entered, but it knows its owner
+        self._sections = 0  # critical sections begun
         self._leader: Waiter | None = None
         self._wakes_ms = NEVER_MS  # when the leader looks again by itself
         self._sleepers: dict[Waiter, None] = {}
@@ -104,6 +118,8 @@ class Core:
 
     def forked(self) -> None:
         """In a child: close its copies of what wakes the leader, not the parent's."""
+        for thread in self._calling.keys() - {threading.get_ident()}:
+            del self._calling[thread]
         self._wires.leave()
         for copy in (self._selector, self._bell, self._ear):
             with suppress(OSError):
@@ -123,6 +139,24 @@ class Core:
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._ear, selectors.EVENT_READ, "")
         self._wires = Wires(self.engine, loosely(self._opened), loosely(self._closing), self._key)
+        self._wires.discover = self._discover
+
+    def discover_with(self, discover: Discover) -> None:
+        """Look up further seeds with `discover` whenever a node is unreachable."""
+        self._discover = self._wires.discover = discover
+
+    def _usable(self) -> Core:
+        """This core, or a spare one if the caller has interrupted a call on this one."""
+        calling = self._calling
+        # During interpreter shutdown, daemon threads are frozen wherever they were.
+        busy = calling and (threading.get_ident() in calling or sys.is_finalizing())
+        if not busy and not self._lock._is_owned():
+            return self
+        if self.closed or self._close_pending:
+            raise ClientClosed("the client is closed")
+        if self._spare is None:
+            self._spare = Core(self._options, self)
+        return self._spare._usable()
 
     # --- flows --------------------------------------------------------------------------------
 
@@ -147,11 +181,13 @@ class Core:
     def one(self, op: Op) -> Op:
         """Carry out one operation; returns it finished."""
         ops = [op]
-        self._exchange(ops, Waiter(ops))
+        self._usable()._exchange(ops, Waiter(ops))
         return op
 
     def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
         """Carry out a batch in this thread."""
+        if (core := self._usable()) is not self:
+            return core.run_batch(flow)
         under_way: dict[Op, None] = {}
         waiter = Waiter(under_way.keys())
         begun = False
@@ -183,74 +219,88 @@ class Core:
 
     def _exchange(self, ops: list[Op], waiter: Waiter) -> None:
         """Start `ops`; return when at least one operation of the waiter has ended."""
-        if self._forks != origin.Lineage.forks or os.getpid() != origin.Lineage.pid:
-            self._arrive()
-        finished = left = False
+        calling, thread = self._calling, threading.get_ident()
+        finished, left = False, True
         try:
-            with self._lock:
-                if self.closed:
-                    raise ClientClosed("the client is closed")
-                self._enter()
-                self._submit(waiter, ops)
-                self._inside = False
+            calling[thread] = None
+            if self._forks != origin.Lineage.forks or os.getpid() != origin.Lineage.pid:
+                self._arrive()
+            left = False
+            self._acquire(waiter)
+            if self.closed or self._close_pending:
+                raise ClientClosed("the client is closed")
+            self._enter()
+            self._submit(waiter, ops)
+            self._inside = False
+            self._lock.release()
             while not waiter.done:
                 self._wait(waiter)
             finished = True
         finally:
-            # Ctrl-C may come here, too, even before the first line of `_leave`; not between two
-            # lines without a call or a jump back, which is why nothing is called to count tries.
+            # Ctrl-C can arrive here too, even before the first line of `_leave`. Python delivers
+            # it only at a call or a backward jump, so the attempts are counted without a call.
             interrupt: BaseException | None = None
             for _ in ("once", "after Ctrl-C", "after another one"):
                 try:
                     left = left or self._leave(waiter, [] if finished else ops)
+                    calling.pop(thread, None)
                 except BaseException as error:
                     interrupt = error
+            if self._close_pending:
+                self.close()
             if interrupt is not None:
                 raise interrupt
 
     def _wait(self, waiter: Waiter) -> None:
-        """Lead, or sleep until woken: with an answer, or to lead."""
+        """Become the leader, or sleep until there is a response or the leader has left."""
         pause_ms = None
-        with self._lock:
-            self._enter()
-            self._rejoin(waiter)
-            if waiter.done:
-                pass
-            elif self._leader is None:
-                self._leader = waiter
-                pause_ms = self._tick()
-                self._settle(waiter)
-            else:
-                self._sleepers[waiter] = None
-                waiter.bell.acquire(blocking=False)
-                if self.engine.next_due_ms() < self._wakes_ms:
-                    # Otherwise this call would end only when the leader's own one is due.
-                    self._ring_bell()
-            self._inside = False
-            if waiter.done:
-                return
+        self._acquire(waiter)
+        self._enter()
+        self._rejoin(waiter)
+        if waiter in self._sleepers and self._leader is not None:  # its sleep timed out
+            self._receive(key.data for key, _ in self._selector.select(0))
+            self._wires.tick()
+            self._settle(waiter)
+        if waiter.done:
+            pass
+        elif self._leader is None:
+            self._sleepers.pop(waiter, None)
+            self._leader = waiter
+            pause_ms = self._tick()
+            self._settle(waiter)
+        else:
+            self._sleepers[waiter] = None
+            waiter.bell.acquire(blocking=False)
+        if self._leader not in (None, waiter) and self.engine.next_due_ms() < self._wakes_ms:
+            self._ring_bell()  # or the leader would sleep past a timer of this call
+        self._inside = False
+        self._lock.release()
         if self._leader is waiter:
             self._lead(waiter, pause_ms)
-        else:
-            waiter.bell.acquire()
+        elif not waiter.done:
+            waiter.bell.acquire(timeout=POLL_S)
 
     def _lead(self, waiter: Waiter, pause_ms: int | None) -> None:
-        """Sleep on all descriptors, receive for everybody; until the leader's own call is done."""
+        """Wait on all descriptors and receive for all threads, until this call is done."""
         while not waiter.done:
-            ready = self._selector.select(None if pause_ms is None else pause_ms / 1000)
-            with self._lock:
-                self._enter()
-                self._rejoin(waiter)
-                for key, _ in ready:
-                    if not key.data:
-                        self._ear.recv(4096)
-                        continue
-                    while self._wires.arrived(key.data):
-                        pass
-                self._wires.flush()
-                pause_ms = self._tick()
-                self._settle(waiter)
-                self._inside = False
+            events = self._selector.select(None if pause_ms is None else pause_ms / 1000)
+            ready = [key.data for key, _ in events]
+            self._acquire(waiter)
+            self._enter()
+            self._rejoin(waiter)
+            if "" in ready:
+                self._ear.recv(4096)
+            self._receive(ready)
+            pause_ms = self._tick()
+            self._settle(waiter)
+            self._inside = False
+            self._lock.release()
+
+    def _receive(self, addresses: Iterable[str]) -> None:
+        for address in addresses:
+            while self._wires.arrived(address):
+                pass
+        self._wires.flush()
 
     def _tick(self) -> int | None:
         """Do what is due; for how long the leader may sleep, None for ever."""
@@ -260,11 +310,32 @@ class Core:
 
     # --- sections under the lock --------------------------------------------------------------
 
+    def _try_lock(self) -> bool:
+        """Take the lock. Return False if its holder has made no progress for `STUCK_S`."""
+        sections = self._sections
+        while not self._lock.acquire(True, STUCK_S):
+            if sections == self._sections:
+                return False
+            sections = self._sections
+        return True
+
+    def _acquire(self, waiter: Waiter) -> None:
+        """Take the lock before the call's deadline. After an exception, `_leave` releases it."""
+        while not self._try_lock():
+            if all(op.deadline_ms <= now_ms() for op in waiter.ops):
+                raise DeadlineExceeded(
+                    "the call timed out waiting for another thread, which is suspended inside "
+                    "this client",
+                    hint="Check for a signal handler or finalizer that blocks",
+                    maybe_applied=any(op.kind is m.Put for op in waiter.ops),
+                )
+
     def _enter(self) -> None:
         """Begin a section. It ends with `_inside = False`, or was interrupted."""
         if self._inside:
             self._renew()
         self._inside = True
+        self._sections += 1
 
     def _submit(self, waiter: Waiter, ops: Iterable[Op]) -> None:
         """Have operations carried out; after a renewal all that the waiter has."""
@@ -331,7 +402,12 @@ class Core:
 
     def _leave(self, waiter: Waiter, abandoned: Iterable[Op]) -> bool:
         """Give up leadership, drop what nobody waits for, wake a successor."""
-        with self._lock:
+        try:
+            if not self._lock._is_owned() and not self._try_lock():
+                # The operations expire at their deadlines, and sleepers notice the vacancy.
+                if self._leader is waiter:
+                    self._leader = None
+                return True
             self._enter()
             self._sleepers.pop(waiter, None)
             for op in abandoned:
@@ -345,6 +421,11 @@ class Core:
                 elif self._sleepers:
                     self._wake(next(iter(self._sleepers)))
             self._inside = False
+        finally:
+            try:  # noqa: SIM105 - Ctrl-C could interrupt any call made before the release
+                self._lock.release()
+            except RuntimeError:
+                pass  # it was not acquired
         return True
 
     # --- descriptors and the end --------------------------------------------------------------
@@ -360,10 +441,17 @@ class Core:
     def close(self) -> None:
         """Fail what is under way, close the sockets. In a child that never called: forget them."""
         origin.Lineage.notice()
+        if self._spare is not None:
+            self._spare.close()
         if self._forks != origin.Lineage.forks:
             self.closed = True
             return
-        with self._lock:
+        self._close_pending = True  # an interrupted call that holds the lock finishes the job
+        if self._lock._is_owned():
+            return
+        try:
+            if not self._try_lock():
+                return
             if not self.closed:
                 self._enter()
                 self.engine.fail_all(now_ms(), _closed_meanwhile)
@@ -372,6 +460,11 @@ class Core:
             if self._leader is None:
                 self._shut()
             self._inside = False
+        finally:
+            try:  # noqa: SIM105 - see `_leave`
+                self._lock.release()
+            except RuntimeError:
+                pass
 
     def _shut(self) -> None:
         """Close everything, as nobody selects any more. Done again it does nothing."""

@@ -41,6 +41,7 @@ from dynamo.client.deadlines import now_ms
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import Lineage
 from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.outcomes import NO_SOCKET
 from dynamo.storage.names import Lead, is_name, shared
 from dynamo.storage.secretfile import ClientKey, SecretFileError, read_client_key
 
@@ -58,7 +59,10 @@ LOOK_MS = 500
 SEARCH_MS = 1_000  # how old it may be what is known of a host name, or of why nobody answers
 KNOCK_MS = 50  # without a connection, before it is found out why
 DENIED_MS = 500  # after which a node that refused the key is asked again
+DISCOVER_MS = 100  # between two lookups of further seeds
 DRAIN_MAX = 64  # frames from one node before others get a turn
+
+Discover = Callable[[], list[str]]  # returns the current addresses of the nodes
 
 _DONTWAIT = int(zmq.DONTWAIT)
 _EVENTS = int(zmq.EVENTS)
@@ -103,6 +107,8 @@ class Wires:
         key: ClientKey | None = None,
     ) -> None:
         self.engine = engine
+        self.discover: Discover | None = None
+        self._discover_ms = 0
         self._key = key
         self._monitors: dict[str, zmq.Socket[bytes]] = {}  # only where there is a key
         self._denied: dict[str, int] = {}  # address -> since when
@@ -133,7 +139,7 @@ class Wires:
                 except zmq.ZMQError as error:
                     # Not only for want of a connection: the process may have no descriptors left.
                     # In a callback of an event loop the error would end that, and not the call.
-                    why, unknown = f"no socket: {error.strerror}", False
+                    why, unknown = f"{NO_SOCKET}: {error.strerror}", False
                     if isinstance(error, zmq.Again):
                         why, unknown = self._reach(now, address)
                     engine.unsent(now, address, messages, why, unknown)
@@ -162,6 +168,9 @@ class Wires:
         """Do what is due. Returns how many ms later something is due, None for never."""
         engine = self.engine
         now = now_ms()
+        if self._down and self.discover is not None and now >= self._discover_ms:
+            self._discover_ms = now + DISCOVER_MS
+            engine.add_seeds(self.discover())
         if self._down and self._key is not None:
             self._look_for_refusals(now)
         if now >= self._look_ms:
@@ -169,10 +178,15 @@ class Wires:
             self._renew(now)
         due = engine.next_due_ms()
         if due <= now or engine.has_outgoing:  # for others, if a connection was given up just now
+            engine.stalled(now, due)
             engine.tick(now)
             self.flush()
             due = engine.next_due_ms()
         return max(due - now, 1) if due < 1 << 60 else None
+
+    def descriptors(self) -> dict[str, int]:
+        """The descriptor of each open socket, by address."""
+        return {address: int(x.getsockopt(zmq.FD)) for address, x in self._sockets.items()}
 
     def _note(self, address: str, up: bool) -> None:
         if up == (address in self._up):

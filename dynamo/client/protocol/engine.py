@@ -53,6 +53,7 @@ from dynamo.core.cluster.ring import arc_of
 
 NO_TAG = bytes(8)
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 10, 200
+STALL_MS = 50  # a driver that runs this late was blocked
 
 
 class Engine:
@@ -91,6 +92,7 @@ class Engine:
         self._direct = DirectReads(self)
         self._retries = Budget(*RETRIES)
         self._wheel = Wheel()
+        self._stalled_until_ms = 0
         self._queues = Queues()
         self._admitted: list[Op] = []  # whose turn has come, while they are being sent
 
@@ -108,8 +110,7 @@ class Engine:
         elif op.deadline_ms <= now_ms:
             self.end(now_ms, op, error=outcomes.late(op, now_ms))
         elif self.in_flight > self._max_in_flight or self.queued_bytes > self._max_queued_bytes:
-            others = (self.in_flight - 1, self.queued_bytes - op.size)
-            self.end(now_ms, op, error=outcomes.overloaded(op, now_ms, *others))
+            self.end(now_ms, op, error=self._no_room(now_ms, op))
         else:
             if op.kind is m.Put and not op.put_id:
                 self._put_ids += 1
@@ -122,6 +123,14 @@ class Engine:
             else:
                 self.route(now_ms, op)
                 self._finder.refresh(now_ms, REFRESH_MS)
+
+    def _no_room(self, now_ms: int, op: Op) -> DynamoError:
+        """The error for exceeding the client's limits. It is retryable only if waiting helps."""
+        if self.ring is not None and (error := outcomes.impossible(op, self.ring, now_ms)):
+            return error
+        if op.size > self._max_queued_bytes:
+            return outcomes.oversized(op, now_ms, self._max_queued_bytes)
+        return outcomes.overloaded(op, now_ms, self.in_flight - 1, self.queued_bytes - op.size)
 
     def cancel(self, now_ms: int, op: Op) -> None:
         """Nobody waits any more: forget the operation. It is not reported as completed."""
@@ -328,6 +337,10 @@ class Engine:
         """Every node that may be needed: the members, or the seeds while there is no ring."""
         return self._finder.addresses()
 
+    def add_seeds(self, addresses: Iterable[str]) -> None:
+        """Add addresses to ask for the ring when no known member responds."""
+        self._finder.add_seeds(addresses)
+
     def silent(self, since_ms: int) -> list[str]:
         """Who has taken questions and answered none, for so long."""
         return [a for a, node in self._nodes.items() if 0 <= node.silent_ms <= since_ms]
@@ -348,6 +361,14 @@ class Engine:
         """When `tick` has something to do; a number far away if never."""
         due_ms = self._wheel.next_ms()
         return due_ms if due_ms < self._finder.due_ms else self._finder.due_ms
+
+    def stalled(self, now_ms: int, due_ms: int) -> None:
+        """Record that the driver should have run at `due_ms`, so that timeouts name the cause."""
+        since_ms = max(due_ms, self._stalled_until_ms)
+        if now_ms - since_ms >= STALL_MS:
+            self._stalled_until_ms = now_ms
+            for op in self._ops:
+                op.stalled_ms += now_ms - max(since_ms, op.started_ms)
 
     def tick(self, now_ms: int) -> None:
         """Do what is due: ask another node, end what has reached its deadline."""
@@ -492,7 +513,7 @@ class Engine:
         if not op.key:
             op.arc = 0
             return True
-        w, pw = op.tail[:2]  # or r and pr
+        w, pw = op.levels  # or r and pr
         # Both sizes are of more than what counts: `impossible` looks closely.
         big = op.size > ring.value_bytes_max or len(op.key) > ring.key_bytes_max
         if big or w > ring.n or pw > ring.n:

@@ -73,6 +73,14 @@ class Finder:
             return [pinned.address] if pinned is not None else []
         return [node.address for node in self.ring.nodes]
 
+    def add_seeds(self, addresses: Iterable[str]) -> None:
+        """Add the addresses that are not seeds yet, and try them next."""
+        for address in addresses:
+            node = self.nodes.setdefault(address, Node(address))
+            if node not in self.seeds:
+                self._next = len(self.seeds)
+                self.seeds.append(node)
+
     def start(self, now_ms: int) -> None:
         """Somebody waits for the ring: ask, unless that is under way."""
         if self.due_ms == NEVER_MS:

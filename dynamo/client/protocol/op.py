@@ -15,7 +15,7 @@ have been, it goes to that node and no other, until the deadline; likewise what 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from dynamo.client.protocol import outcomes
 from dynamo.core.base import messages as m
@@ -32,6 +32,9 @@ RING_TIMEOUT_MS = 1_000
 # Kept back from a request's time, so that the coordinator's own account of a timeout (who
 # answered, who did not) arrives before the client gives up. At most a tenth of the time.
 ACCOUNT_MS = 50
+# Positions in `Op.tail`, which is a plain tuple because one is built for every request.
+_FLAGS: Final = 2
+_VALUE: Final = 4
 
 # Kind -> what may answer it.
 ANSWERS = {
@@ -82,6 +85,7 @@ class Op:
         "sent",
         "size",
         "slot",
+        "stalled_ms",
         "started_ms",
         "tail",
         "tries",
@@ -117,12 +121,13 @@ class Op:
         # (T4). Who knows that it does not says so.
         self.once = False
         if kind is m.Put:
-            self.size += len(context) + len(tail[4])
-            self.once = tail[2] & m.UPDATE != 0
+            self.size += len(context) + len(tail[_VALUE])
+            self.once = tail[_FLAGS] & m.UPDATE != 0
         self.home = ""
         self.arc = -1
         self.put_id = b""
         self.started_ms = self.due_ms = self.patience_ms = self.ended_ms = 0
+        self.stalled_ms = 0  # how long the driver was kept from running
         self.asked_ms = 0  # when a node was asked last
         self.sent = 0  # tries handed over
         self.uncertain = False  # some try may have been applied, and its answer will not come
@@ -171,17 +176,17 @@ class Op:
     @property
     def levels(self) -> tuple[int, ...]:
         """What a put or a get needs: w and pw, or r and pr."""
-        return self.tail[:2] if self.key else ()
+        return self.tail[:_FLAGS] if self.key else ()
 
     @property
     def flags(self) -> int:
         """The flags of a put or a get."""
-        return int(self.tail[2])
+        return int(self.tail[_FLAGS])
 
     @property
     def value_bytes(self) -> int:
         """The size of the value that a put carries."""
-        return len(self.tail[4]) if self.kind is m.Put else 0
+        return len(self.tail[_VALUE]) if self.kind is m.Put else 0
 
     @property
     def maybe_applied(self) -> bool:

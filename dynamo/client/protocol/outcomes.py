@@ -35,6 +35,8 @@ _NOTHING_DONE: dict[int, type[errors.OperationError]] = {
 RETRIED = frozenset((m.TIMED_OUT, *_NOTHING_DONE))
 # About the node and not about the request: another one answers instead.
 ELSEWHERE = frozenset((m.NOT_READY, m.NOT_A_MEMBER))
+NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
+STALLED_MS_MIN = 200  # shorter delays are ordinary scheduling noise
 
 
 def shown_key(full: bytes) -> str | bytes:
@@ -155,8 +157,13 @@ def expired(
 
     `guide`: see `unreachable`.
     """
-    if op.failure is not None and op.failure[1].code in RETRIED:
-        return refused(op, op.failure[0], op.failure[1], now_ms)
+    stalled = op.stalled_ms >= max(STALLED_MS_MIN, (op.deadline_ms - op.started_ms) // 2)
+    if op.failure is not None:
+        node, failed = op.failure
+        if failed.code in (_NOTHING_DONE if stalled else RETRIED):
+            return refused(op, node, failed, now_ms)
+    if stalled:
+        return _stalled(op, now_ms)
     if op.sent == 0 and not op.maybe_applied:
         return unreachable(op, now_ms, nodes, guide)
     asked = list(dict.fromkeys(node.shown for node in op.asked))
@@ -196,6 +203,8 @@ def unreachable(
             f"{guide.address} answers, and says that the ring is there. If it is a tunnel or a "
             f"port-forward to one node, have that one do everything: add via={guide.address}"
         )
+    elif any(node.cause.startswith(NO_SOCKET) for node in nodes):
+        hint = "This process could not open a socket. Check the address and `ulimit -n`"
     elif nodes and all(node.unknown for node in nodes):
         hint = (
             "Are the names right, and do their machines or containers run? "
@@ -221,8 +230,32 @@ def tells_more(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:
 
 def late(op: Op, now_ms: int) -> errors.QuorumTimeout:
     """The error of an operation whose deadline was over before it began."""
-    return errors.QuorumTimeout(
-        f"{_subject(op)} was not sent: its deadline had already passed", **_facts(op, now_ms)
+    return errors.DeadlineExceeded(
+        f"{_subject(op)} was not sent: its deadline had already passed",
+        hint="The timeout includes earlier steps, such as a modify or merge function, or other "
+        "code in a deadline block. Speed those up, or allow more time",
+        **_facts(op, now_ms),
+    )
+
+
+def _stalled(op: Op, now_ms: int) -> errors.DeadlineExceeded:
+    hint = "Check for a blocked event loop, a slow callback or signal handler, or a paused process"
+    return errors.DeadlineExceeded(
+        f"{_subject(op)} timed out because the client could not run for {op.stalled_ms:,} of "
+        f"{now_ms - op.started_ms:,} ms",
+        hint=f"{errors.MAYBE_APPLIED}. {hint}" if op.maybe_applied else hint,
+        **_facts(op, now_ms),
+    )
+
+
+def oversized(op: Op, now_ms: int, limit: int) -> errors.OperationError:
+    """The error for an operation that exceeds the client's whole send queue."""
+    kind = errors.KeyTooLong if len(op.key) > op.value_bytes else errors.ValueTooLarge
+    return kind(
+        f"the request for {shown_key(op.key)[:100]!r} is too large: {op.size:,} bytes exceed this "
+        f"client's max_queued_bytes of {limit:,}",
+        hint="The ring's value_bytes_max and key_bytes_max also apply",
+        **_facts(op, now_ms),
     )
 
 
@@ -231,7 +264,7 @@ def overloaded(op: Op, now_ms: int, in_flight: int, queued: int) -> errors.Overl
     return errors.Overloaded(
         f"{_subject(op)} was not sent: this client has {in_flight:,} operations with "
         f"{queued:,} bytes under way",
-        hint="Wait for some, use put_many or get_many, or raise max_in_flight",
+        hint="Wait for some, use put_many or get_many, or raise max_in_flight or max_queued_bytes",
         retry_after=0.01,
         **_facts(op, now_ms),
     )
