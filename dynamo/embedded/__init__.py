@@ -1,6 +1,19 @@
-"""Rings of real processes on this machine: `dynamo.local`, and what it is made of.
+"""Embedded mode: `dynamo.local` runs a ring of node processes on this machine.
 
-Not called `local`, which is the name of that function. Read `ring` first (what can be done to a
-ring), then `life` (its processes, from the first user to the last). Tests and the benchmark take
-single nodes from `processes`.
+Start with `ring` (the public operations), then `life` (opening, sharing and closing) and
+`supervisor` (restarting crashed nodes). Tests and benchmarks run single nodes with `processes`.
+The package is not named `local`, because that would shadow the function.
 """
+
+from __future__ import annotations
+
+import os
+from importlib.util import find_spec
+
+from dynamo.client.errors import ConfigurationError
+
+if not hasattr(os, "register_at_fork") or find_spec("fcntl") is None:
+    raise ConfigurationError(
+        "dynamo.local requires Linux",
+        hint="Run the nodes on Linux and use dynamo.connect, or use dynamo.testing.FakeClient",
+    )

@@ -24,7 +24,7 @@ from dynamo.storage.birth import birth_of, is_same
 PLACE = "ring.place"
 SECRET = "cluster.secret"
 # Of the processes of the original: which they are, and how others find them.
-LEFT_OUT = ("*/node.pid", "ring.run/users*", "ring.run/now*", "ring.run/sole")
+LEFT_OUT = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*", "ring.run/sole")
 
 
 def note(path: Path) -> None:

@@ -19,13 +19,15 @@ import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache, partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
 from dynamo.client.errors import ConfigurationError
+from dynamo.client.origin import after_atexit
 from dynamo.embedded import copies, shape
 from dynamo.embedded.pidfile import namespace
 from dynamo.embedded.processes import (
@@ -34,12 +36,15 @@ from dynamo.embedded.processes import (
     PortTaken,
     are_free,
     free_ports,
+    has_crashed,
 )
 from dynamo.embedded.shape import HOST, Place
-from dynamo.embedded.sharing import Share
+from dynamo.embedded.sharing import Share, members
+from dynamo.embedded.supervisor import Supervisor, log
 from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
+ASK_S = 5.0
 START_TRIES = 5
 READY_S = 60.0
 # With a peer away some arcs may be unable to sync; then serving is as ready as it gets.
@@ -77,6 +82,7 @@ class Life:
         self._share: Share | None = None
         self._admin: Admin | None = None
         self._leaver: weakref.finalize[..., Any] | None = None
+        self._supervisor: Supervisor | None = None
         self._opening = threading.RLock()
         self._is_open = self._is_entered = self._was_closed = False
         _rings.add(self)
@@ -119,6 +125,8 @@ class Life:
                     self._was_closed = False  # the next use may try again
                     raise
                 self._is_open, self._was_closed = True, False
+                if self._supervisor is not None:
+                    self._supervisor.start()
         return self
 
     def close(self) -> None:
@@ -129,7 +137,8 @@ class Life:
         if self._leaver is not None:
             if self._given_path is not None:
                 self._collect()
-            self._leaver()  # in a fork the nodes and their data stay: they are the parent's
+            self._leaver.detach()
+            _release(self._share)  # in a fork the nodes and their data stay: they are the parent's
         elif self._share is not None:
             self._share.abandon()
         self._processes.clear()
@@ -161,10 +170,13 @@ class Life:
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._admin = Admin()
         self._share = share = Share(self._path)
-        temporary = self._given_path is None
-        self._leaver = weakref.finalize(
-            self, _leave, share, self._path, self._processes, temporary, os.getpid()
+        self._supervisor = Supervisor(self._path, self._restart) if self._given_path else None
+        _leavers[share] = partial(
+            _leave, share, self._path, self._processes, self._supervisor, os.getpid()
         )
+        self._leaver = weakref.finalize(self, _release, share)
+        self._leaver.atexit = False  # `atexit` functions may still want to use the ring
+        _release_at_exit(os.getpid())
         try:
             self._join_or_found(share)
         except shape.InUse:
@@ -274,7 +286,7 @@ class Life:
 
     def _launch_all(self) -> None:
         self._processes.clear()
-        ports = [port for place in self._places.values() for port in place[3:]]
+        ports = [port for x in self._places.values() for port in (x.client_port, x.peer_port)]
         if not all(ports) or not are_free(ports):
             ports = free_ports(2 * len(self._places))
         for place in list(self._places.values()):
@@ -298,6 +310,37 @@ class Life:
                 if attempt == START_TRIES:
                     raise
         return None
+
+    def _restart(self, name: str) -> None:
+        """Restart a crashed node, unless another user has dealt with it or the ring is closing."""
+        share, supervisor = self._share, self._supervisor
+        if share is None or supervisor is None or supervisor.stopped:
+            return
+        with share.alone():
+            if supervisor.stopped:
+                return
+            process, directory = self._process(name), self.path / name
+            if process.running or not has_crashed(directory):
+                return
+            log.warning("node %s crashed; restarting it (see %s)", name, directory / "node.log")
+            process.launch(self._config_of(name))
+            process.await_serving()
+            if self._cut:
+                self._apply_faults([name])
+
+    def _discover(self) -> list[str]:
+        """The members' current addresses, for a client that has found a node unreachable."""
+        if self._supervisor is not None:
+            self._supervisor.start()  # a uWSGI worker has no supervisor thread until now
+        path = self._path or self._given_path
+        return list(members(path).values()) if path else []
+
+    def _apply_faults(self, names: list[str]) -> None:
+        blocked = {name: self._blocked_at(name) for name in names}
+        done = self._asking.faults(blocked, self._addresses(names), ASK_S)
+        for name in names:
+            if name not in done:
+                raise NodeFailed(f"{name} did not confirm the partition within {ASK_S:g} s")
 
     def _add_process(self, place: Place) -> NodeProcess:
         client, peer = Address(HOST, place.client_port), Address(HOST, place.peer_port)
@@ -415,7 +458,8 @@ class Life:
             self._share.forked()
         if self._given_path is not None and self._leaver is not None:
             self._leaver.detach()
-            self._path = self._leaver = None
+            _leavers.pop(self._share, None)
+            self._path = self._leaver = self._supervisor = None
             self._processes = {}
             self._is_open = self._is_entered = False
 
@@ -424,10 +468,12 @@ def _leave(
     share: Share,
     path: Path,
     processes: Mapping[str, NodeProcess],
-    temporary: bool,
+    supervisor: Supervisor | None,
     opened_by: int,
 ) -> None:
     """What a user does in the end; it stops the nodes if it is the last one."""
+    if supervisor is not None:
+        supervisor.stop()
     if os.getpid() != opened_by:
         for process in processes.values():
             process.forget()
@@ -445,11 +491,29 @@ def _leave(
         for process in processes.values():
             process.leave()
         share.leave()
-    if temporary:
+    if supervisor is None:  # a temporary ring
         shutil.rmtree(path, ignore_errors=True)
 
 
 _rings: weakref.WeakSet[Life] = weakref.WeakSet()
+# The cleanup of each open ring. `weakref.finalize` alone stops working partway through `atexit`.
+_leavers: dict[Share | None, Callable[[], None]] = {}
+
+
+def _release(share: Share | None) -> None:
+    if (leave := _leavers.pop(share, None)) is not None:
+        leave()
+
+
+def _release_all() -> None:
+    for share in reversed(list(_leavers)):
+        _release(share)
+
+
+@cache
+def _release_at_exit(pid: int) -> None:
+    """Register the final cleanup, once per process."""
+    after_atexit(_release_all)
 
 
 def _after_fork() -> None:

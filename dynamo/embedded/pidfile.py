@@ -19,6 +19,7 @@ from pathlib import Path
 LOOK_S = 0.01  # between two looks at whether it has ended
 # Whoever looks whether a file is locked locks it for an instant.
 TAKE_S = 0.5
+_START_TIME = 19  # in /proc/PID/stat, counted from the field after the command name
 
 
 class PidFile:
@@ -49,12 +50,14 @@ class PidFile:
     @property
     def runs(self) -> bool:
         """Whether there is a process."""
-        return self._look()[0]
+        runs, _ = self._look()
+        return runs
 
     @property
     def pid(self) -> int:
         """Of the process that runs; 0 if none does, or none that can be signalled from here."""
-        return self._look()[1]
+        _, pid = self._look()
+        return pid
 
     def _look(self) -> tuple[bool, int]:
         """Whether there is a process, and its pid if that means the same here."""
@@ -116,7 +119,7 @@ def namespace(kind: str) -> str:
 def _born(pid: int) -> str:
     """When a process was started, in ticks of the machine; "" if there is none, or no /proc."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[_START_TIME]
     except OSError:
         return ""
 

@@ -15,13 +15,14 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from dynamo.client.errors import DynamoError
+from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
 from dynamo.server.config import Address
 
@@ -34,6 +35,18 @@ PORT_LOW = 10_000
 
 # -P: no file of the current directory takes the place of a module.
 _COMMAND = ("-P", "-m", "dynamo", "node", "start", "--exit-with-stdin")
+# Exists from when a node first serves until it is stopped on purpose.
+RUN_FILE = "node.run"
+# These would change a node's settings, or let it talk to systemd as the application.
+_NOT_INHERITED = (
+    "DYNAMO_NODE_",
+    "DYNAMO_CLUSTER_",
+    "DYNAMO_TUNING_",
+    "PYTHONOPTIMIZE",
+    "NOTIFY_SOCKET",
+    "WATCHDOG_",
+    "LISTEN_",
+)
 
 
 # Children of this process that run on for others.
@@ -95,11 +108,11 @@ class NodeProcess:
             with open(self._log, "ab") as log:
                 self._log_began = log.tell()
                 self._popen = subprocess.Popen(
-                    [sys.executable, *_COMMAND, "-c", str(file)],
+                    [_python(), *_COMMAND, "-c", str(file)],
                     stdin=stdin,
                     stdout=subprocess.PIPE,
                     stderr=log,
-                    env=_environment(),
+                    env=_environment() | {"DYNAMO_RUN_FILE": str(self._directory / RUN_FILE)},
                     pass_fds=[held],
                     # Ctrl-C in a terminal goes to the foreground group: only this process gets it,
                     # and decides what becomes of the ring.
@@ -130,13 +143,18 @@ class NodeProcess:
         while not line.endswith(b"\n"):
             left = deadline - time.monotonic()
             if left <= 0 or not _readable(self._popen.stdout, left):
-                self.kill()
+                self._kill()
                 raise NodeFailed(f"{self.name} did not serve within {START_S:g} s", self)
             part = os.read(self._popen.stdout.fileno(), 4096)
             if not part:
                 self.await_end()
                 self._raise_ended()
             line += part
+        (self._directory / RUN_FILE).touch()
+
+    def keep_down(self) -> None:
+        """Prevent automatic restarts until the node is started again."""
+        (self._directory / RUN_FILE).unlink(missing_ok=True)
 
     def check_alive(self) -> None:
         """Raise if the process has ended by itself."""
@@ -188,6 +206,10 @@ class NodeProcess:
 
     def kill(self) -> None:
         """SIGKILL, and wait: the kernel has let go of its ports and files afterwards."""
+        self.keep_down()
+        self._kill()
+
+    def _kill(self) -> None:
         if own := self._own:
             own.kill()
             self.exit_code = own.wait()
@@ -199,6 +221,7 @@ class NodeProcess:
 
     def terminate(self) -> None:
         """Ask it to stop; a paused one goes on, for it could not hear otherwise."""
+        self.keep_down()
         if own := self._own:
             own.terminate()
             own.send_signal(signal.SIGCONT)
@@ -288,17 +311,41 @@ def _pairs(values: Mapping[str, Any]) -> list[str]:
     return [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
 
 
+def has_crashed(directory: Path) -> bool:
+    """Whether the node in `directory` has exited without being asked to."""
+    # In this order: a node that stops cleanly removes its run file before it exits.
+    return not pidfile.PidFile(directory / "node.pid").runs and (directory / RUN_FILE).exists()
+
+
+def _python() -> str:
+    """The interpreter for nodes. Under uWSGI, `sys.executable` is the web server."""
+    if Path(sys.executable or "").name.lower().startswith("python"):
+        return sys.executable
+    versioned = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    for prefix in (sys.prefix, sys.base_exec_prefix):
+        for name in (versioned, "python3"):
+            if os.access(found := Path(prefix, "bin", name), os.X_OK):
+                return str(found)
+    raise ConfigurationError(
+        f"cannot find a Python interpreter to run the nodes: sys.executable is "
+        f"{sys.executable!r}, and {sys.prefix}/bin has no {versioned}",
+        hint="Set sys.executable to the interpreter (in uWSGI: py-sys-executable)",
+    )
+
+
 def _environment() -> dict[str, str]:
     """This process's environment, less what would change the node's settings.
 
     The child must run the code that this process runs, also from a checkout that is not installed.
     """
     environ = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(("DYNAMO_NODE_", "DYNAMO_CLUSTER_", "DYNAMO_TUNING_"))
-        and name != "PYTHONOPTIMIZE"
+        name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
     }
+    if _python() != sys.executable:
+        # The host program may have set up the import path itself, as uWSGI's `pythonpath` does.
+        # The standard library stays first, so that application modules cannot shadow it.
+        paths = [sysconfig.get_path("stdlib"), *filter(os.path.isabs, sys.path)]
+        environ["PYTHONPATH"] = os.pathsep.join(paths)
     root = Path(__file__).resolve().parent.parent.parent
     if root.name not in ("site-packages", "dist-packages"):
         paths = [str(root), *filter(None, [environ.get("PYTHONPATH")])]

@@ -25,6 +25,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dynamo.embedded.life import ASK_S as ASK_S
 from dynamo.embedded.life import Life
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 from dynamo.embedded.ringchange import Changing
@@ -33,8 +34,9 @@ from dynamo.embedded.shape import Place
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
     from dynamo.client.api.blocking import Client
+    from dynamo.client.drivers.asyncio_driver import AsyncCore
+    from dynamo.client.drivers.thread_driver import Core
 
-ASK_S = 5.0
 CHANGE_S = 120.0
 NOTICED_S = 10.0  # within which the others notice that a process has ended
 
@@ -88,7 +90,7 @@ class Ring(Life):
         from dynamo.client.api.blocking import connect
 
         client = connect(self._client_url(via, options), **options)
-        _used_by[client._core] = self
+        self._adopt(client._core, via)
         return client
 
     def async_client(self, via: str | None = None, **options: Any) -> AsyncClient:
@@ -96,8 +98,13 @@ class Ring(Life):
         from dynamo.client.api.aio import connect_async
 
         client = connect_async(self._client_url(via, options), **options)
-        _used_by[client._core] = self
+        self._adopt(client._core, via)
         return client
+
+    def _adopt(self, core: Core | AsyncCore, via: str | None) -> None:
+        _used_by[core] = self
+        if via is None:
+            core.discover_with(self._discover)
 
     def _client_url(self, via: str | None, options: dict[str, Any]) -> str:
         options.setdefault("key", "")  # DYNAMO_KEY is of another ring: this one has no keys
@@ -110,16 +117,22 @@ class Ring(Life):
 
     def kill(self, name: str) -> None:
         """kill -9. Nothing happens if it is not running."""
-        self._process(name).kill()
+        self._keep_down(name).kill()
 
     def stop(self, name: str) -> None:
         """SIGTERM; returns once it has ended cleanly, raises NodeFailed if it did not."""
-        process = self._process(name)
+        process = self._keep_down(name)
         if process.running:
             process.terminate()
             process.await_end()
             if process.exit_code != 0:
                 raise NodeFailed(f"{name} ended with exit code {process.exit_code}", process)
+
+    def _keep_down(self, name: str) -> NodeProcess:
+        with self._changing():  # waits for an automatic restart that is in progress
+            process = self._process(name)
+            process.keep_down()
+        return process
 
     def start(self, name: str) -> None:
         """Start a node that was killed or stopped; a paused one is resumed."""
@@ -177,13 +190,6 @@ class Ring(Life):
             self._sides, self._cut = side_of, cut
             self._remember()
         self._apply_faults(self._reachable())
-
-    def _apply_faults(self, names: list[str]) -> None:
-        blocked = {name: self._blocked_at(name) for name in names}
-        done = self._asking.faults(blocked, self._addresses(names), ASK_S)
-        for name in names:
-            if name not in done:
-                raise NodeFailed(f"{name} did not confirm the partition within {ASK_S:g} s")
 
     # --- the ring grows and shrinks ---------------------------------------------------------------
 

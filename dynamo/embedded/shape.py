@@ -156,7 +156,7 @@ def check_running(path: Path, now: Mapping[str, Any], wanted: Mapping[str, Any])
     mine, theirs = ({x: y.get(x, KNOBS.get(x)) for x in names} for y in (wanted, found))
     other = [name for name in names if mine[name] != theirs[name]]
     if other:
-        ports = {place[0]: place[3] for place in now["places"]}
+        ports = {x.name: x.client_port for x in map(Place._make, now["places"])}
         seeds = ",".join(f"{HOST}:{ports[name]}" for name in now["nodes"])
         raise InUse(
             f"{path} is in use as a ring with {_words({x: theirs[x] for x in other})}, not "

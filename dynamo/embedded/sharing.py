@@ -25,6 +25,7 @@ from typing import Any
 from dynamo.embedded import pipes
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
+from dynamo.embedded.shape import HOST, Place
 
 # Whoever opens a ring holds the lock until its nodes serve.
 LOCK_S = START_S + STOP_S
@@ -207,6 +208,16 @@ class Share:
         except OSError:
             return None
         return found.st_ino, found.st_mtime_ns
+
+
+def members(path: Path) -> dict[str, str]:
+    """The client address of each member of the ring at `path`; empty if it is not running."""
+    try:
+        now = json.loads((path / "ring.run" / "now").read_text("utf-8"))
+    except (OSError, ValueError):
+        return {}
+    places = [Place(*place) for place in now["places"]]
+    return {x.name: f"{HOST}:{x.client_port}" for x in places if x.name in now["nodes"]}
 
 
 def _open(path: Path) -> int:

@@ -83,7 +83,10 @@ def start(
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
         # Whoever holds stdin hears at once that a port is taken, and may choose another one.
-        return _serve(settings, path, wake, exit_with_stdin, 1 if exit_with_stdin else ports.TRIES)
+        code = _serve(settings, path, wake, exit_with_stdin, 1 if exit_with_stdin else ports.TRIES)
+        if code == STOPPED and exit_with_stdin and (run_file := os.environ.get("DYNAMO_RUN_FILE")):
+            Path(run_file).unlink(missing_ok=True)  # tells `dynamo.local` that this was no crash
+        return code
     except Exception as error:
         return _end(error, where)
 
