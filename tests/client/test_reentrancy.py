@@ -46,7 +46,7 @@ def test_a_handler_can_use_the_client_at_any_line_of_a_call():
 
     with FakeRing() as ring, dynamo.connect(ring.url, timeout=30) as kv, interrupted(handler):
         kv["a"] = 1
-        assert kv.get_many(["a"])["a"] == 1
+        assert kv.get_many(["a"]).found["a"] == 1
     assert next(count) > 300
 
 
