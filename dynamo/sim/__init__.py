@@ -1,21 +1,22 @@
-"""Whole rings in one thread, under virtual time, with everything going wrong on purpose.
+"""Deterministic simulation: whole rings in one thread, with virtual time and injected faults.
 
-    campaigns    many runs, in several processes
-    zoo          planted mistakes, each of which has to be found
-    runs         one run: what its seed draws, its verdict, and its story for people
-    clients      simulated applications, through the session of production
-    admin        people who change the ring and look at it
-    failures     what goes wrong, and the limit up to which that is allowed
-    cluster      machines, clients and network around the nodes of production
-    promises     what was promised, and who finds out that a promise was broken
-    hardware     disks, processes, clocks that lie; frames late, lost, doubled, cut off
-    ring         the same nodes and faults for the unit tests of applications: `Ring`, `seeds`
+    campaigns    running many seeds in worker processes
+    zoo          injected bugs that the simulator must detect
+    runs         a single run: scenario generation, final checks, reports and shrinking
+    clients      simulated applications, using the production client engine
+    admin        simulated operators that change and inspect the ring
+    failures     fault schedules, and the limits on data loss
+    cluster      the environment in which the production nodes run
+    promises     the invariants and their checkers
+    hardware     simulated disks, processes, clocks and network
+    ring         the same nodes and faults for application tests: `Ring`, `seeds`
 
     from dynamo.sim import run
     report = run(7)
     assert not report.violations, report.story()
 
-Read `promises.oracle` first: it says what the rest is for.
+Start with `promises.oracle`, which lists the invariants. In the code, a `Draw` is a generated
+scenario, a `Judge` is an invariant checker and `Weather` is the network conditions.
 """
 
 from __future__ import annotations
@@ -27,9 +28,8 @@ from dynamo import sources
 
 if not sources.prefer():
     raise ImportError(
-        "the simulator replaces methods, which compiled modules would not notice, and "
-        f"{sources.compiled()[0]} is in use: import dynamo.sim before that, or set "
-        f"{sources.VARIABLE}=0 in the environment"
+        f"the simulator cannot patch compiled modules, and {sources.compiled()[0]} is already "
+        f"loaded: import dynamo.sim first, or set {sources.VARIABLE}=0 in the environment"
     )
 
 from dynamo.sim.cluster.world import World

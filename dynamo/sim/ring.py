@@ -1,20 +1,19 @@
-"""The stage of a ring in somebody's unit test: nodes, faults that go on, and clients to be driven.
+"""The nodes and faults of a simulated ring for application tests.
 
-`dynamo.sim.Ring` is a `Stage` with blocking and asyncio clients on it; those need threads and
-codecs, which are part of the world that nothing here may see, so they live in
-`dynamo.testing.simring`. Here is what does not: the nodes and what is done to them.
+`dynamo.sim.Ring` adds blocking and asyncio clients to `Stage`. They need threads and codecs, which
+the simulator must not use, so they are in `dynamo.testing.simring`.
 
-Its names and meanings are those of `dynamo.local`, so that a test can run on either. Time is
-virtual and moves only while somebody waits: for a call to end, or in `advance`.
+The methods match those of `dynamo.local`, so a test can run on either. Virtual time passes only
+while a call is waiting, or in `advance`.
 
-Faults go on while the test runs. They are drawn a window at a time, so that clients made meanwhile
-end up on one side of a partition, too. What a test does itself stands above them: a node that it
-has killed is not started by the end of a drawn fault.
+Faults are generated one time window at a time, so that network partitions also include newly
+created clients. The test's own actions take precedence: a node that it killed is not restarted when
+a generated fault ends.
 
-    none     frames take 1 to 4 ms, nothing else happens
-    mild     now and then a node dies, pauses, is slow, or cut off
-    storm    most of the time something is wrong, lost disks included, up to what is promised
-    [kinds]  these kinds (see `faults`), as often as in a storm, over a calm network
+    none     1 to 4 ms of latency and no faults
+    mild     occasional crashes, pauses, slow nodes and network partitions
+    storm    nearly continuous faults, including disk loss within the durability guarantee
+    [kinds]  these kinds (see `faults`), as often as in a storm, on a reliable network
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ _NAMES = [item.name for item in fields(Config)]
 
 
 class Plan(NamedTuple):
-    """What goes wrong in a test: kinds, how often, how long, over which network."""
+    """The fault kinds, frequency, duration and network conditions of a test."""
 
     kinds: tuple[str, ...]
     every_ms: int
@@ -86,7 +85,7 @@ PLANS = {
 
 
 def plan(faults: str | Sequence[str]) -> Plan:
-    """The plan that `faults` names. Raises ConfigurationError for what cannot be one."""
+    """Return the plan for `faults`. Raises ConfigurationError if it is invalid."""
     if isinstance(faults, str):
         if faults in PLANS:
             return PLANS[faults]
@@ -140,13 +139,13 @@ class _World(World):
             super().resume(name)
 
     def turn(self) -> None:
-        """Let everything happen that is due at the next moment at which anything is."""
+        """Advance to the next scheduled time and run its events."""
         self.run_until(self.next_ms if self.next_ms != NEVER_MS else self.now_ms + 1)
         if len(self.log) > LOG_LINES_MAX:
             del self.log[: LOG_LINES_MAX // 2]
 
     def tick_until(self, until_ms: int) -> bool:
-        """One `turn`, unless that would go beyond; whether anything is left before `until_ms`."""
+        """Run one `turn` if one is due by `until_ms`. Otherwise, advance and return False."""
         if self.next_ms <= until_ms:
             self.turn()
             return True
@@ -155,7 +154,7 @@ class _World(World):
 
 
 class Line(Caller):
-    """The session of one client of a stage, and a record of its calls."""
+    """The engine and call log of one client of a stage."""
 
     def __init__(
         self, name: str, stage: Stage, rng: random.Random,
@@ -174,11 +173,11 @@ class Line(Caller):
 
     @property
     def busy(self) -> bool:
-        """Whether anybody waits for an answer."""
+        """Whether any operation is in flight."""
         return bool(self._ended)
 
     def send(self, op: Op, ended: Ended) -> None:
-        """Carry out an operation; `ended` hears of its end, possibly before this returns."""
+        """Start an operation. `ended` is called when it finishes, possibly before this returns."""
         self._note(op, False)
 
         def end(op: Op) -> None:
@@ -202,12 +201,12 @@ class Line(Caller):
             del self._calls[: LOG_LINES_MAX // 2]
 
     def cancel(self, op: Op) -> None:
-        """Nobody waits any more."""
+        """Stop waiting for an operation."""
         if self._ended.pop(op, None) is not None:
             self.engine.cancel(self.world.now_ms, op)
 
     def close(self, error: Callable[[], Any]) -> None:
-        """End everything under way, and hear nothing from now on."""
+        """Fail all in-flight operations and ignore further responses."""
         self._closed = True
         self.engine.fail_all(self.world.now_ms, error)
         self._report()
@@ -218,7 +217,7 @@ class Line(Caller):
 
 
 class Stage:
-    """Nodes under virtual time, and what a test does to them."""
+    """Nodes under virtual time, with methods to inject faults."""
 
     def __init__(
         self,
@@ -257,13 +256,13 @@ class Stage:
         return self.world.now_ms / 1000
 
     def advance(self, seconds: float) -> None:
-        """Let so much virtual time pass. Where code under test sleeps, hand it this instead."""
+        """Advance virtual time. Pass this to the code under test in place of `time.sleep`."""
         until_ms = self.world.now_ms + round(seconds * 1000)
         while self.world.tick_until(until_ms):
             pass
 
     def open(self) -> None:
-        """Start the nodes, let them find each other, and then the faults begin."""
+        """Start the nodes, let them connect, and begin injecting faults."""
         for name in self.nodes:
             self.world.start(name)
         self.world.run_until(SETTLE_MS)
@@ -284,7 +283,7 @@ class Stage:
         world.at(world.now_ms + WINDOW_MS, self._draw_faults)
 
     def calm(self) -> None:
-        """End the drawn faults and mend what they broke. What the test did itself stays."""
+        """Stop and revert the generated faults. Faults that the test injected remain."""
         if self._raging:
             self._raging = False
             cut, self._cut = self._cut, []
@@ -296,7 +295,7 @@ class Stage:
     # --- one node ---------------------------------------------------------------------------------
 
     def kill(self, name: str) -> None:
-        """The process is gone. Nothing happens if it is not running."""
+        """Crash a node. Does nothing if it is not running."""
         self._check(name)
         self.world.held_down[name] = None
         self.world.held_still.pop(name, None)
@@ -304,7 +303,7 @@ class Stage:
             self.world.kill(name)
 
     def stop(self, name: str) -> None:
-        """The process ends cleanly: what has arrived is done first."""
+        """Shut a node down cleanly, after it has processed the messages already received."""
         self._check(name)
         self.resume(name)
         self.advance(0.001)
@@ -321,20 +320,20 @@ class Stage:
         self._await_ready(name)
 
     def pause(self, name: str) -> None:
-        """It keeps its connections and does nothing."""
+        """Pause a node. Its connections stay open, but it does not respond."""
         self._running(name)
         self.world.held_still[name] = None
         self.world.pause(name)
 
     def resume(self, name: str) -> None:
-        """Nothing else happens if it was not paused."""
+        """Resume a paused node. Does nothing if it is not paused."""
         self._check(name)
         if self.world.held_still.pop(name, "") is None:
             self.world.resume(name)
             self._await_ready(name)
 
     def wipe(self, name: str) -> None:
-        """The node dies and its disk is lost; it returns empty with the next `start`."""
+        """Crash a node and erase its disk. The next `start` brings it back empty."""
         self.kill(name)
         self.world.wipe(name)
 
@@ -369,7 +368,7 @@ class Stage:
     # --- partitions -------------------------------------------------------------------------------
 
     def partition(self, *sets: Iterable[str]) -> None:
-        """Cut the ring into `sets`: no message passes between them from now on.
+        """Create a network partition: no message passes between the given sets of nodes.
 
         Nodes that are not named form one further group. Replaces an earlier partition. Clients
         reach every node, as they do in `dynamo.local`.
@@ -388,7 +387,7 @@ class Stage:
         self.world.record("fault", "partition", "", 0, list(groups.values()))
 
     def heal(self) -> None:
-        """End the partition, and the drawn faults with all that they broke."""
+        """Heal the network partition, and stop and revert all generated faults."""
         self.calm()
         self._mend()
 

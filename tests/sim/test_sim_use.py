@@ -316,7 +316,7 @@ def test_a_seed_that_hangs_fails_and_the_others_go_on() -> None:
     with a_farm(HANGS, limit_s=2.0) as farm:
         found = outcomes(farm, *map(quick, range(6)))
     assert [found[seed].failure for seed in range(6)] == ["", "", "", HUNG, "", ""]
-    assert "had not ended after 2 s" in found[3].story
+    assert "had not finished after 2 s" in found[3].story
     assert found[3].draw.startswith("seed 3")
 
 
@@ -381,7 +381,7 @@ def test_nothing_outlives_a_campaign(how: int, campaign: subprocess.Popen[str]) 
     wait_for(lambda: not any(map(alive, workers)))
     if how == signal.SIGINT:
         assert campaign.returncode == 130
-        assert "No seed was run" in out or "Interrupted" in out
+        assert "No seed finished" in out or "Interrupted" in out
 
 
 # --- The command line -----------------------------------------------------------------------------
@@ -416,8 +416,8 @@ def test_a_failed_seed_is_printed_with_all_that_is_needed(
     code, out, err = called(capsys, *args)
     assert code == 1
     assert "FAILED seed 0 at " in out
-    assert "a promise was broken: I" in out
-    assert "knobs" in out
+    assert "an invariant was violated: I" in out
+    assert "settings" in out
     assert f"dynamo sim shrink 0 --profile short --plant {MISTAKE}" in out
     assert " puts " in out
     assert out.endswith("FAILED: 1 seed of 1.\n")
@@ -447,7 +447,7 @@ def test_a_replay_of_a_clean_seed_can_tell_of_any_key(capsys: pytest.CaptureFixt
     assert code == 0
     assert "What happened to k0" in out
     assert " puts " in out
-    assert "Clean: every promise was kept." in out
+    assert "Clean: no invariant was violated." in out
 
 
 @pytest.mark.net
@@ -478,7 +478,7 @@ def test_a_failing_seed_shrinks_to_a_file_that_fails_alike(
 def test_there_is_nothing_to_shrink_in_a_clean_seed(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, _ = called(capsys, "shrink", "3", "--profile", "short")
     assert code == 1
-    assert "keeps every promise" in out
+    assert "violates no invariant" in out
 
 
 @pytest.mark.net

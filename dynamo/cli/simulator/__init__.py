@@ -1,4 +1,4 @@
-"""`dynamo sim`: search the simulator for faults in the protocol.
+"""`dynamo sim`: search for protocol bugs with the simulator.
 
-Read `sim` first (many seeds), then `sim_seed` (one seed, seen closely).
+`sim` has the commands for many seeds, and `sim_seed` those that examine a single seed.
 """

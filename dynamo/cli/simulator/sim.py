@@ -1,4 +1,4 @@
-"""`dynamo sim`: seeds, planted mistakes and one failing seed, from the command line."""
+"""The `dynamo sim` group and its `run` and `zoo` commands."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ DRAWN_BELOW = 1 << 31
 
 @group(
     examples="""
-    dynamo sim run --count 1000            a thousand drawn rings, with everything going wrong
-    dynamo sim run --seeds 0..199          the same two hundred every time
+    dynamo sim run --count 1000            run 1,000 generated scenarios with faults
+    dynamo sim run --seeds 0..199          run a fixed range of seeds
     dynamo sim replay 4711                 what happened in seed 4711, message by message
     dynamo sim shrink 4711                 the smallest run that fails as seed 4711 does
-    dynamo sim zoo                         plant known mistakes, and see each one caught
+    dynamo sim zoo                         check that known bugs are detected
     """
 )
 def sim() -> None:
-    """Prove the ring: whole clusters in one thread, with every fault we could think of.
+    """Test the protocol in a deterministic simulator.
 
-    A seed draws a cluster, its settings, its clients and what goes wrong, runs them under virtual
-    time, and compares what is there at the end with what was promised. The same seed is the same
-    run on every machine. No network, no files, no running ring is needed.
+    Each seed generates a cluster, its settings, clients and faults. The simulator runs them in one
+    thread under virtual time and checks the invariants. A seed gives the same run on every machine.
+    No network, files or running ring are needed.
     """
 
 
@@ -66,7 +66,11 @@ class Seeds(show.ParamType):
             return value
         found = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", str(value))
         if not found or (found[2] and int(found[2]) < int(found[1])):
-            self.fail(f"{value!r} is no range of seeds: write 0..199, or one number", param, ctx)
+            self.fail(
+                f"{value!r} is not a range of seeds: use a range such as 0..199, or one number",
+                param,
+                ctx,
+            )
         return range(int(found[1]), int(found[2] or found[1]) + 1)
 
 
@@ -76,19 +80,22 @@ class Seeds(show.ParamType):
 @command(
     ring=False,
     examples="""
-    dynamo sim run                         200 seeds, from a drawn one on
+    dynamo sim run                         200 seeds, starting at a random one
     dynamo sim run --seeds 0..4999 --jobs 4
-    dynamo sim run --minutes 30            as many as that takes
-    dynamo sim run --plant hint-erased-on-send      see a mistake being found
+    dynamo sim run --minutes 30            run seeds for 30 minutes
+    dynamo sim run --plant hint-erased-on-send      inject a known bug
     """,
 )
-@click.option("--seeds", type=Seeds(), metavar="A..B", help="These seeds, both ends included.")
+@click.option("--seeds", type=Seeds(), metavar="A..B", help="Run this inclusive range of seeds.")
 @click.option(
-    "--count", type=click.IntRange(1), metavar="N", help=f"So many seeds. Default: {COUNT}."
+    "--count",
+    type=click.IntRange(1),
+    metavar="N",
+    help=f"Number of seeds to run. Default: {COUNT}.",
 )
 @click.option(
     "--minutes", type=click.FloatRange(0, min_open=True), metavar="M",
-    help="Start no seed after so many minutes.",
+    help="Stop starting new seeds after this many minutes.",
 )  # fmt: skip
 @JOBS
 @PROFILE
@@ -96,29 +103,29 @@ class Seeds(show.ParamType):
 @LIMIT
 @click.option(
     "--failures", type=click.IntRange(1), default=FAILURES_MAX, metavar="N", show_default=True,
-    help="Stop after so many failed seeds.",
+    help="Stop after this many failed seeds.",
 )  # fmt: skip
 def run(
     shell: Shell, seeds: range | None, count: int | None, minutes: float | None, jobs: int | None,
     profile: str, plant: str, limit: float, failures: int,
 ) -> int:  # fmt: skip
-    """Run seeds until one breaks a promise.
+    """Run seeds until one violates an invariant.
 
-    Exit code 0 if all is well; 1 if a seed broke a promise, did not end, or ran differently in
-    another process (every twentieth runs twice); 1 also if 500 seeds or more together reached
-    less than 95 % of the rare states that they are meant to reach.
+    The exit code is 0 on success. It is 1 if a seed violates an invariant, does not finish, or
+    behaves differently in another process (every twentieth seed runs twice). It is also 1 if a run
+    of 500 seeds or more reaches less than 95 % of the expected rare states.
     """
     from dynamo.sim.campaigns.sometimes import SOMETIMES
     from dynamo.sim.campaigns.tally import Tally
     from dynamo.sim.zoo import ENTRIES
 
     if seeds is not None and count is not None:
-        raise click.UsageError("--seeds says which, --count how many from a drawn one on: give one")
+        raise click.UsageError("--seeds cannot be used with --count")
     chosen = _seeds(seeds, count, minutes)
     profile = ENTRIES[plant].within(profile) if plant else profile
     # Another profile, or a mistake, need not go where the default one goes.
     tally = Tally(SOMETIMES, demanding=profile == "default" and not plant)
-    shell.say(f"seeds from {chosen.start} on, profile {profile}, {commit()}")
+    shell.say(f"seeds from {chosen.start}, profile {profile}, {commit()}")
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
@@ -193,7 +200,7 @@ def _line(tally: Tally, total: int | None, passed_s: float) -> str:
         left = f" · {show.span((total - tally.seeds) / rate)} left"
     return (
         f"{tally.seeds:,}{of} seeds · {rate:,.1f}/s · {tally.hours:,.1f} h simulated, "
-        f"{tally.simulated_ms / 1000 / (passed_s or 1):,.0f} x life · "
+        f"{tally.simulated_ms / 1000 / (passed_s or 1):,.0f} x real time · "
         f"{len(tally.failed)} failed{left}"
     )
 
@@ -203,28 +210,28 @@ def _failure(outcome: Outcome) -> str:
     more += f" --plant {outcome.plant}" if outcome.plant else ""
     return (
         f"FAILED seed {outcome.seed} at {commit()}: {outcome.reason}\n{outcome.story}\n"
-        f"the whole story: dynamo sim replay {outcome.seed}{more}\n"
-        f"a smaller one:   dynamo sim shrink {outcome.seed}{more}\n"
+        f"full timeline: dynamo sim replay {outcome.seed}{more}\n"
+        f"minimize it:   dynamo sim shrink {outcome.seed}{more}\n"
     )
 
 
 def _table(shell: Shell, tally: Tally, about: dict[str, Any]) -> None:
     if not tally.seeds:
-        shell.print("No seed was run to its end.")
+        shell.print("No seed finished.")
         return
     rows = tally.rows()
     shell.print(show.table(("", ""), [*rows, ("took", f"{show.span(about['wall_s'])}")]))
     if about["interrupted"]:
-        shell.print("\nInterrupted; the figures are of the seeds that ended.")
+        shell.print("\nInterrupted; the results cover the seeds that finished.")
     elif tally.failed:
         shell.print(f"\nFAILED: {show.plural(len(tally.failed), 'seed')} of {tally.seeds:,}.")
     elif tally.too_narrow:
         shell.print(
-            f"\nFAILED: no promise was broken, but only {tally.hit} of {len(tally.sometimes)} "
-            "rare states were reached, less than 95 %: the seeds do not go where they should."
+            f"\nFAILED: no invariant was violated, but only {tally.hit} of {len(tally.sometimes)} "
+            "rare states were reached. At least 95 % are required."
         )
     else:
-        shell.print("\nClean: every promise was kept.")
+        shell.print("\nClean: no invariant was violated.")
 
 
 # --- zoo --------------------------------------------------------------------------------------
@@ -233,14 +240,14 @@ def _table(shell: Shell, tally: Tally, about: dict[str, Any]) -> None:
 @command(
     ring=False,
     examples="""
-    dynamo sim zoo                         plant every known mistake, one at a time
+    dynamo sim zoo                         inject every known bug, one at a time
     dynamo sim zoo hint-erased-on-send     only this one
     """,
 )
 @click.argument("names", nargs=-1, type=PlantName(), metavar="[NAME]...")
 @click.option(
     "--seeds", "seeds_max", type=click.IntRange(1), default=300, metavar="N", show_default=True,
-    help="Give up on a mistake after so many seeds.",
+    help="Maximum number of seeds to try for each bug.",
 )  # fmt: skip
 @JOBS
 @PROFILE
@@ -249,11 +256,12 @@ def zoo(
     shell: Shell, names: tuple[str, ...], seeds_max: int, jobs: int | None, profile: str,
     limit: float,
 ) -> int:  # fmt: skip
-    """Plant known mistakes in the real code, and count the seeds until each one is caught.
+    """Check that the simulator detects known bugs.
 
-    A simulator that never failed proves nothing. Mistakes with changes of the ring are hunted in
-    the profile "membership", whatever --profile says. Exit code 0 if every mistake was caught and,
-    when the whole zoo ran, every promise was the first to be seen broken by at least one.
+    Injects each bug into the production code and counts the seeds until it is caught. Bugs that
+    need a specific profile, such as "membership", use it regardless of --profile. The exit code is
+    0 if every bug is caught and, when all bugs are run, every invariant is the first to report at
+    least one.
     """
     from dynamo.sim.campaigns.farm import Farm
     from dynamo.sim.campaigns.hunt import Hunt
@@ -270,7 +278,7 @@ def zoo(
                 live.tick()
     except KeyboardInterrupt:
         with suppress(KeyboardInterrupt):
-            shell.say("Interrupted; the table has what was caught until then.")
+            shell.say("Interrupted; the table shows the bugs caught so far.")
         hunt.interrupted = True
     if shell.json:
         shell.emit({**hunt.plain(), "commit": commit(), "profile": profile})
@@ -285,9 +293,7 @@ def _zoo_table(shell: Shell, hunt: Hunt) -> None:
         seeds = f"{quarry.seeds}" if quarry.caught else f"> {quarry.ended}"
         story = show.text(quarry.entry.story, (f"  {quarry.entry.source}", "dim"))
         rows.append((name, seeds, quarry.by or "-", story))
-    table = show.table(
-        ("MISTAKE", ">SEEDS", "BY", "WHAT IS WRONG, AND WHERE IT IS KNOWN FROM"), rows
-    )
+    table = show.table(("BUG", ">SEEDS", "BY", "DESCRIPTION AND SOURCE"), rows)
     for column in table.columns[:3]:
         column.no_wrap = True
     shell.print(table)
@@ -297,9 +303,9 @@ def _zoo_table(shell: Shell, hunt: Hunt) -> None:
         f"{hunt.median_seeds:g} seeds. First reported by: {counts or 'none'}."
     )
     if loose := [name for name, quarry in hunt.quarries.items() if not quarry.caught]:
-        shell.print(f"FAILED: {show.plural(len(loose), 'mistake')} not caught: {', '.join(loose)}.")
+        shell.print(f"FAILED: {show.plural(len(loose), 'bug')} not caught: {', '.join(loose)}.")
     if hunt.idle:
-        shell.print(f"FAILED: no mistake was first reported by {show.listed(hunt.idle)}.")
+        shell.print(f"FAILED: no bug was first reported by {show.listed(hunt.idle)}.")
 
 
 for each in (run, replay, shrink, zoo, coverage):

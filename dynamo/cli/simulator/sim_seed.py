@@ -1,4 +1,4 @@
-"""`dynamo sim replay`, `shrink`, `coverage`: one seed or one regression file, seen closely."""
+"""The `dynamo sim replay`, `shrink` and `coverage` commands."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ class What(show.ParamType):
         if str(value).isdecimal():
             return int(value)
         if not Path(value).is_file():
-            self.fail(
-                f"{value!r} is neither a seed, which is a number, nor a regression file", param, ctx
-            )
+            self.fail(f"{value!r} is neither a seed number nor a regression file", param, ctx)
         return Path(value)
 
 
@@ -69,29 +67,31 @@ def asked(what: int | Path, profile: str, plant: str) -> Job:
 @command(
     ring=False,
     examples="""
-    dynamo sim replay 4711                 the story of the key that failed
-    dynamo sim replay 4711 --key k3        the story of another one
+    dynamo sim replay 4711                 the timeline of the key that failed
+    dynamo sim replay 4711 --key k3        the timeline of another key
     dynamo sim replay tests/seeds/I1-4711.json
     """,
 )
 @WHAT
 @click.option(
-    "--key", metavar="KEY", help="Tell the story of this key, as the verdict names it: k3, own-c6."
+    "--key",
+    metavar="KEY",
+    help="Show the timeline of this key, named as in the report: k3, own-c6.",
 )
 @click.option(
     "--last", type=click.IntRange(1), default=EVERYTHING, metavar="N",
-    help="Only the last so many lines of the story. Default: all.",
+    help="Show only this many final lines of the timeline. Default: all.",
 )  # fmt: skip
 @PROFILE
 @PLANT
 def replay(
     shell: Shell, what: int | Path, key: str | None, last: int, profile: str, plant: str
 ) -> int:
-    """Run one seed, or the draw in a regression file, and tell what happened.
+    """Run one seed or regression file and show its timeline.
 
-    Shows what was drawn, which promises were broken, and every message, fault and death around the
-    key that failed first, up to the moment it failed. Exit code 0 if all promises were kept, 1 if
-    not.
+    Shows the scenario, the violated invariants, and every message, fault and crash that affected
+    the first failing key, up to the failure. The exit code is 1 if an invariant is violated, and 0
+    otherwise.
     """
     from dynamo.sim.runs.simulation import run
     from dynamo.sim.runs.story import tell
@@ -124,7 +124,7 @@ def _key(report: Report, asked_for: str | None) -> bytes:
 
 
 def named(key: bytes) -> str:
-    """A full key as people see it: without its bucket."""
+    """Format a full key for display, without its bucket."""
     return key[1 + key[0] :].decode(errors="replace") if key else ""
 
 
@@ -159,7 +159,7 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
         f"digest {report.digest}"
     )
     if story:
-        shell.print(f"\nWhat happened to {named(key) or 'the ring'} (ms, who, what):")
+        shell.print(f"\nWhat happened to {named(key) or 'the ring'} (ms, source, event):")
         for line in story:
             shell.print(line)
     shell.print()
@@ -168,7 +168,7 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
     if len(report.violations) > 12:
         shell.print(f"... and {len(report.violations) - 12:,} more")
     if not report.violations:
-        shell.print("Clean: every promise was kept.")
+        shell.print("Clean: no invariant was violated.")
 
 
 # --- shrink -----------------------------------------------------------------------------------
@@ -177,19 +177,24 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
 @command(
     ring=False,
     examples="""
-    dynamo sim shrink 4711                 ends with tests/seeds/I1-4711.json
+    dynamo sim shrink 4711                 writes tests/seeds/I1-4711.json
     dynamo sim shrink 4711 --out small.json --sentence "A put was lost when its owner died twice."
     """,
 )
 @WHAT
 @click.option(
-    "--number", metavar="I1", help="Keep this promise broken. Default: the first that broke."
+    "--number",
+    metavar="I1",
+    help="The invariant that must still be violated. Default: the first one reported.",
 )
 @click.option(
     "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="Where the regression file goes. Default: tests/seeds/, else the current directory.",
+    help="Path of the regression file. Default: in tests/seeds/ if it exists, else the current "
+        "directory.",
 )  # fmt: skip
-@click.option("--sentence", metavar="TEXT", help="What went wrong, in one sentence, for the file.")
+@click.option(
+    "--sentence", metavar="TEXT", help="A one-sentence description of the bug, saved in the file."
+)
 @click.option(
     "--within", type=DURATION, default="5m", metavar="TIME", show_default=True,
     help="Stop trying after this long.",
@@ -201,12 +206,12 @@ def shrink(
     shell: Shell, what: int | Path, number: str | None, out: Path | None, sentence: str | None,
     within: float, profile: str, plant: str, limit: float,
 ) -> int:  # fmt: skip
-    """Make a failing seed as small as it gets, and write it down as a regression file.
+    """Minimize a failing seed and save a regression file.
 
-    Tries fewer clients, keys, operations, faults and nodes, less time, calm weather and ordinary
-    knobs, and keeps what still breaks the same promise. The file is run by the ordinary tests from
-    then on: once the bug is mended, it must stay clean. Exit code 0 if the file was written, 1 if
-    there was nothing to shrink.
+    Tries fewer clients, keys, operations, faults and nodes, a shorter run, a reliable network and
+    default settings, and keeps each change that still violates the same invariant. The test suite
+    runs the file from then on, and it must pass once the bug is fixed. The exit code is 0 if the
+    file was written, and 1 if there was nothing to shrink.
     """
     from dynamo.sim.campaigns.farm import Farm
     from dynamo.sim.campaigns.jobs import BROKEN, DIFFERS
@@ -218,7 +223,7 @@ def shrink(
             return _nothing(shell, job, first)
         number = number or first.numbers[0]
         if number not in first.numbers:
-            raise click.UsageError(f"seed {job.seed} breaks {show.listed(first.numbers)} only")
+            raise click.UsageError(f"seed {job.seed} violates only {show.listed(first.numbers)}")
         shrinker, complete = _shrunk(shell, farm, job, number, first, within)
         last = farm.one(_as_job(job, shrinker.best, number, story=True))
     regression = _regression(shrinker, job, number, last, sentence)
@@ -251,7 +256,7 @@ def _as_job(job: Job, drawn: Draw, number: str, story: bool = False) -> Job:
 
 def _nothing(shell: Shell, job: Job, first: Outcome) -> int:
     if not first.failure:
-        why = f"seed {job.seed} keeps every promise: there is nothing to shrink"
+        why = f"seed {job.seed} violates no invariant: there is nothing to shrink"
     else:
         why = f"seed {job.seed} cannot be shrunk, because {first.reason}:\n{first.story}"
     if shell.json:
@@ -282,7 +287,7 @@ def _shrunk(
             return shrinker, True
         except KeyboardInterrupt:
             farm.close()
-            live.interrupt("Interrupted: this is what was reached until then.")
+            live.interrupt("Interrupted: this is the smallest scenario found so far.")
     return shrinker, False
 
 
@@ -298,7 +303,7 @@ def _progress(shrinker: Shrinker, left_s: float) -> str:
     faults = "drawn" if best.faults is None else f"{len(best.faults)}"
     return (
         f"{shrinker.trial.events:,} of {shrinker.first.events:,} events · {best.nodes} nodes, "
-        f"{clients} clients, {faults} faults · {shrinker.tried} tried, less {shrinker.what} · "
+        f"{clients} clients, {faults} faults · {shrinker.tried} tried, reducing {shrinker.what} · "
         f"{show.span(max(0.0, left_s))} left"
     )
 
@@ -322,7 +327,11 @@ def _regression(
 
 
 def _shrunk_text(found: dict[str, Any]) -> str:
-    ended = "nothing smaller fails" if found["complete"] else "time was up, it may get smaller"
+    ended = (
+        "nothing smaller fails"
+        if found["complete"]
+        else ("time limit reached, it may shrink further")
+    )
     return (
         f"\n{found['events_before']:,} events before, {found['events']:,} now: "
         f"{found['share']:.1%} ({found['tried']} runs tried, {ended}).\n"
@@ -346,14 +355,14 @@ def _shrunk_text(found: dict[str, Any]) -> str:
 )  # fmt: skip
 @click.option(
     "--at-least", type=click.FloatRange(0, 100), default=0.0, metavar="PERCENT",
-    help="Exit code 1 below this total.",
+    help="Exit with code 1 if total coverage is below this percentage.",
 )  # fmt: skip
 @click.option(
     "--profile", type=Profile(), default=None, metavar="NAME",
-    help="What seeds draw. Default: short, membership and deletes in turn.",
+    help="Scenario profile. Default: short, membership and deletes in turn.",
 )  # fmt: skip
 def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> int:
-    """Count the lines of dynamo/core that simulated rings run, function by function."""
+    """Measure the simulator's line coverage of dynamo/core."""
     from dynamo.sim.campaigns.lines import ranges
     from dynamo.sim.runs.profiles import PROFILES, in_turn
     from dynamo.sim.runs.simulation import run
@@ -385,7 +394,7 @@ def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> 
 
 
 def core_lines() -> Any:
-    """A watch over every function of dynamo/core."""
+    """Return a coverage tracer for every function in dynamo/core."""
     import dynamo.core
     from dynamo.sim.campaigns.lines import Lines
 

@@ -1,4 +1,4 @@
-"""What the commands of `dynamo sim` share: options, a line that lives, and the commit."""
+"""Shared parts of the `dynamo sim` commands: options, the progress line and the revision."""
 
 from __future__ import annotations
 
@@ -48,25 +48,29 @@ class PlantName(show.ParamType):
         if value and value not in ENTRIES:
             close = get_close_matches(value, ENTRIES, 3, 0.3)
             hint = f"did you mean {' or '.join(close)}? " if close else ""
-            self.fail(f"{value!r} is not in the zoo; {hint}`dynamo sim zoo` lists it", param, ctx)
+            self.fail(
+                f"{value!r} is not in the zoo; {hint}`dynamo sim zoo` lists the known bugs",
+                param,
+                ctx,
+            )
         return str(value)
 
 
 JOBS = click.option(
     "-j", "--jobs", type=click.IntRange(1, 256), metavar="J",
-    help="Seeds at once. Default: one a core.",
+    help="Number of worker processes. Default: one per core.",
 )  # fmt: skip
 PROFILE = click.option(
     "--profile", type=Profile(), default="default", metavar="NAME", show_default=True,
-    help="What seeds draw: default, short, ...",
+    help="Scenario profile: default, short, ...",
 )  # fmt: skip
 PLANT = click.option(
     "--plant", type=PlantName(), default="", metavar="NAME",
-    help="Plant this mistake of the zoo first, to see how it is found.",
+    help="Inject this bug from `dynamo sim zoo`, to see how it is detected.",
 )  # fmt: skip
 LIMIT = click.option(
     "--limit", type=DURATION, default="60s", metavar="TIME", show_default=True,
-    help="A seed that runs for longer has failed.",
+    help="Fail a seed that runs for longer than this.",
 )  # fmt: skip
 
 
@@ -91,7 +95,7 @@ def commit() -> str:
 
 
 class Live:
-    """One line on stderr about work in progress: redrawn on a terminal, now and then in a pipe."""
+    """A progress line on stderr: redrawn on a terminal, and printed periodically to a pipe."""
 
     def __init__(self, shell: Shell, line: Callable[[], str]) -> None:
         self._silent = shell.json
@@ -117,7 +121,7 @@ class Live:
         self._wipe()
 
     def tick(self) -> None:
-        """Time has passed: show how far it is, if it is time for that."""
+        """Show the progress if an update is due."""
         now_s = time.monotonic()
         if self._silent or now_s - self._drawn_s < (REDRAW_S if self._lively else LINE_EVERY_S):
             return
@@ -131,7 +135,7 @@ class Live:
         sys.stderr.flush()
 
     def interrupt(self, text: str) -> None:
-        """Print something that stays."""
+        """Print a permanent message above the progress line."""
         self._wipe()
         self._shell.print(text)
         sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""People in a simulated ring: they change it, look at it, and ask for what makes no sense.
+"""Simulated operators, which change the ring, inspect it and send invalid requests.
 
-Read `operators` first.
+Start with `operators`.
 """

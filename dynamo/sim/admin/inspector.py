@@ -1,6 +1,7 @@
-"""An operator in a world: asks nodes what they say of themselves, and holds it against their disks.
+"""Queries node status and compares the responses with the disks.
 
-Asked at any moment, a node must answer and not fall over; asked at rest, it must say what is there.
+A node must handle a status request at any time. Once the ring has converged, the response must be
+accurate.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Asker:
         self._world.attend(self)
 
     def receive(self, now_ms: int, frame: Frame) -> None:
-        raise AssertionError("each makes something else of an answer")
+        raise AssertionError("subclasses must handle responses")
 
     def wake(self, now_ms: int) -> None:
         """There is nothing to wake for."""
@@ -97,7 +98,9 @@ class Inspector(Asker):
 
     def _compare(self, node: str, what: str, said: object, there: object) -> None:
         if said != there:
-            self._world.oracle.accuse("I5", b"", f"{node} says {what} {said}, and it is {there}")
+            self._world.oracle.accuse(
+                "I5", b"", f"{node} reports {what} as {said}, but it is {there}"
+            )
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         for message in frame.body:

@@ -1,8 +1,7 @@
-"""People at the end of a run: they look at everything, and want things that make no sense.
+"""Exercises the admin interface at the end of a run, with valid and invalid requests.
 
-Whoever runs a ring asks its nodes for every view that they have, mistypes, and means another node.
-Whoever writes programs for it takes a counter for a set. A node must answer each question, do what
-makes sense, and refuse the rest (I10).
+The requests cover every status view, typos, wrong node names and CRDT type mismatches. A node must
+respond to each, apply the valid ones and reject the rest (I10).
 """
 
 from __future__ import annotations
@@ -188,14 +187,14 @@ class People(Asker):
         """What the node would let in, if simulated connections proved who they are (A1, A2)."""
         people, node = access.holder(public(ADMIN_NAME)), access.holder(public(self._founder))
         if people is None or node is None or access.holder(public("new")) is not None:
-            self._accuse("does not know whose keys are whose")
+            self._accuse("maps access keys to the wrong holders")
             return
         for request, of_people, of_node in REQUESTS:
             if (people.lacks(request), node.lacks(request)) != (of_people, of_node):
-                self._accuse(f"lets the wrong ones in with {request}")
+                self._accuse(f"makes the wrong authorization decision for {request}")
         speak = [access.speaks_for(public(self._founder), x) for x in (self._founder, ADMIN_NAME)]
         if speak != [True, False] or access.is_node(public(ADMIN_NAME)) or node.is_client:
-            self._accuse("takes somebody for a node who is none")
+            self._accuse("accepts a non-node access key as a node's")
 
     def _accuse(self, what: str) -> None:
         self._world.oracle.accuse("I10", b"", f"at rest {self.node} {what}")

@@ -1,21 +1,21 @@
-"""People who change the ring, as the world sees them: stage, plan, commit, through one node.
+"""Simulated operators that stage, plan and commit membership changes.
 
-A script is a list of *steps*, drawn with the seed. Each is carried out by an operator of its own,
-who asks one node, and another one when that one is silent or refuses, until the change is committed
-or `GIVE_UP_MS` have passed: a ring under faults may well refuse, and then nothing has changed.
+A script is a list of *steps* generated from the seed. Each step has its own operator, which tries
+one node after another until the change is committed or `GIVE_UP_MS` has passed. A ring under faults
+may reject a change, which then has no effect.
 
-    join N...      machines are added, started, and asked into the ring
-    leave N...     nodes are asked to go
-    remove N       a machine is lost for good, and given up
-    expel N...     machines that only their clients reach are given up; they come back
-    replace N M    a machine is lost for good, and M, a new one, is to take its place
-    relieve N M    the same with a node that runs: it goes, M comes
-    reweight N W   a node gets another weight
-    abort          the change that was committed last is taken back
-    rehouse N      a machine is lost, and another one takes its name: empty, at another address
+    join N...      add machines, start them and join them to the ring
+    leave N...     decommission nodes
+    remove N       lose a machine permanently and remove it
+    expel N...     remove machines that only their clients can reach; they return later
+    replace N M    lose a machine permanently and replace it with the new node M
+    relieve N M    replace a running node with M
+    reweight N W   change a node's weight
+    abort          abort the last committed change
+    rehouse N      lose a machine, and start an empty one with its name at another address
 
-Steps of one moment that go through different nodes are what two operators do who do not know of
-each other, on two sides of a cut perhaps.
+Simultaneous steps through different nodes model uncoordinated operators, possibly on opposite sides
+of a network partition.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Many runs: in several processes, counted together, and with planted mistakes.
+"""Campaigns: many runs in worker processes, optionally with injected bugs.
 
-Read `farm` first, then `hunt`; `sometimes` has the rare states that a campaign must reach.
+Start with `farm`, then read `hunt`. `sometimes` lists the rare states that a campaign must reach.
 """

@@ -1,18 +1,16 @@
-"""Many seeds in several processes: bounded, watched, and nothing left behind.
+"""Runs seeds in supervised worker processes.
 
-Each worker is `python -m dynamo.sim.campaigns.farm`. It reads jobs from its standard input, one
-JSON object a line, and answers each with one. Why not a pool from the standard library: three
-things must hold that a pool does not give.
+Each worker runs `python -m dynamo.sim.campaigns.farm`, reads one JSON job per line from standard
+input, and writes one JSON result for each. The standard library's pools lack three guarantees:
 
-    A seed that never ends is a finding.     A worker that has computed for `limit_s` is killed, its
-    A process that dies is one, too.         seed has failed, and the campaign goes on.
-    Nothing outlives the parent.             A worker ends when its input does, in the middle of a
-                                             seed too; Ctrl-C reaches the parent alone.
-    A run depends on its seed alone (I16).   Every worker has a PYTHONHASHSEED of its own, and a
-                                             job that says `twice` runs again in another worker: the
-                                             digests must agree.
+- A hang or crash fails only that seed. A worker is killed after `limit_s` of CPU time, and the
+  campaign continues.
+- No worker outlives the parent. A worker exits when its input closes, even during a seed, and only
+  the parent receives Ctrl-C.
+- A run depends only on its seed (I16). Each worker has its own PYTHONHASHSEED. A job marked `twice`
+  is repeated in another worker, and the digests must match.
 
-This is the one module of the simulator that sees processes, threads and clocks.
+This is the only simulator module that uses processes, threads or real clocks.
 """
 
 from __future__ import annotations
@@ -265,7 +263,9 @@ class Farm:
             return None
         first = self._first.pop(worker, None)
         if not line:
-            return _failed(job, CRASHED, f"its process ended by itself: {worker.stop(ended=True)}")
+            return _failed(
+                job, CRASHED, f"its worker exited unexpectedly: {worker.stop(ended=True)}"
+            )
         outcome = msgspec.json.decode(line, type=Outcome)
         if first is not None:
             earlier, earlier_worker = first
@@ -280,8 +280,8 @@ class Farm:
         assert job is not None
         self._first.pop(worker, None)
         worker.stop()
-        used = f"{self.limit_s:g} s of a processor, or {PATIENCE} times that by the clock"
-        return _failed(job, HUNG, f"it had not ended after {used}")
+        used = f"{self.limit_s:g} s of CPU time, or {PATIENCE} times that in elapsed time"
+        return _failed(job, HUNG, f"it had not finished after {used}")
 
 
 def _failed(job: Job, failure: str, story: str) -> Outcome:

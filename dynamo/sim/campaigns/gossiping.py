@@ -1,11 +1,11 @@
-"""A crowd that gossips: rosters and their gossip, a thousand of them, and nothing else of a node.
+"""Simulates only cluster state and gossip, for up to a thousand nodes.
 
-The simulator proper runs whole nodes, and seven of those are many. How fast a change of the ring is
-everywhere, and what it costs, shows only in a crowd. All nodes are up here, and everybody knows
-that; a frame takes a few milliseconds, or is lost. Bytes are those of encoded frames.
+The full simulator handles about seven nodes, too few to measure how fast a change spreads and what
+that costs. Here, all nodes are up and known to be up. A frame takes a few milliseconds or is lost,
+and traffic is measured in encoded bytes.
 
-A thousand rosters of a thousand nodes fit into memory because they share their items, which never
-change, and keep nothing on a disk.
+A thousand copies of the cluster state fit in memory because they share immutable items and persist
+nothing.
 """
 
 from __future__ import annotations
@@ -218,7 +218,7 @@ class Crowd:
         """How many rounds it took until all knew the same."""
         began_ms, round_ms = self.now_ms, self.config.gossip_ms
         while not self.same():
-            assert self.now_ms - began_ms < ROUNDS_MAX * round_ms, "the crowd does not agree"
+            assert self.now_ms - began_ms < ROUNDS_MAX * round_ms, "gossip did not converge"
             self.run(round_ms // 4)
         return (self.now_ms - began_ms) / round_ms
 

@@ -1,8 +1,7 @@
-"""The zoo as a list of jobs: which seed to run with which mistake next, and what caught it.
+"""Schedules seeds for each injected bug and records which invariant caught it.
 
-Entries are hunted in their order, each from seed 0 on. Several seeds may be under way at once, so
-the seed that counts is the lowest that failed: the number of seeds to a catch does not depend on
-how many processes took part.
+Bugs are tried in order, each from seed 0. Seeds may run concurrently, so the lowest failing seed is
+reported. The result does not depend on the number of workers.
 """
 
 from __future__ import annotations
@@ -116,7 +115,7 @@ class Hunt:
         busy = [name for name, quarry in self.quarries.items() if quarry.running > 0]
         rate = ended / passed_s if passed_s else 0.0
         return (
-            f"{len(self.caught)} of {len(self.quarries)} mistakes caught · {ended:,} seeds, "
+            f"{len(self.caught)} of {len(self.quarries)} bugs caught · {ended:,} seeds, "
             f"{rate:.1f}/s · hunting {', '.join(busy[:2]) or 'none'}"
         )
 

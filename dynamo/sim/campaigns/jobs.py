@@ -1,6 +1,6 @@
-"""One run that is asked for, and what came of it, in the types that JSON has.
+"""JSON-serializable jobs and outcomes.
 
-They travel between processes, and into what `dynamo sim run --json` prints.
+They are exchanged with worker processes and appear in the output of `dynamo sim run --json`.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from dynamo.sim.runs.profiles import PROFILES, Draw
 
 BROKEN, CRASHED, HUNG, DIFFERS = "broken", "crashed", "hung", "differs"
 MEANS = {
-    BROKEN: "a promise was broken",
+    BROKEN: "an invariant was violated",
     CRASHED: "the process that ran it died",
-    HUNG: "it did not end in time",
-    DIFFERS: "it ran differently in another process: something depends on the order of a hash",
+    HUNG: "it did not finish in time",
+    DIFFERS: "it ran differently in another process: something depends on hash order",
 }
 
 

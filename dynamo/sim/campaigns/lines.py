@@ -1,14 +1,12 @@
-"""Which lines of the core a simulation has run: what no seed reaches, no seed can prove.
+"""Measures the line coverage of the core during simulation.
 
     with Lines(files) as lines:
         run(7)
     lines.missed()       {file: line numbers}, of those inside functions
 
-Only lines inside functions count. Those of a module run when it is imported, which proves nothing
-and would make every figure look better.
+Only lines inside functions count. Module-level lines run on import and would inflate the result.
 
-A function all of whose lines have run is not watched any more, so that a campaign under watch soon
-runs nearly as fast as without.
+Tracing stops for a function once it is fully covered, so a campaign soon runs at nearly full speed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""What came of many seeds together: the sums, the verdict, and the table that people read.
+"""Aggregates the outcomes of a campaign into totals, a verdict and a summary table.
 
-A campaign is clean if every seed kept every promise, ended, ran alike in two processes where it
-was run twice, and if the seeds together went where they are meant to go: from `SOMETIMES_FROM`
-seeds on they must have reached `SOMETIMES_SHARE` of the states in `sometimes.SOMETIMES`. Seeds that
-break nothing because they do nothing would otherwise look like proof.
+A campaign passes if every seed finishes without a violation and repeated seeds give the same
+digest. With `SOMETIMES_FROM` seeds or more, it must also reach `SOMETIMES_SHARE` of the states in
+`sometimes.SOMETIMES`, so that it cannot pass by exercising nothing.
 """
 
 from __future__ import annotations
@@ -136,7 +135,7 @@ class Tally:
         """The table at the end of a campaign: what, and how much of it."""
         faults = ", ".join(f"{kind} {count:,}" for kind, count in self.faults.items()) or "none"
         ops = ", ".join(f"{count:,} {status}" for status, count in self.ops.items())
-        speed = f"{self.events_per_s:,.0f} events/s and {self.speed:,.0f} x life per core"
+        speed = f"{self.events_per_s:,.0f} events/s and {self.speed:,.0f} x real time per core"
         if self.speed_of(5):
             speed += f", {self.speed_of(5):,.0f} x with five nodes"
         rows = [

@@ -1,4 +1,4 @@
-"""Simulated applications, on the session of the real client.
+"""Simulated applications that use the production client engine.
 
-Read `workload` first, then `acts`: what they do.
+Start with `workload`, then read `acts` for their actions.
 """

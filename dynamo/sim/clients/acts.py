@@ -1,27 +1,27 @@
-"""What simulated applications do, one generator each (see `workload`).
+"""The actions of simulated applications, each written as a generator (see `workload`).
 
-read      look
-modify    read, then write over what was read (now and then over an older read)
-blind     write beside whatever is there
-auto      write over whatever is there without having read it
-save      read once, then write again and again: others' writes stay, its own replace each other
-change    write over what was read if it is still there; else over what is there now
-remove    read, then delete what was read
-cold      write a key once and never come back: only repairs can complete it
-churn     create, delete and create again, a few keys only: whoever forgets a tombstone is found
-exhume    delete a key, leave it alone for a while, and write to it again, over nothing, over what
-          was seen of it last, or over something older: it is to be new, and nothing else to be back
-pile      write blindly to one key until it is refused, and now and then clear it up
-chain     modify one key after another, then read them in the other order, all strictly
-burst     many keys at once
-borrow    write with a context that another client has handed over as a token; now and then with one
-          that was damaged on the way, or was given for another key
-set       add an element to a set that lives in siblings, merged as `dynamo.merge.union` does
-extend    the same by `kv.modify` itself, see `modifying`
+read      read a key
+modify    read, then write with that context (occasionally an older one)
+blind     write without a context, creating a sibling
+auto      overwrite the current value without reading it
+save      read once, then write repeatedly; other clients' writes must survive
+change    conditional write; retry on the current value if it has changed
+remove    read, then delete with that context
+cold      write a key once and never read it, so that only repair can complete its replicas
+churn     repeatedly create and delete a few keys, to expose lost tombstones
+exhume    delete a key, wait, and rewrite it with no context, the latest one or an older one; no
+          deleted value may return
+pile      write blindly to one key up to the sibling limit, and occasionally resolve it
+chain     modify keys in sequence and read them in reverse, with strict quorums
+burst     write many keys at once
+borrow    write with another client's context token, occasionally a corrupt one or one for
+          another key
+set       add an element to a set stored as siblings, merged like `dynamo.merge.union`
+extend    add such an element through `kv.modify`; see `modifying`
 count, tag, fill
-             change a counter, a set or a map that merges by itself, see `updates`
-last      read and write in a bucket where the last write holds, see there as well
-quit      the process of the application ends in the middle of it all, and another one begins
+          update a CRDT counter, set or map; see `updates`
+last      read and write in a last-write-wins bucket; see `updates`
+quit      exit the application with operations in flight, and restart it
 """
 
 from __future__ import annotations
@@ -243,9 +243,7 @@ def forge(client: Client) -> Lane:
     client.world.mark("forged context used")
     put = yield from client.put(key, Known(context, 0, []))
     if put.status == OK:
-        client.oracle.accuse(
-            "D4", key, f"{put.write} was acknowledged with a context that was never given for it"
-        )
+        client.oracle.accuse("D4", key, f"{put.write} was acknowledged with a forged context")
 
 
 def add(client: Client) -> Lane:

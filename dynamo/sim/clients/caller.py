@@ -1,4 +1,4 @@
-"""A session of the real client in a world: operations in, frames out, and how they ended."""
+"""Connects the production client engine to a simulated world."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""How the clients of a seed behave: drawn from the seed alone.
+"""Generates client behaviour from a seed.
 
-Each client gets a random part of what there is to do, so that seeds differ in kind and not only in
-order: in some nobody ever deletes, in others one key takes all the traffic. Beside them a loner
-goes about its own key with strict quorums.
+Each client gets a random subset of the actions, so workloads differ in kind as well as in order:
+some never delete, and in others one key takes all the traffic. An additional client (the loner)
+uses a private key with strict quorums.
 
-    exact     nobody makes auto puts
-    crowded   many operations on few keys, for short runs; else a steady hundred and more a second
+    exact     no client uses auto puts
+    crowded   many operations on few keys, for short runs; otherwise a steady 100 or more per second
 """
 
 from __future__ import annotations

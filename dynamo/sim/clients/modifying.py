@@ -1,7 +1,7 @@
-"""`kv.modify` as it is, carried out by simulated clients: each call adds an element to a set.
+"""Runs the production `kv.modify` in simulated clients. Each call adds an element to a set.
 
-Each try of a call writes a value of its own, whose first element names that write. So at rest a
-change that was made anew, though the try before had been stored, shows as two of its writes (I7).
+Each attempt writes a distinct value whose first element identifies the write. A change that was
+reapplied although its previous attempt had been stored thus shows up as two writes (I7).
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def _write_of(client: Client, op: Op, known: Known | None) -> Write:
     uid = op.waiter = uid_of(payload)
     write = client.oracle.writes.get(uid)
     if write is None:
-        assert known is not None, "who writes has read"
+        assert known is not None, "a write must follow a read"
         write = client.oracle.begin_write(op.key, uid, known.seen, client.world.now_ms)
         write.payload = payload
     return write

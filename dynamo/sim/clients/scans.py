@@ -1,7 +1,7 @@
-"""A scan by the walk of the real client, and what it must not miss.
+"""Runs the production scan and checks that it is complete.
 
-Every key with a value that W owners acknowledged before the scan began is yielded exactly once,
-unless somebody deletes it, or its time runs out; or the scan ends with an error that says so.
+Every key that W replicas acknowledged before the scan began must be yielded exactly once, unless it
+is deleted or expires. Otherwise, the scan must fail with an error.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
     oracle.scanned(due, found, began_ms, world.now_ms)
     order = [ring.storage_key(key, arcs) for key in found]
     if order != sorted(order):
-        oracle.accuse("I6", prefix, f"a scan by {client.name} went back and forth")
+        oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
 
 
 def _fetch(walk: Walk) -> Generator[list[Op], None, None]:

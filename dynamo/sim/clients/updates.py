@@ -1,9 +1,9 @@
-"""What simulated applications do in buckets where other rules hold (see `merging`, `lasting`).
+"""Client actions on CRDTs and last-write-wins buckets (checked in `merging` and `lasting`).
 
-count     increment or decrement a counter, now and then read it
-tag       add an element to a set, take one out that was seen, or look
-fill      add an element to one field of a map and an amount to another, at once, or look
-last      where the last write holds: write without having looked, or look and write over that
+count     increment, decrement or read a counter
+tag       add an element to a set, remove an observed one, or read the set
+fill      atomically add an element to one map field and an amount to another, or read
+last      write to a last-write-wins bucket, with or without reading first
 """
 
 from __future__ import annotations
@@ -155,4 +155,4 @@ def last(client: Client) -> Lane:
     begun_ms = client.world.now_ms
     put = yield from client.put(key, known, mode, delete=delete, levels=levels)
     if put.conflict and not judge.excuses(begun_ms):
-        client.oracle.accuse("I4", key, f"{put.write} met a conflict where the last write holds")
+        client.oracle.accuse("I4", key, f"{put.write} got a conflict in a last-write-wins bucket")

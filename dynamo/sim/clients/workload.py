@@ -1,19 +1,18 @@
-"""Simulated applications: clients that do several things at once and know what they have seen.
+"""Simulated clients that run concurrent operations and track what they have observed.
 
-Each client works through the session of the real client: its routing, its retries, its put ids
-and its deadlines. It has some *lanes*, each of which does one thing after another (see `acts`), so
-that calls of one client overlap as those of a real one do. Each value it writes is unique, so that
-a value found anywhere names the write that made it. What a client knows of a key is the context of
-an answer, together with what that answer showed; the ring is told the first, the oracle the second.
+Each client uses the production engine, including routing, retries, put ids and deadlines. It has
+several *lanes* that each run actions in sequence (see `acts`), so its calls overlap. Every written
+value is unique and identifies its write. For each key, a client keeps a response's context, which
+it sends to the ring, and the values in that response, which it reports to the oracle.
 
-A lane is a generator: it yields an operation, or several, and gets them back when they have ended,
-or it yields a time to wait. So an action reads as what it is:
+A lane is a generator. It yields either operations, which it gets back when they finish, or a time
+to wait. An action thus reads like ordinary code:
 
     known = yield from client.get(key)
     yield from client.put(key, known)
 
-A *loner* has a key to itself and uses strict quorums: whatever happens to the ring, each of its
-reads shows the value that it wrote last, and beside it nothing that was ever acknowledged.
+A *loner* is the only writer of its key and uses strict quorums. Under any fault, each of its reads
+must return its last write and no other acknowledged value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A ring in one thread: nodes of production, with clients and a network, under virtual time.
+"""Runs production nodes with simulated clients and a network, in one thread and virtual time.
 
-Read `world` first.
+Start with `world`.
 """

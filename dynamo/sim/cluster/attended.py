@@ -1,4 +1,4 @@
-"""The clients of a world: what they send, and when each is looked at again."""
+"""Sends the messages of simulated clients and schedules their timers."""
 
 from __future__ import annotations
 

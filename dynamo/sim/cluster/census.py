@@ -1,7 +1,7 @@
-"""Who is who in a world, and the ring as it is: what the nodes know, taken together.
+"""A global view of the cluster state, merged from all nodes.
 
-No node knows it all at every moment. Of each arc the highest register that any node has taken
-counts, and of each node the latest wish: what is promised is promised by those.
+No single node is always up to date. Invariants are checked against the highest register of each
+partition and the latest membership status of each node that any node has accepted.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""Second processes of a node: a copy of its disk, started at another address, for a while.
+"""Clones: temporary duplicates of a node, started from a copy of its disk at another address.
 
-A clone is no host of the world. Nobody starts it again, and what its disk holds is gone with it; so
-what it has taken counts as lost by the node whose name it has, once it said more than that it is
-there. Other nodes send to it what they believe to be for that node: each goes by the address in its
-own cluster state.
+A clone is not one of the world's hosts. It is never restarted and its disk disappears with it. Once
+it has done more than announce itself, the writes that it accepted therefore count as lost by the
+original node. Each peer sends to the address in its own cluster state, which may be the clone's.
 
-While both of one name serve, or a copy older than what its node has taken, a read may miss what was
-written through the other one. So reads are judged again at rest, when one is left.
+While both processes serve, or an outdated clone does, a read may miss writes made through the other
+one. Read checks resume after convergence, when only one process is left.
 """
 
 from __future__ import annotations
@@ -117,7 +116,7 @@ class Clones:
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):
             if write.key.hex() not in listed:
-                text = f"{write} is on the disk of {host.name} alone, which does not list it"
+                text = f"{write} exists only on the disk of {host.name}, which does not list it"
                 world.oracle.accuse("I1", write.key, text)
 
     def end_all(self) -> None:
@@ -182,7 +181,7 @@ class Clones:
         if not world.network.is_whole() or not world.network.is_clear():
             self._two_since_ms = world.now_ms
         elif world.now_ms - max(self._two_since_ms, world.thawed_ms) > self._found_ms:
-            text = f"{name} and {host.name} serve as one node, and have done so for too long"
+            text = f"{name} and {host.name} have served as the same node for too long"
             world.oracle.accuse("I11", b"", text)
 
     def where(self, node: Node, target: str) -> str:

@@ -1,7 +1,7 @@
-"""What a disk may lose, by a fault: everything, a suffix, a row, a byte, or the last while.
+"""Disk faults that lose data: a whole disk, recent writes, a range, a row or a byte.
 
-Each kills the process first where it has to, says that the disk has lost something, so that nobody
-is judged for it, and goes into the trace.
+Each fault kills the process if necessary, informs the checkers so that they do not blame the node,
+and is recorded in the trace.
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
 """A ring in one thread: nodes, clients, disks and a network under virtual time.
 
-The world is an agenda of calls that are due. Nothing else moves time, so thirty simulated seconds
-take as long as the work in them. The nodes are the ones of production; what is replaced is the
-shell around them: frames, clocks, disks, and death.
+The world is a discrete event simulation. Time advances only from one scheduled call to the next, so
+idle time costs nothing. The nodes are production code; the network, clocks, disks and process
+lifecycle are simulated.
 
-    deliver   a frame reaches a host: queued until the host's next turn
-    turn      a host takes its queue through `Node.step`, and its outbox becomes frames
-    wake      a client looks at its own deadlines
+    deliver   a frame reaches a host and is queued until the host's next turn
+    turn      the node processes its queue, and its outbox is sent as frames
+    wake      a client checks its deadlines
 
-A step can be cut short before its commit, after it, or while sending (see `machine`). Disks survive
-the death of their process; only `wipe` loses one, and `take_back` loses what it last took.
+A node can crash before a commit, after it or while sending (see `machine`). Disks survive crashes
+and lose data only through the faults in `losses`.
 
-Everything that happens goes into `digest`: the same seed gives the same one in every process. Where
-nobody compares it, `tracing` is off.
+Every event is hashed into `digest`, which is the same for a seed in every process. Turn `tracing`
+off if the digest is not needed.
 """
 
 from __future__ import annotations
@@ -125,19 +125,19 @@ class World:
         return host
 
     def add_host(self, name: str) -> None:
-        """A machine more, with an empty disk; its node, once started, asks to join."""
+        """Add a machine with an empty disk. Once started, its node asks to join."""
         self.census.enlist(name)
         self.hosts[name] = self._host(name)
         self.note_change()
         self.record("added", name)
 
     def at_home(self, name: str) -> Host | None:
-        """The host, or the clone, of this name; None for a client."""
+        """Return the host or clone with this name, or None for a client."""
         return self.hosts.get(name) or self.clones.hosts.get(name)
 
     @property
     def running(self) -> list[str]:
-        """The hosts that are there, whatever they are to the ring."""
+        """The hosts that are not permanently lost, whether or not they are members or up."""
         return [name for name, host in self.hosts.items() if not host.forsaken]
 
     def _learn(self, host: Host, node: Node) -> None:
@@ -150,35 +150,35 @@ class World:
         host.disk.watch = partial(self.tell_batch, host)
 
     def note_change(self) -> None:
-        """What works, or who reaches whom, is no longer what it was."""
+        """Record that the set of working hosts or links has changed."""
         self.changed_ms = self.now_ms
 
     @property
     def trip_ms(self) -> int:
-        """How long a frame is under way at most, and then waits for its host's turn."""
+        """The maximum normal delay of a frame, including the wait for its host's turn."""
         weather = self.network.weather
         return weather.delay_ms + weather.jitter_ms + self._work_ms
 
     @property
     def digest(self) -> str:
-        """A hash of everything that happened so far, "" if nobody wants one."""
+        """A hash of all events so far, or "" if `tracing` is off."""
         return self._trace.digest if self.tracing else ""
 
     # --- time -----------------------------------------------------------------------------------
 
     def at(self, at_ms: int, call: Callable[..., None], *args: Any) -> None:
-        """Have `call(*args)` made at `at_ms`, after what is already due then."""
+        """Schedule `call(*args)` for `at_ms`, after the calls already due then."""
         now_ms = self.now_ms
         self._agenda.add(at_ms if at_ms > now_ms else now_ms, call, args)
 
     @property
     def next_ms(self) -> int:
-        """When something happens next; `NEVER_MS` if nothing is going to."""
+        """The time of the next event, or `NEVER_MS` if there is none."""
         times = self._agenda.times
         return times[0] if times else NEVER_MS
 
     def run_until(self, until_ms: int) -> None:
-        """Let everything happen that is due up to `until_ms`."""
+        """Run all events that are due up to `until_ms`."""
         agenda, violations = self._agenda, self.oracle.violations
         times = agenda.times
         while times and times[0] <= until_ms:
@@ -221,7 +221,7 @@ class World:
         self.post(self.network.send(self.now_ms, source, target, frame, again))
 
     def post(self, deliveries: list[Delivery]) -> None:
-        """Put what the network will deliver into the future."""
+        """Schedule the network's deliveries."""
         for at_ms, source, target, frame in deliveries:
             # Callers may pass a frame as a plain tuple.
             self._agenda.add(at_ms, self._delivery, (source, target, Frame(*frame)))
@@ -257,7 +257,7 @@ class World:
     # --- hosts ----------------------------------------------------------------------------------
 
     def start(self, name: str) -> None:
-        """Start the process of a host over the disk it has; harmless if it runs."""
+        """Start a host's node on its current disk. Does nothing if it is running."""
         host = self.hosts[name]
         if host.node is not None or host.forsaken:
             return
@@ -284,7 +284,7 @@ class World:
         self.tell_clients(name, True)
 
     def kill(self, name: str) -> None:
-        """The process is gone, with all it had in memory; its disk has what was committed."""
+        """Crash a node. Its memory is lost, and its disk keeps what was committed."""
         host = self.hosts[name]
         if host.node is not None:
             self._note_stats(host.node)
@@ -301,7 +301,7 @@ class World:
         self._thaw(host)
 
     def end(self, name: str) -> None:
-        """The process ends well, as one does that is told to, unless its disk fails just then."""
+        """Shut a node down cleanly, unless its disk fails during the shutdown."""
         host = self.hosts[name]
         node, well = host.node, False
         if node is not None and not host.paused:
@@ -314,7 +314,7 @@ class World:
             self.mark("ended well")
 
     def pause(self, name: str, freeze: bool = False) -> None:
-        """The host takes no turns. `freeze`: nor does its monotonic clock go on."""
+        """Pause a host. With `freeze`, also stop its monotonic clock."""
         host = self.hosts[name]
         host.paused = True
         if freeze and host.froze_ms < 0:
@@ -447,7 +447,7 @@ class World:
             self.check_rows(host)
 
     def check_rows(self, host: Host) -> None:
-        """Assert what every row must add up to; rot that nobody came upon is not the node's."""
+        """Assert the node's row invariants, unless its disk has undetected corruption."""
         node = host.node
         if node is not None and not node.replica.torn and not host.disk.still_rotten():
             node.check_rows()
@@ -516,7 +516,7 @@ class World:
                 self._note_stats(host.node)
 
     def record(self, *event: Any) -> None:
-        """Note something that happened: in the digest and in the log, as far as there are any."""
+        """Add an event to the digest and the log, if they are enabled."""
         if self.tracing:
             self._trace.note(self.now_ms, event)
         if self.logging:
@@ -594,7 +594,7 @@ class World:
     # --- the ring as a whole ----------------------------------------------------------------------
 
     def heal(self) -> None:
-        """No fault is left: links open, everything runs, nothing is about to die."""
+        """End all faults: restore links, start every node and cancel pending crashes."""
         self.note_change()
         self.clones.end_all()
         self.oracle.two_serve = False
@@ -607,5 +607,5 @@ class World:
         self.clones.start_over()
 
     def unsettled(self) -> tuple[str, str]:
-        """What keeps the ring from being at rest: the invariant's number and why; or "", ""."""
+        """Return the invariant id and reason why the ring has not converged, or ("", "")."""
         return unsettled(self, self.running)

@@ -1,4 +1,4 @@
-"""What goes wrong on purpose, and up to which limit.
+"""Fault injection and its limits.
 
-Read `faults` first (the schedule), then `nemesis`, which plays it.
+Start with `faults`, which generates the schedule, then read `nemesis`, which executes it.
 """

@@ -1,57 +1,56 @@
-"""What goes wrong, when, and for how long: a schedule drawn once, to be played by `nemesis`.
+"""Generates the fault schedule that `nemesis` executes.
 
-The schedule is a plain list made from the seed alone, before anything runs, so that it can be
-printed, cut down and played again. A fault that makes no sense when its time comes (its host is
-down already) is passed over. What a fault breaks it also mends, unless `heal` came first.
+The schedule is a plain list computed from the seed before the run, so it can be printed, shrunk and
+replayed. A fault is skipped if it does not apply when due, for example because its host is already
+down. Each fault reverts itself unless `heal` does so first.
 
   processes
-    kill       a process dies between two steps, or is told to end, and is started again later
-    before     it dies in its next writing step, before the commit
-    after      ... after the commit, before anything is sent
-    sending    ... when some frames have left
-    loop       it dies again and again, soon after each start
-    blackout   all processes die at once
-    pause      a host takes no turns; its queue fills, its clock goes on
-    freeze     the same, and its monotonic clock stands still, as of a suspended machine
+    kill       crash between steps, or shut down cleanly, and restart later
+    before     crash in the next writing step, before the commit
+    after      crash after the commit, before sending anything
+    sending    crash after sending some frames
+    loop       crash repeatedly, soon after each start
+    blackout   all processes crash at once
+    pause      the process is paused; its queue fills and its clock keeps running
+    freeze     a pause that also stops the monotonic clock, as on a suspended machine
 
   links
-    split      two groups of hosts and clients that do not hear each other, of any size
-    isolate    the same, with one host alone
-    halves     ... halves, as nearly as possible
-    majority   ... the smallest majority against the rest
-    third      ... the largest group below a third against the rest
-    ring       each host hears a majority, and no two hear the same one
-    bridge     two groups that do not hear each other, and one host between that hears both
-    deaf       a host hears no other, everybody hears it
-    mute       the reverse
-    oneway     one link in one direction, until the end
-    flap       a split that comes and goes many times
-    swizzle    the links of some hosts are stopped, host by host, and opened in another order
-    slow       every frame from and to a host takes longer
+    split      a network partition into two groups of hosts and clients, of any size
+    isolate    one host against the rest
+    halves     two groups of nearly equal size
+    majority   the smallest majority against the rest
+    third      the largest group below a third against the rest
+    ring       each host reaches a different majority
+    bridge     two separated groups, and one host that reaches both
+    deaf       a host can send but not receive
+    mute       a host can receive but not send
+    oneway     one direction of one link fails until the end
+    flap       a network partition that repeatedly starts and heals
+    swizzle    the links of several hosts stall one by one and resume in another order
+    slow       extra latency on every frame to or from a host
 
   disks
-    wipe       a disk is lost: the host returns empty under its name
-    torn       a process dies and its disk has lost the last while, and says so (`unclean`)
-    power      the power goes, and with it what was not synced; at durability "interval" only
-    relapse    an old copy of the directory is put back, and nobody tells the node; only where the
-               others remember a later life of it, or where it has minted nothing since and
-               everybody else holds what it forgets
-    restore    the same without those limits: not drawn, as nobody can tell a copy that is younger
-               than the last beat (see `rollback`)
-    forget     one row is no longer there when its process starts
-    rot        a byte of one record is another one
-    block      some neighbouring rows cannot be read: the store drops them, and tells which
-    unreadable the next read of a row fails, and ends the process
-    fsync      the next commit fails and ends the process; what it held is there afterwards or not
-    full       no room: new values are refused, reads and deletes are not
+    wipe       the disk is lost, and the host returns empty under the same name
+    torn       a crash loses recent writes, and the store reports it (`unclean`)
+    power      a power failure loses unsynced writes; only with durability "interval"
+    relapse    an old copy of the directory is silently restored; only if the peers remember a later
+               boot, or if the node has issued no dots since and all others hold what it loses
+    restore    `relapse` without those limits; never generated, because a copy newer than the last
+               heartbeat cannot be detected (see `rollback`)
+    forget     one row is missing after a restart
+    rot        one byte of a record is corrupted
+    block      adjacent rows become unreadable; the store drops them and reports the range
+    unreadable the next row read fails, and the process exits
+    fsync      the next commit fails, and the process exits; the batch may or may not persist
+    full       the disk is full: new values are rejected, but reads and deletes work
 
   names
-    clone      a copy of a disk is started at another address, beside the host or while it is down,
-               with all others in reach or only some of them
+    clone      a copy of a disk starts at another address, while the original is up or down, and can
+               reach all or some of the peers
 
   clocks
     skew       a wall clock jumps
-    strobe     a wall clock jumps to and fro
+    strobe     a wall clock jumps back and forth
 """
 
 from __future__ import annotations

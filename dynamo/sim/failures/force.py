@@ -1,14 +1,12 @@
-"""Rare but legal branches, taken on purpose: at named points of the real code, with a drawn chance.
+"""Forces rare but valid branches at named points in the production code, at random.
 
-Faults from outside hardly ever meet two rare things at once: an owner that is slow to answer just
-when a hint is refused. So a run may force what could have happened anyway: a timeout that comes
-early, an answer that is lost, a page that never arrives, an actor retired for nothing. Whatever is
-forced here must be something that the product may do, or suffer, at any time without breaking a
-promise; if a promise breaks all the same, that is a finding.
+External faults seldom combine two rare events, such as a slow replica and a rejected hint. A run
+can therefore force an early timeout, a lost response or page, or a needlessly retired actor. Only
+events that the product must tolerate at any time may be forced, so any resulting violation is a
+real bug.
 
-Each point is a small wrapper around one method, put there while a run is on and taken away after
-it. Production code knows nothing of it and pays nothing. Chances are drawn from generators of
-their own, so that leaving out one point does not move another.
+Each point wraps one method for the duration of a run, at no cost to production code. Each has its
+own random generator, so disabling one does not affect the others.
 
 Source: FoundationDB's BUGGIFY.
 """

@@ -1,20 +1,18 @@
-"""Up to where disks may lose what they hold, and not beyond: the atlas of copies.
+"""Keeps injected data loss within what the durability guarantee covers.
 
-What is claimed: a write acknowledged at W is on W disks, so W - 1 of them may lose it, at any
-time and in any way that the store notices (a disk wiped, a suffix lost, a record that rots).
-Beyond those, a disk may lose something if every other that has lost something has caught up, and
-what it loses is still somewhere else.
+A write acknowledged at W is on W disks, so W - 1 of them may lose it at any time and in any way
+that the store detects (a wipe, lost recent writes, a corrupt record). A further disk may lose data
+only if the previously affected ones have caught up and the data exists elsewhere.
 
-The first W - 1 losses are not looked at beforehand: they would spare exactly the rows that a
-mistake left with too few copies. Rot counts per key, so that in one run every disk may rot, each
-in other keys, as long as each key keeps its copies.
+The first W - 1 losses are not checked in advance, because the check would spare exactly the rows
+that a bug left under-replicated. Corruption is counted per key, so every disk may be affected in
+one run as long as each key keeps enough replicas.
 
-What a store cannot notice is another matter. A row that vanishes, or an old copy of the directory
-that nobody tells the node of, makes an owner say "nothing" or "this old value" in good faith, and
-R owners may be just that one and another. So there every other owner must hold the row, or what
-came after it; and with an old copy the node must have minted nothing since. An old copy is as good
-as told where all others remember a later life of the node than the copy does (`rollback`): then
-it may lose whatever a disk may lose.
+Undetectable losses have stricter limits. After a row vanishes or an old directory is silently
+restored, a replica returns missing or stale data as valid, and may form a read quorum with just one
+other. Every other replica must therefore hold the row or a successor, and a restored node must not
+have issued dots since the copy. A restore counts as detectable if all peers remember a later boot
+of the node (`rollback`).
 """
 
 from __future__ import annotations

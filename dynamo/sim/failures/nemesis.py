@@ -1,8 +1,8 @@
-"""Plays a schedule of faults on a world, and mends what they broke.
+"""Executes a fault schedule on a world, and reverts each fault afterwards.
 
-Each kind has one method, which says whether the fault made sense. Where a fault needs a choice
-that depends on how things stand (which record rots), it is drawn by a generator of its own, so
-that leaving out another fault does not change it.
+Each kind of fault has one method, which returns whether the fault applied. Choices that depend on
+the current state, such as which record to corrupt, use a separate generator per fault, so removing
+one fault does not change the others.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Machines with their disks and clocks, the network between them, and what is due next.
+"""Simulated machines, disks, clocks and network, and the event queue.
 
-Read `machine` first, then `network`.
+Start with `machine`, then read `network`.
 """

@@ -1,8 +1,7 @@
-"""What is going to happen, by the millisecond in which it is due.
+"""The event queue, ordered by millisecond.
 
-Nearly everything in a world happens in the same few milliseconds as something else: a ring of five
-makes 1,500 calls in a hundred of them. So there is a queue per millisecond, and a heap of distinct
-milliseconds only; what is due in one of them happens in the order in which it was noted.
+Many events share a millisecond: five nodes schedule 1,500 calls in 100 ms. The agenda therefore has
+one FIFO queue per millisecond and a heap of the distinct times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A client as the world sees it: frames in, frames out, and when it wants to be woken."""
+"""The interface between the world and a client: frames in, frames out, and a timer."""
 
 from __future__ import annotations
 

@@ -1,27 +1,26 @@
-"""One simulated machine: a disk that stays, a process that comes and goes, clocks of its own.
+"""A simulated machine: a persistent disk, a restartable process, and its own clocks.
 
-A step of the process can be cut short at three points (N1 says what each must leave behind):
+A process can crash at three points in a step (N1 defines the required result):
 
-    before the commit    the open batch is gone, and so is the outbox but for what went ahead
-    after the commit     the rows are there, nobody hears of them
-    while sending        the rows are there, some hear of them
+    before the commit    the batch is lost, as is the outbox except for messages sent early
+    after the commit     the rows are stored, but no further message is sent
+    while sending        the rows are stored, and some messages are sent
 
-A disk survives the death of its process. What it may do wrong, each armed from outside:
+The disk survives a crash. These disk faults can be injected:
 
-    full         short of its reserve: `free_ok` says no until there is room again
-    unreadable   the next read of a row fails, and the store is over (S3)
-    fsync        the next commit fails, and the store is over; its batch may have reached the disk
-                 all the same, or not
-    power        at durability "interval", the commits since the last sync are lost, from some
-                 batch on (S1: never half a batch)
-    rot          a byte of a record is another one, from now on, in place
-    block        some neighbouring rows cannot be read any more: whoever touches one of them, or a
-                 compaction behind the next write, finds that out, and they are gone
-    forget       a row is no longer there; only while no process runs, as a running one would
-                 have to lose it from its caches as well
+    full         free space is below the reserve, and `free_ok` is false
+    unreadable   the next row read fails, and the store becomes unusable (S3)
+    fsync        the next commit fails, and the store becomes unusable; the batch may or may not
+                 have persisted
+    power        with durability "interval", a suffix of the unsynced commits is lost (S1: never
+                 part of a batch)
+    rot          one byte of a record is permanently changed
+    block        adjacent rows become unreadable, and are dropped when an access or the compaction
+                 after the next write discovers it
+    forget       a row vanishes; only while the process is down, since it might be cached
 
-Each host has a monotonic clock with an arbitrary origin, which may run too fast or too slow, and
-stands still while the host is frozen; and a wall clock that may jump.
+The monotonic clock has an arbitrary origin, may drift, and stops while the host is frozen. The wall
+clock may jump.
 """
 
 from __future__ import annotations

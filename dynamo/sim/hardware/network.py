@@ -1,24 +1,24 @@
-"""The wire between simulated nodes and clients: frames that are late, lost, doubled or cut off.
+"""The simulated network, which delays, drops, duplicates and corrupts frames.
 
-One frame carries all messages of one step for one receiver, as in production, and every fate here
-is a frame's. Each frame draws its own delay, so two frames of one sender may overtake each other;
-real connections keep their order, but a connection that breaks and comes back does not.
+As in production, a frame carries all messages of one step for one receiver, and faults apply to
+whole frames. Each frame has its own delay, so frames can be reordered, as they can across a real
+reconnect.
 
-How long a frame takes is drawn by the shape of the weather: always the same, evenly spread, or
-with a heavy tail (most frames are quick, one in a hundred takes twenty times as long).
+`Weather` selects constant, uniform or heavy-tailed latency. With a heavy tail, one frame in a
+hundred takes twenty times as long.
 
-A corrupted frame is delivered with some of its bytes changed, where frames travel as bytes at all;
-elsewhere nothing is corrupted. Its receiver must notice, count it, and be none the worse for it.
+Corruption applies only in runs that encode frames as bytes. The receiver must detect it, count it
+and be unaffected.
 
-Links are directed. A cut may drop what passes it, as a lost host does, or hold it until the cut
-is lifted, as a full socket buffer does: held frames arrive minutes old, all at once, and a node
-that acts on them spreads the past.
+Links are directed. A failed link either drops frames, like a lost host, or holds them until it
+heals, like a full socket buffer. Held frames arrive together and possibly minutes late, so a node
+that acts on them would spread stale state.
 
-A request of a client is for the process that it was sent to. That one's connections end with it,
-and what was under way on them never reaches the next one. (A new process cannot know how late an
-increment is that comes to it; if the id is forgotten by then, it counts twice: I7.)
+A client request is addressed to one process and is never delivered after that process restarts,
+because its connections close. (A new process cannot tell how old an increment is. If its id had
+been forgotten, it would count twice: I7.)
 
-All randomness comes from the one generator handed in, in the order of calls.
+All randomness comes from the supplied generator, in call order.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""What the ring promises, and who finds out that a promise was broken.
+"""The invariants of the ring and their checkers.
 
-Read `oracle` first: it judges what clients saw, and lists all promises by number. What no client
-sees is judged from the side: `judge` says how, and `disk_judges` has most of it.
+Start with `oracle`, which checks the client history and lists all invariants by id. Internal state
+is checked by judges: `judge` defines their interface, and `disk_judges` has most of them.
 """

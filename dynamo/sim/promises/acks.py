@@ -1,8 +1,7 @@
-"""Each acknowledgement held against the disks, before its client hears of it (I12).
+"""Checks each write acknowledgement against the disks before the client receives it (I12).
 
-A put that is answered OK at level W must be on W disks: itself, or what was written over it; and if
-it asked to be durable, in what a power cut would leave there. A disk that has lost something since
-the put began may have had it, and gets the benefit of the doubt.
+A put acknowledged at level W, or a write that supersedes it, must be on W disks. A durable put must
+also be synced. A disk that has lost data since the put began is assumed to have held it.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""Promises watched from the side, on disks and in nodes: one class each.
+"""Invariant checkers for disks and internal node state.
 
-The oracle judges what clients saw. A judge looks at what no client sees: each commit of each
-disk, the tables of each node after each step, and the ring at rest. A new promise is a new class in
-`JUDGES`; nothing else changes. Numbers are explained in `oracle`.
+The oracle checks what clients observe. Judges check each disk commit, the nodes' tables after
+steps, and the converged ring. To add one, list its class in `JUDGES`. Invariant ids are defined in
+`oracle`.
 
-    Dots       D1 I2 I14   whatever a disk commits was put, under a dot that is its own
-    Rows       I1 I3       a row only grows: it neither vanishes nor brings back what it let go
-    Hints      I9          a hint goes only where its home holds what it says; the books balance
-    Counters   I11         the start counter of a store rises
-    Bounds     I15         every table is within its limit, and empty at rest
+    Dots       D1 I2 I14   every committed value was written by a client and has a unique dot
+    Rows       I1 I3       a row never vanishes or resurrects a superseded value
+    Hints      I9          a hint is deleted only once its target has the data; counts add up
+    Counters   I11         a store's boot counter increases
+    Bounds     I15         every table is within its limit, and empty when idle
     Reach      I13         see `reach`
     Registers  I10 I11     see `ringjudge`
     Merging    I7 I8       see `merging`
@@ -63,9 +63,9 @@ def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
     for actor, n, values in before:
         now, low = counts.get(actor, (0, 0))
         if now < n:
-            return f"knew {actor.hex()} up to {n} and knows it up to {now}"
+            return f"rolled the counter of {actor.hex()} back from {n} to {now}"
         if low < n - len(values):
-            return f"has back what it had let go under {actor.hex()}, from {low + 1} on"
+            return f"resurrected superseded values of {actor.hex()}, from {low + 1} on"
     return ""
 
 
@@ -133,7 +133,7 @@ class Dots(Judge):
             if record is None or record in self._records:
                 continue  # the same as on another disk
             if not intact(skey, record):
-                self.oracle.accuse("I14", skey_key(skey), f"{host.name} commits a damaged record")
+                self.oracle.accuse("I14", skey_key(skey), f"{host.name} commits a corrupt record")
                 continue
             if len(self._records) >= CLOCKS_MAX:
                 self._records.clear()
@@ -202,7 +202,9 @@ class Dots(Judge):
         uid = self._named(value[dvv.PUT_ID])
         write = oracle.writes.get(uid)
         if write is None or write.key != key:
-            oracle.accuse("I2", key, f"{host.name} stores {uid}, which nobody put here")
+            oracle.accuse(
+                "I2", key, f"{host.name} stores {uid}, which was never written to this key"
+            )
             return
         if not write.delete:
             oracle.compare(key, write, value[dvv.PAYLOAD], host.where)
@@ -248,7 +250,7 @@ class Rows(Judge):
                 _set_aside(first, skey)
                 or (not dvv.lost_ids(now, mine) and self._collected(host, skey, mine))
             ):
-                number = "I3" if "let go" in why else "I1"
+                number = "I3" if "resurrected" in why else "I1"
                 self.oracle.accuse(number, skey_key(skey), f"{host.name} {why}")
                 continue
             if len(self._grown) >= CLOCKS_MAX:
@@ -271,7 +273,7 @@ class Rows(Judge):
                     ids = ", ".join(world.uids.get(put_id, put_id.hex()) for put_id in left)
                     self.oracle.accuse(
                         "I3", skey_key(skey),
-                        f"{host.name} forgets what superseded {ids}, which {name} still has",
+                        f"{host.name} purges the row that superseded {ids}, which {name} still has",
                     )  # fmt: skip
         return True
 
@@ -350,7 +352,7 @@ class Hints(Judge):
             if self._passed_on(skey, home, owed):
                 continue
             record = target.disk.peek(OBJECTS, skey)
-            why = "holds nothing of it"
+            why = "does not have the key"
             if record is not None and intact(skey, record):
                 why = fallen(clock_of(owed), clock_of(record[CHECK_BYTES:]))
             if why:
@@ -416,7 +418,11 @@ class Counters(Judge):
         boot = int.from_bytes(record, "big")
         last, when_ms = self._boots.get(host.name, (0, 0))
         if boot <= last and host.lost_ms < when_ms:
-            self.oracle.accuse("I11", b"", f"{host.name} starts as {boot}, and was {last} before")
+            self.oracle.accuse(
+                "I11",
+                b"",
+                f"{host.name} starts with boot counter {boot}, but previously had {last}",
+            )
         self._boots[host.name] = (boot, self.world.now_ms)
 
 
@@ -459,14 +465,16 @@ class Bounds(Judge):
         for name, host in self.world.hosts.items():
             left = self._left(host)
             if left:
-                self.oracle.accuse("I15", b"", f"{name} has nothing to do and keeps {left}")
+                self.oracle.accuse("I15", b"", f"{name} is idle but still holds {left}")
         for client in self.world.clients.values():
             waiting = getattr(client, "session", None)
             if waiting is not None and (waiting.in_flight or waiting.queued_bytes):
                 self.oracle.accuse(
-                    "I15", b"", f"{client.name} has nothing to do and keeps {waiting.in_flight} "
-                    f"operations of {waiting.queued_bytes} bytes",
-                )  # fmt: skip
+                    "I15",
+                    b"",
+                    f"{client.name} is idle but holds {waiting.in_flight} operations of "
+                    f"{waiting.queued_bytes} bytes",
+                )
 
     @staticmethod
     def _left(host: Host) -> dict[str, int]:

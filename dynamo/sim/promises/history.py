@@ -1,8 +1,8 @@
-"""What clients did, per key: every write, what it covers, and what became of it.
+"""The client history of each key: every write, what it supersedes, and its outcome.
 
-Ground truth comes from calls alone. Writes of a key are numbered in the order in which clients
-began them, and a set of writes is an int whose bit i stands for the i-th. So "covered by" is one
-`&`, and the verdict on a key with a thousand writes costs no more than on one with ten.
+The ground truth comes only from client calls. A key's writes are numbered in the order in which
+they began, and a set of writes is an int bitmask. Testing whether a write is covered takes one `&`,
+so checks stay cheap on a key with a thousand writes.
 
     a  put 1, blind              past {}
     b  put 2, blind              past {}

@@ -1,4 +1,4 @@
-"""What watches a world from the side, and is told of each thing that happens in it."""
+"""The base class of invariant checkers (judges), and the dispatcher that notifies them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Drafts = list[tuple[int, bytes]]  # space and record
 
 
 def sorted_out(changes: list[Change]) -> tuple[Changes, Drafts]:
-    """What was there before a batch, and the rows that it wrote over itself."""
+    """Return the rows as they were before a batch, and the batch's overwritten drafts."""
     first: Changes = {}
     drafts: Drafts = []
     for space, key, before in changes:
@@ -31,7 +31,7 @@ def sorted_out(changes: list[Change]) -> tuple[Changes, Drafts]:
 
 
 class Judge:
-    """One promise. Each method hears of something, and accuses where the promise is broken."""
+    """An invariant checker. Subclasses override event methods and report to the oracle."""
 
     numbers: ClassVar[tuple[str, ...]] = ()
     spaces: ClassVar[tuple[int, ...]] = ()  # `committed` hears of commits that change one of these
@@ -42,31 +42,32 @@ class Judge:
         self.oracle = world.oracle
 
     def started(self, host: Host) -> None:
-        """A process has started over the disk of its host."""
+        """Called when a node has started."""
 
     def committed(self, host: Host, first: Changes) -> None:
-        """A commit has changed rows of `spaces`; `first` has all that it changed, wherever, with
-        what was there before."""
+        """Called after a commit to `spaces`. `first` maps all changed rows to their old values."""
 
     def drafted(self, drafts: Drafts) -> None:
-        """A step wrote these rows, and left none of them on its disk: it wrote over them, or was
-        never committed. Others may have heard of them, from what went ahead (N1)."""
+        """Called with rows that a step wrote but then overwrote or failed to commit.
+
+        Other nodes may have received them in messages sent before the commit (N1).
+        """
 
     def stepped(self, host: Host, node: Node) -> None:
-        """A step has been committed, and nothing of its outbox has left."""
+        """Called after a step's commit, before its outbox is sent."""
 
     def answered(self, client: Caller, op: Op) -> None:
-        """An operation of a client has ended."""
+        """Called when a client operation has finished."""
 
     def lost(self, host: Host) -> None:
-        """The disk has lost something by a fault."""
+        """Called when a fault has made a disk lose data."""
 
     def is_idle(self) -> bool:
-        """Whether everything that this judge waits for has come to its end."""
+        """Return whether everything that this judge is waiting for has finished."""
         return True
 
     def at_rest(self) -> None:
-        """Nothing goes wrong any more, and the ring has come to rest."""
+        """Called when all faults have ended and the ring has converged."""
 
 
 class Watched:
@@ -84,7 +85,7 @@ class Watched:
         self.on_answer = _listeners(judges, "answered")
 
     def tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
-        """A step of this host has left this batch, which was committed if `kept`."""
+        """Dispatch a host's write batch. `kept` says whether it was committed."""
         first, drafts = sorted_out(changes)
         touched = 0
         for space, _ in first:

@@ -1,15 +1,15 @@
-"""A bucket in which the last write holds: what may be shown of it, which is less than elsewhere.
+"""Checks the weaker guarantees of last-write-wins buckets.
 
-Of writes at the same time all but one are lost, by request. The rest is promised all the same:
+By design, only one of several concurrent writes survives. These guarantees remain:
 
-    one value at most is shown, and it was put here
-    none that an acknowledged write had seen, and so replaced (I4)
-    no value is only where somebody has deleted it, or it had a time to live (I1)
-    at rest all nodes show the same (I5)
+- A read returns at most one value, which was written to that key.
+- It never returns a value that an acknowledged write observed and replaced (I4).
+- A key is absent only after a delete or a write with a ttl (I1).
+- All nodes return the same value after convergence (I5).
 
-A node that has lost its disk, and has heard only others who lost theirs, does not know this bucket
-from any other: it keeps values side by side, and says CONFLICT. Nothing is lost by that, and it
-ends when it hears of the bucket, so it is excused meanwhile.
+A node that lost its disk and has contacted only other such nodes does not know the bucket's
+properties, so it keeps siblings and returns CONFLICT. That loses nothing and is tolerated until it
+receives the properties.
 """
 
 from __future__ import annotations
@@ -103,10 +103,12 @@ class Lasting(Judge):
     ) -> None:
         oracle = self.oracle
         if len(uids) > 1:
-            oracle.accuse("I4", key, f"{uids} are shown side by side {where}")
+            oracle.accuse("I4", key, f"{uids} are returned as siblings {where}")
         known = [write for write in oracle.writes_of(key) if sure(write)]
         if known and not uids and not oracle.of(key).deleted:
-            oracle.accuse("I1", key, f"nothing is shown {where}, and {known[-1]} was acknowledged")
+            oracle.accuse(
+                "I1", key, f"no value is returned {where}, but {known[-1]} was acknowledged"
+            )
         for uid in uids:
             found = oracle.writes.get(uid)
             later = next((write for write in known if found and found.bit & write.past), None)
@@ -115,7 +117,9 @@ class Lasting(Judge):
             if oracle.may_return(uid):
                 oracle.retry_siblings += 1
             else:
-                oracle.accuse("I4", key, f"{found} is shown {where}, and {later} had replaced it")
+                oracle.accuse(
+                    "I4", key, f"{found} is returned {where}, but {later} had replaced it"
+                )
 
 
 def lasting_of(world: World) -> Lasting:

@@ -1,19 +1,19 @@
-"""Counters, sets and maps that merge by themselves: what reads and the ring at rest may show.
+"""Checks the values of CRDT counters, sets and maps.
 
-Nothing here looks at states. A counter is its value, a set its elements, a map its fields, and what
-they may be follows from the calls alone (I7, I8):
+The allowed values follow from the client calls alone, without inspecting CRDT state (I7, I8):
 
-    a strict read    everything that W owners acknowledged before it began, and at most what was
-                     attempted before it ended
-    at rest          each acknowledged change exactly once; each of unknown outcome once or never
+    a strict read       includes all that W replicas acknowledged before it began, and at most what
+                        was attempted before it ended
+    after convergence   each acknowledged update counts once, and each with an unknown outcome at
+                        most once
 
-An increment that was applied twice, or lost, shows in the sum: amounts are drawn from many, and the
-sum must be one that some of the unknown ones make up. Each element is added once in its life. So
-who sees it has seen that add, and what was then taken out has to stay out; unless two nodes may
-have made the add, one of them unseen by who took it out (T4, `doubled`).
+Increments vary widely in size, so a lost or repeated one gives a sum that no subset of the unknown
+updates explains. Each set element is added only once. A client that sees it has thus observed that
+add, and after a remove it must stay absent. The exception is an add that two nodes may have
+applied, if the remover observed only one (T4, `doubled`).
 
-Each change of a map adds an element to one field of it and an amount to another, further down. They
-are one write. So whoever sees the element sees the amount, in every read, whatever its levels.
+Each map update adds an element to one field and an amount to a nested field in a single write. Any
+read that includes the element must include the amount, at every consistency level.
 """
 
 from __future__ import annotations
@@ -108,7 +108,9 @@ class Merging(Judge):
             low = sum(c.amount for c in found if sure(c.write) or c.amount < 0)
             high = sum(c.amount for c in found if sure(c.write) or c.amount > 0)
             if not low <= value <= high:
-                self.oracle.accuse("I7", key, f"{value} {where}, and not {low} to {high}")
+                self.oracle.accuse(
+                    "I7", key, f"the counter is {value} {where}; expected {low} to {high}"
+                )
         else:
             self._judge_elements(key, value, found, sure, where)
 
@@ -144,9 +146,11 @@ class Merging(Judge):
             sums |= sums << abs(amount)
         if value < low or not sums >> (value - low) & 1:
             self.oracle.accuse(
-                "I7", key, f"{value} {where}: {known} was acknowledged, and with none, some or all "
-                f"of {open_} it does not come to that",
-            )  # fmt: skip
+                "I7",
+                key,
+                f"the counter is {value} {where}, which is not the acknowledged {known} plus "
+                f"any subset of {open_}",
+            )
 
     def _judge_elements(
         self, key: bytes, value: Any, found: list[Change], sure: Callable[[Write], bool], where: str
@@ -157,7 +161,9 @@ class Merging(Judge):
             belongs = sum(change.amount for change in found if change.element in value)
             if total != belongs:
                 self.oracle.accuse(
-                    "I7", key, f"{total} {where}, and {belongs} came with the elements beside it"
+                    "I7",
+                    key,
+                    f"the map's counter is {total} {where}, but its elements imply {belongs}",
                 )
         held = dict.fromkeys(value)
         added = {change.element: change for change in found if change.amount > 0}
@@ -170,9 +176,9 @@ class Merging(Judge):
                 self.oracle.accuse("I8", key, f"{element} is missing {where}: {add.write}")
         for element in held:
             if element not in added:
-                self.oracle.accuse("I8", key, f"{element} is there {where}, and nobody added it")
+                self.oracle.accuse("I8", key, f"{element} is present {where}, but was never added")
             elif taken.get(element) and not added[element].twice():
-                self.oracle.accuse("I8", key, f"{element} was taken out, and is there {where}")
+                self.oracle.accuse("I8", key, f"{element} was removed, but is present {where}")
 
 
 def merging_of(world: World) -> Merging:

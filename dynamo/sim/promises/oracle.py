@@ -1,65 +1,63 @@
-"""What the ring promised, judged from what clients did and saw, never from what servers claim.
+"""Checks the ring's guarantees against the client history, without trusting the nodes.
 
-Per key the oracle keeps every write and its *past*, the writes that it covers, transitively (see
-`history`). A read that returned S has *seen* `S ∪ past(S)`; a write made with that read's context
-covers exactly that. The verdict at rest is exact: per key the values shown are the maximal elements
-of the writes that were acknowledged, and of those with unknown outcome that turn out to have
-happened. Deletes are writes without a value; what a delete covers must not be shown.
+For each key, the oracle keeps every write and its *past*: the writes that it transitively covers
+(see `history`). A read that returned S has *seen* `S ∪ past(S)`, and a write with that read's
+context covers exactly that set.
 
-    at rest: {3}, or {3} and whatever was written without having seen 3
+The ring is *at rest* once faults and clients have stopped and it has converged. The check is then
+exact: a key's values must be the maximal elements of the acknowledged writes and of the
+unknown-outcome writes that took effect. A delete is a write without a value.
 
-Promises that no client can see broken are watched on the disks and the wire, by one class each in
-`disk_judges` and `reach`; `verdict` looks at the ring as a whole when it has come to rest. A later
-promise is a class there, or a method here, and leaves the others as they are.
+Invariants that clients cannot observe are checked by the classes in `disk_judges` and `reach`.
+`verdict` checks the whole ring at rest. A new invariant is a class there or a method here.
 
-By the numbers under which violations are reported:
+Violations are reported under these ids, each checked in whole or in part:
 
-  I1   whole    an acknowledged write is shown at rest, or covered; where no disk lost anything, so
-                is one of unknown outcome that a disk committed; no row vanishes from a disk
-  I2   whole    only what was written to the key is shown or stored, after it was begun, and never a
-                write that its client was told had failed
-  I3   whole    at rest nothing that a delete covers is shown; a strict read shows nothing that a
-                delete acknowledged before it covers; no row brings back what it has let go
-  I4   whole    values shown together are concurrent, and none twice; a key's only writer, reading
-                strictly, meets none of its acknowledged writes but the last
-  I5   whole    within a bound from the knobs: owners hold equal bytes, others nothing, roots are
-                equal, all nodes answer alike, of the ring as well
-  I6   part     strict reads show what strict writes acknowledged before them, or what covers it,
-                and nothing covered; through one coordinator that did not restart, a session's
-                reads never fall behind what it has read and written; a scan misses no key that was
-                written strictly before it. Not promised: monotonic reads across coordinators below
-                strict levels
-  I7   whole    a strict read of a counter shows what was acknowledged before it, and no more than
-                was attempted; at rest each increment counts once, one of unknown outcome at most;
-                so does each change by a function of its user (`modifying`)
-  I8   whole    no acknowledged element of a set is missing, and what was taken out stays out: sets
-                that merge by themselves (`merging`), also in maps, and sets kept as siblings
-                (an add that its client gave to two nodes may come late, and be back: see `merging`)
-  I9   whole    no hint is erased before its home holds what it says; created is delivered and
-                pending at all times; none is left at rest
-  I10  whole    the owners of an arc are distinct, registers only rise, versions that switched form
-                one chain per arc (`ringjudge`), and at rest the table is the same everywhere
-  I11  whole    who is gone stays gone and owns nothing at rest, incarnations rise; the start
-                counter of a store rises with every start, and others tell an old copy of a disk; of
-                two processes with one name that reach the ring one serves
-  I12  whole    an acknowledged put is on W disks when its client is told, synced where it asked
-  I13  whole    an operation ends by its deadline, and succeeds where enough nodes were within
-                reach for all its life (`reach`)
-  I14  whole    the bytes of a value are the bytes that were put, in every answer and on every disk
-                that commits them; at rest no record is damaged
-  I15  part     tables, memories and queues of nodes and clients are within their limits after every
-                step, and empty at rest; so are the tombstones, where deadlines are short enough to
-                wait for that (profile `deletes`). Not yet: the length of clocks
-  I16  whole    two runs of a seed are one, see `simulation`
-  L3   whole    at rest all nodes have one ring time, the median of their wall clocks
-  D1            a dot names one write for ever
-  D4   part     a context that was damaged, or given for another key, is refused
-  N0            no node and no session raises
+  I1   whole    an acknowledged write is readable or covered at rest; if no disk lost data, so is
+                any committed write with an unknown outcome; no row vanishes from a disk
+  I2   whole    a value is returned or stored only under its key, only after its write began, and
+                never if the write was reported as failed
+  I3   whole    a deleted value is not returned at rest, or by a strict read that follows the
+                delete's acknowledgement; no row resurrects a superseded value
+  I4   whole    siblings are concurrent and distinct; a strict read by a key's only writer returns
+                none of its acknowledged writes except the last
+  I5   whole    within a time derived from the settings, replicas have equal bytes and Merkle
+                roots, other nodes hold nothing, and all nodes agree on data and cluster state
+  I6   part     a strict read returns earlier acknowledged strict writes or their successors, and
+                nothing they cover; a session has monotonic reads and read-your-writes through one
+                coordinator that did not restart; a scan includes every earlier strict write. Not
+                guaranteed: monotonic reads across coordinators below strict levels
+  I7   whole    a strict counter read includes earlier acknowledged increments and no more than
+                was attempted; at rest, each increment counts once (at most once if its outcome
+                is unknown), as does each `modify` call (`modifying`)
+  I8   whole    no acknowledged set element is missing and no removed one returns, in CRDT sets,
+                maps and sets stored as siblings (an add sent to two nodes may arrive late and
+                restore its element: see `merging`)
+  I9   whole    no hint is deleted before its target replica has the data; created always equals
+                delivered plus pending; no hint remains at rest
+  I10  whole    a partition's owners are distinct, registers never regress, switched versions form
+                one chain per partition (`ringjudge`), and all tables are equal at rest
+  I11  whole    a departed node never rejoins and owns nothing at rest; incarnations and boot
+                counters increase; peers detect a rolled-back disk; if two processes with one name
+                reach the ring, only one serves
+  I12  whole    a put is on W disks when it is acknowledged, and synced if it requested that
+  I13  whole    an operation finishes by its deadline, and succeeds if enough nodes were reachable
+                throughout (`reach`)
+  I14  whole    every response and commit has exactly the bytes that were written; no record is
+                corrupt at rest
+  I15  part     the tables, caches and queues of nodes and clients stay within their limits and are
+                empty at rest; tombstones are purged if deadlines are short enough to wait for
+                (profile `deletes`). Not checked: the size of vector clocks
+  I16  whole    two runs of a seed are identical; see `simulation`
+  L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
+  D1            a dot permanently identifies one write
+  D4   part     a corrupt context, or one issued for another key, is rejected
+  N0            no node or client engine raises an exception
 
-A put that was sent more than once may live under two dots, and the copy that a cut kept apart may
-come back after the other was superseded. That cannot be helped, so it is counted and not judged:
-only for writes with more than one attempt, and only where messages can be lost or held (`cuts`), or
-from when on a host is served by clients and not heard by others (`endure`).
+A retried put may be stored under two dots, and a copy isolated by a network partition may reappear
+after the other was superseded. This is unavoidable, so it is counted instead of reported. The
+exemption applies only to writes with several attempts, and only when messages can be lost or held
+(`cuts`) or once a host serves clients but cannot reach its peers (`endure`).
 """
 
 from __future__ import annotations
@@ -90,7 +88,7 @@ _EMPTY = KeyHistory()
 
 
 class Enough(BaseException):  # not an Exception: no handler on its way is meant to see it
-    """A promise is broken, and whoever asked wants to know no more."""
+    """Raised to end a brief run at its first violation."""
 
 
 class Oracle:
@@ -119,7 +117,7 @@ class Oracle:
         return self.of(key).writes
 
     def of(self, key: bytes) -> KeyHistory:
-        """The history of a key; an empty one where nobody wrote."""
+        """Return a key's history, which is empty if it was never written."""
         return self._keys.get(key, _EMPTY)
 
     def accuse(self, number: str, key: bytes, text: str) -> None:
@@ -130,13 +128,13 @@ class Oracle:
             raise Enough
 
     def note_loss(self, now_ms: int) -> None:
-        """A disk has lost something, by a fault."""
+        """Record that a fault made a disk lose data."""
         self.loss_ms = now_ms
 
     # --- operations -----------------------------------------------------------------------------
 
     def begin(self, op: tuple[str, int], what: object, deadline_ms: int) -> None:
-        """An operation of any kind begins, and must end by `deadline_ms`. `what`: for people."""
+        """Record an operation that must finish by `deadline_ms`. `what` describes it in reports."""
         self._due[op] = (what, deadline_ms)
 
     def end(self, op: tuple[str, int], now_ms: int) -> None:
@@ -146,11 +144,11 @@ class Oracle:
             self.accuse("I13", b"", f"{op[0]}: {what} ended {late_ms} ms after its deadline")
 
     def last_due_ms(self) -> int:
-        """By when all that is under way must have ended; -1 if nothing is."""
+        """The latest deadline of any in-flight operation, or -1 if there is none."""
         return max((deadline_ms for _, deadline_ms in self._due.values()), default=-1)
 
     def nothing_open(self, now_ms: int) -> None:
-        """All clients have stopped: what has not ended by now never will."""
+        """Report the operations that are still unfinished after all clients have stopped."""
         for op, (what, deadline_ms) in self._due.items():
             self.accuse("I13", b"", f"{op[0]}: {what} never ended; due {deadline_ms}, now {now_ms}")
         self._due.clear()
@@ -169,10 +167,10 @@ class Oracle:
     def further(
         self, write: Write, covers: Seen, shown: Iterable[str], doubtful: bool, flags: int
     ) -> None:
-        """A put that met what it had not seen goes on, in a further round.
+        """Record another round of a put that encountered unseen values.
 
-        `covers`: what its context does; `shown`: the values that came with that. UNREAD: which of
-        them it replaces is for its node to say.
+        `covers` is what its context covers, and `shown` the values returned with that context. With
+        UNREAD, the node decides which of them it replaces.
         """
         history = self._keys[write.key]
         if flags & UNREAD:
@@ -190,9 +188,9 @@ class Oracle:
             history.deleted |= covers
 
     def end_write(self, write: Write, status: str, now_ms: int, strict: bool = False) -> None:
-        """OK: acknowledged. FAIL: it provably did nothing. INFO: nobody knows, it may yet come.
+        """Record an outcome: OK (acknowledged), FAIL (not applied) or INFO (unknown).
 
-        `strict`: W owners acknowledged it, so that reads from R owners must show it.
+        `strict` means that W replicas acknowledged it, so reads from R replicas must include it.
         """
         write.status = status
         history = self._keys[write.key]
@@ -204,13 +202,13 @@ class Oracle:
         elif status == FAIL and write.uid in self._shown:
             self.accuse("I2", write.key, f"{write} was shown at {self._shown[write.uid]}")
         elif status == FAIL and write.kept:
-            self.accuse("I2", write.key, f"{write} is on a disk, and its client heard it is not")
+            self.accuse("I2", write.key, f"{write} is on a disk, but was reported as not applied")
 
     def committed(self, write: Write) -> None:
-        """Some disk has the write now."""
+        """Record that a disk has committed the write."""
         write.kept = True
         if write.status == FAIL:
-            self.accuse("I2", write.key, f"{write} is on a disk, and its client heard it is not")
+            self.accuse("I2", write.key, f"{write} is on a disk, but was reported as not applied")
 
     # --- what answers show ----------------------------------------------------------------------
 
@@ -220,10 +218,10 @@ class Oracle:
         return bits_of(write for write in found if write.key == key)
 
     def shown(self, key: bytes, uids: Sequence[str], now_ms: int, few: bool = False) -> Seen:
-        """Some answer showed these values: judge them, and return what its context covers.
+        """Check the values of a response, and return what its context covers.
 
-        `few`: fewer nodes than a quorum speak in it. One that was away may not know yet that a put
-        of several attempts, of which it holds the first, was superseded under another dot.
+        `few` means that less than a quorum responded. A node that was down may still hold the first
+        attempt of a retried put that was superseded under another dot.
         """
         known = [self._known(key, uid, now_ms) for uid in uids]
         writes = [write for write in known if write is not None]
@@ -232,7 +230,7 @@ class Oracle:
         return bits_of(writes)
 
     def payloads(self, key: bytes, values: Iterable[tuple[int, bytes]], where: str) -> list[str]:
-        """The writes that an answer's values name, after comparing every byte of them (I14)."""
+        """Return the writes that produced a response's values, verifying their bytes (I14)."""
         uids = []
         for _, payload, *_ in values:
             uid = uid_of(payload)
@@ -241,9 +239,9 @@ class Oracle:
         return uids
 
     def compare(self, key: bytes, write: Write | None, payload: bytes, where: str) -> None:
-        """These bytes stand where the value of a write is due: they are the ones that were put.
+        """Check that a payload equals the bytes that were written.
 
-        `where` they were seen is the last part of a sentence: "to c1", "on the disk of n2".
+        `where` completes the violation message: "to c1", "on the disk of n2".
         """
         if write is not None and write.payload is not None and write.payload != payload:
             self.accuse(
@@ -255,7 +253,7 @@ class Oracle:
     def _known(self, key: bytes, uid: str, now_ms: int) -> Write | None:
         write = self.writes.get(uid)
         if write is None or write.key != key or write.delete:
-            self.accuse("I2", key, f"{uid} was shown at {now_ms} and never put here")
+            self.accuse("I2", key, f"{uid} was returned at {now_ms}, but never written to this key")
             return None
         if write.status == FAIL:
             self.accuse("I2", key, f"{write} was shown at {now_ms}")
@@ -275,11 +273,12 @@ class Oracle:
                 if other.bit & write.past:
                     self._came_back(
                         "I4", other,
-                        f"{other} was shown at {now_ms} beside {write}, which covers it", few,
+                        f"{other} was returned at {now_ms} as a sibling of {write}, which covers "
+                        "it", few,
                     )  # fmt: skip
 
     def may_return(self, uid: str) -> bool:
-        """Whether a second copy of this put is counted and not judged."""
+        """Return whether a duplicate of this put is tolerated."""
         write = self.writes.get(uid)
         if write is None or write.attempts < 2:
             return False
@@ -299,8 +298,9 @@ class Oracle:
             self.accuse(number, write.key, text)
 
     def strict_read(self, key: bytes, uids: Iterable[str], begun_ms: int, now_ms: int) -> None:
-        """A read that R owners answered: it must show what W owners had acknowledged (I6),
-        and nothing that is covered by it (I3 for deletes)."""
+        """Check that a read from R replicas includes what W replicas had acknowledged (I6), and
+        nothing superseded by it (I3 for deletes).
+        """
         history = self.of(key)
         uids = list(uids)
         seen = self.seen(key, uids)
@@ -349,7 +349,7 @@ class Oracle:
     def scanned(
         self, due: Iterable[bytes], found: Sequence[bytes], begun_ms: int, now_ms: int
     ) -> None:
-        """A scan came to its end. `due`: keys that had been written strictly before it began."""
+        """Check a finished scan. `due` lists the keys written strictly before it began."""
         seen = dict.fromkeys(found)
         for key in due:
             history = self.of(key)
@@ -360,19 +360,21 @@ class Oracle:
             self.accuse("I6", b"", f"a scan from {begun_ms} to {now_ms} yields a key twice")
 
     def lone_read(self, key: bytes, uids: Sequence[str], last: str, now_ms: int) -> None:
-        """A strict read by the key's only writer, whose last write was acknowledged.
+        """Check a strict read by a key's only writer, whose last write was acknowledged.
 
-        Writes of its own with unknown outcome may turn up beside it; no others may (I4).
+        Only its own writes with unknown outcomes may appear as siblings (I4).
         """
         if last not in uids:
             self.accuse(
-                "I6", key, f"its only writer wrote {last} last, and reads {uids} at {now_ms}"
+                "I6", key, f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"
             )
         for uid in uids:
             write = self.writes.get(uid)
             if write is not None and uid != last and write.status == OK:
                 self._came_back(
-                    "I4", write, f"its only writer wrote {last} last, and reads {uids} at {now_ms}"
+                    "I4",
+                    write,
+                    f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}",
                 )
 
     def covers(self, uids: Sequence[str], write: Write) -> bool:
@@ -416,9 +418,9 @@ class Oracle:
         for uid in [*shown, *held]:
             write = self.writes.get(uid)
             if write is None or write.key != key:
-                self.accuse("I2", key, f"{uid} is there at rest and was never written")
+                self.accuse("I2", key, f"{uid} is present at rest, but was never written")
             elif write.status == FAIL:
-                self.accuse("I2", key, f"{write} is there at rest")
+                self.accuse("I2", key, f"{write} is present at rest")
             else:
                 found[uid] = write
         return list(found.values())
@@ -468,22 +470,22 @@ class Oracle:
                 for key in sorted({**mine, **theirs}):
                     if mine.get(key) != theirs.get(key):
                         self.accuse(
-                            "I5", key, f"arc {arc}: {names[0]} and {name} hold different rows"
+                            "I5", key, f"partition {arc}: {names[0]} and {name} hold different rows"
                         )
 
     def strays_at_rest(self, strays: Mapping[str, Iterable[bytes]]) -> None:
         """No node holds object rows of arcs that it does not own (I5)."""
         for node, keys in strays.items():
             for key in keys:
-                self.accuse("I5", key, f"{node} holds a row and is no owner")
+                self.accuse("I5", key, f"{node} holds a row for which it is not a replica")
 
     def hints_at_rest(self, hints: Mapping[str, int]) -> None:
-        """All hints have gone home (I9)."""
+        """Check that all hints have been delivered (I9)."""
         for node, count in hints.items():
             if count:
                 self.accuse("I9", b"", f"{node} still keeps {count} hints")
 
 
 def uid_of(payload: bytes) -> str:
-    """The write that a value names: what stands between the codec's byte and the first line end."""
+    """Return the write id in a value, found between the codec byte and the first newline."""
     return payload[1:].split(b"\n", 1)[0].decode(errors="replace")

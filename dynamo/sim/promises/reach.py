@@ -1,22 +1,21 @@
-"""Which requests must succeed (I13): those with enough nodes within reach for all of their life.
+"""Checks availability (I13): a request must succeed if enough nodes were reachable throughout.
 
-A ring of which half is gone may refuse, and one that is just falling apart may fail. What it may
-not do is fail for no reason. So a failure is looked at when it happens, and is a violation if all
-of this holds:
+Requests may fail while too many nodes are down or the topology is changing. A failure is a
+violation if all of these conditions hold:
 
-    nothing changed   nobody died, came back, was cut off or joined again, since well before the
-                      operation began: long enough for everybody to have noticed
-    the air is clear  no frame is lost, late or damaged
-    a clean cut       the nodes that the client reaches reach each other, both ways, and each other
-                      node is down or silent to all of them
-    enough of them    W of them can hold a put, counting stand-ins where it is sloppy; R owners that
-                      count can answer a get; pw and pr are met by owners
-    enough time       each attempt may wait for a silent owner, there is an attempt for each node
-                      that will not answer, and nobody loses patience before an answer can be there
+    stable topology   no node or link has failed or recovered since well before the operation, so
+                      all nodes have noticed the last change
+    reliable network  no frame is lost, late or corrupt
+    clean partition   the nodes that the client reaches are fully connected, and every other node is
+                      down or unreachable from all of them
+    enough nodes      W nodes can store a put, including fallback nodes for a sloppy quorum; R
+                      synced replicas can serve a get; pw and pr are met by replicas
+    enough time       each attempt can wait for a silent replica, there is an attempt for each
+                      unresponsive node, and no timeout is shorter than the response takes
 
-"Overloaded", "too many siblings" and "disk full" are answers, and right at their limits; so are
-refusals of what can never work. (Where an earlier attempt may have been applied, a put that then
-met nodes with a table of a few entries is told as a timeout.)
+"Overloaded", "too many siblings" and "disk full" are correct responses at their limits, as is
+rejecting an invalid request. (A put that meets full tables is reported as a timeout if an earlier
+attempt may have been applied.)
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ class Reach(Judge):
         if self._had_time(op, len(world.hosts) - len(near)) and self._are_enough(op, near):
             self.oracle.accuse(
                 "I13", op.key,
-                f"{client.name} could reach {', '.join(near)} all the time, and failed: {op.error}",
+                f"{client.name} could reach {', '.join(near)} throughout, but failed: {op.error}",
             )  # fmt: skip
 
     def _within_reach(self, client: str) -> list[str] | None:

@@ -1,8 +1,8 @@
-"""What a ring at rest looks like, for all of it or for a part that is cut off from the others.
+"""Determines whether a ring, or a connected part of it, has converged (is at rest).
 
-At rest no hint is left that somebody would take, everybody who is there is taken for there, and
-the owners of each arc hold the same. Where a part is asked about, the others may be in any state:
-hints for them stay, and so does what is thought of them.
+At rest, no deliverable hint remains, all running nodes are seen as up, and the replicas of each
+partition are equal. When only a part is checked, the other nodes, their hints and their perceived
+liveness are ignored.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
             if name in names and (node := world.hosts[name].node) is not None
         }
         if len(dict.fromkeys(roots.values())) > 1:
-            return "I5", f"arc {arc} has roots {roots}"
+            return "I5", f"partition {arc} has differing Merkle roots {roots}"
     whole = len(names) >= len(world.running)
     return _unburied(world, names) if world.buries and whole else ("", "")
 
@@ -69,15 +69,15 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
     inside = [name for name in rosters if world.census.status(name) < LEFT]
     hashes = {name: rosters[name].hash for name in inside}
     if len(dict.fromkeys(hashes.values())) > 1:
-        return "I10", f"the ring is known differently: {hashes}"
+        return "I10", f"nodes disagree on the cluster state: {hashes}"
     cluster = rosters[inside[0]]
     both = zip(cluster.table.registers, cluster.goals, strict=True)
     for arc, (register, goal) in enumerate(both):
         if register.next or (goal.ver and sorted(goal.owners) != sorted(register.cur)):
-            return "I10", f"arc {arc} is at {register}, and shall come to {goal.owners}"
+            return "I10", f"partition {arc} is at {register}, but its goal is {goal.owners}"
     for name, host in world.hosts.items():
         if host.forsaken and world.census.inside(name):
-            return "I10", f"{name} is lost, and nobody has removed it"
+            return "I10", f"{name} is lost but has not been removed"
     for name, status in ((name, world.census.status(name)) for name in names):
         if status == LEAVING:
             return "I10", f"{name} is still leaving"
@@ -85,7 +85,7 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
         roots = node.replica.trees.roots() if node is not None else {}
         strays = [arc for arc in roots if name not in cluster.table.writers(arc)]
         if strays:
-            return "I10", f"{name} holds rows of arcs {strays} and owns none of them"
+            return "I10", f"{name} holds rows of partitions {strays}, which it does not own"
     return "", ""
 
 
@@ -96,17 +96,17 @@ def _restless(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]
     if world.census.status(name) >= LEFT:
         # It serves nobody and knows nobody; what it had, the others have taken, or will not.
         kept = node.hints.counts()
-        return ("I9", f"{name} is gone and keeps hints {kept}") if kept else ("", "")
+        return ("I9", f"{name} is out of the ring but keeps hints {kept}") if kept else ("", "")
     if not node.ready:
         return "I5", f"{name} is not ready"
     if node.replica.trees.unknown:
-        return "I5", f"{name} is still adding up its trees"
+        return "I5", f"{name} is still building its Merkle trees"
     hints = {home: count for home, count in node.hints.counts().items() if home in names}
     if hints:
         return "I9", f"{name} keeps hints {hints}"
     for peer, state in node.detector.states().items():
         if state != "up" and peer in names and world.census.status(peer) < LEFT:
-            return "I5", f"{name} takes {peer} for {state}"
+            return "I5", f"{name} considers {peer} {state}"
     return "", ""
 
 

@@ -1,13 +1,12 @@
-"""What no change of the ring may do, watched on every disk (I10, I11).
+"""Checks membership and ownership invariants on every disk (I10, I11).
 
-    Registers  I10   a register never falls on a disk; its lists are distinct and no longer than N;
-                     versions that switch form one chain: each begins with the owners that the one
-                     before it ended with, so no two of them were ever switched to side by side
-               I11   a node that is gone stays gone, and is given nothing; incarnations rise
+- I10: a stored register never regresses, and its lists have at most N distinct nodes. Switched
+  versions form one chain, in which each starts from the owners that the previous one ended with.
+- I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
-The chain is what promises and votes are for. Without them one side of a split may finish a move,
-after which a loser drops its rows, while the other side writes a higher version that begins with
-the old owners; the merge then brings back an empty one.
+Paxos promises and votes maintain the chain. Without them, one side of a network partition could
+finish a move and drop the old owner's rows while the other side writes a higher version based on
+the old owners. Merging the two would reinstate an empty replica.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class Registers(Judge):
             old = kind.parse(tuple(_decode(before)))
             if kind.order(new) < kind.order(old):
                 number = "I10" if key[0] == "r" else "I11"
-                self.oracle.accuse(number, b"", f"{host.name} lets {key} fall from {old} to {new}")
+                self.oracle.accuse(number, b"", f"{host.name} rolls {key} back from {old} to {new}")
             if key[0] == "w" and old.status >= LEFT > new.status:
                 self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
         if key[0] == "r":
@@ -72,11 +71,17 @@ class Registers(Judge):
         config = self.world.config
         for names in (register.cur, register.next):
             if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:
-                self.oracle.accuse("I10", b"", f"{host.name} has arc {arc} at {register}")
+                self.oracle.accuse(
+                    "I10",
+                    b"",
+                    f"{host.name} has an invalid register for partition {arc}: {register}",
+                )
         if register.phase == SWITCHED:
             self._switched(host, arc, register.ver, register.cur, register.next)
         elif register.phase == DONE and register.ver not in self._chains.get(arc, {}):
-            self.oracle.accuse("I10", b"", f"{host.name}: arc {arc} is done and was never switched")
+            self.oracle.accuse(
+                "I10", b"", f"{host.name}: partition {arc} is done but was never switched"
+            )
 
     def _switched(
         self, host: Host, arc: int, ver: int, cur: tuple[str, ...], coming: tuple[str, ...]
@@ -88,16 +93,20 @@ class Registers(Judge):
         owners = chain[last] if chain else self.world.census.first[arc]
         if ver < last or cur != owners:
             self.oracle.accuse(
-                "I10", b"", f"{host.name} switches arc {arc} from {cur} to {coming}, and {owners} "
-                f"owned it since version {last}",
-            )  # fmt: skip
+                "I10",
+                b"",
+                f"{host.name} switches partition {arc} from {cur} to {coming}, but {owners} "
+                f"have owned it since version {last}",
+            )
         chain[ver] = coming
 
     def at_rest(self) -> None:
         census = self.world.census
         for arc, register in enumerate(census.table.registers):
             if register == UNKNOWN:
-                self.oracle.accuse("I10", b"", f"nobody knows arc {arc}")
+                self.oracle.accuse("I10", b"", f"no node knows the owners of partition {arc}")
             for name in register.cur:
                 if census.status(name) not in (IN, LEAVING):
-                    self.oracle.accuse("I11", b"", f"arc {arc} is owned by {name}, which is gone")
+                    self.oracle.accuse(
+                        "I11", b"", f"partition {arc} is owned by {name}, which is out of the ring"
+                    )

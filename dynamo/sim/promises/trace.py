@@ -1,4 +1,4 @@
-"""The hash of all that happens in a world, by which two runs of a seed are compared (I16)."""
+"""Hashes all events of a run, so that two runs of a seed can be compared (I16)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One run: drawn from its seed, judged at its end, told to people, and made smaller if it fails.
+"""A single run: generating its scenario, checking and reporting the result, and shrinking.
 
-Read `simulation` first, then `profiles`: what a seed draws.
+Start with `simulation`, then read `profiles`.
 """

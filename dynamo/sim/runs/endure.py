@@ -1,18 +1,18 @@
-"""The second phase: some hosts stay broken for ever, and the others must go on without them.
+"""The liveness phase: some hosts stay broken, and the others must make progress without them.
 
-Faults that always heal never show a ring that waits for somebody who will not come back: a walk
-that is begun again and again with a peer that hears nothing, a hint that blocks the ones behind
-it, a node that is deaf and looks alive because it talks. So, after the storm:
+Faults that always heal cannot expose a ring that waits for a node that never returns. Examples are
+a sync retried endlessly with an unreachable peer, a hint that blocks later ones, and a node that
+appears alive because it can send but not receive. After the fault phase:
 
-    choose   hosts to stay dead, paused, deaf, mute or flapping, in the drawn order, as long as
-             every arc keeps enough owners in the *core* of the others for reads and writes
-    go on    clients work as before; the core is whole, and knows that from nobody
-    agree    clients have stopped: owners within the core hold the same, and owe each other
-             nothing, within the time that a whole ring is given (I5, I9)
-    serve    every node of the core answers whoever asks it, at the ring's own levels (I13)
+1. Hosts are chosen, in the generated order, to stay dead, paused, deaf, mute or flapping, as long
+   as every partition keeps read and write quorums among the others (the *core*).
+2. Clients keep working. The core is healthy, but is not told which hosts are broken.
+3. Clients stop. The core must converge and deliver its internal hints within the time allowed
+   for a whole ring (I5, I9).
+4. Every core node must serve requests at the ring's default consistency levels (I13).
 
-Then everything is healed, and the ring is judged as a whole. Where no host can be spared the whole
-ring is the core.
+All faults are then healed and the whole ring is checked. If no host can be spared, the core is the
+whole ring.
 
 Source: TigerBeetle, "Simulation Testing For Liveness".
 """
@@ -182,4 +182,4 @@ class Endure:
 
     def __str__(self) -> str:
         rest = ", ".join(f"{name} {how}" for name, how in self.how.items())
-        return f"the core of {', '.join(self.core)} (for ever: {rest})"
+        return f"the core of {', '.join(self.core)} (permanently broken: {rest})"

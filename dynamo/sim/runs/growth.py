@@ -1,9 +1,9 @@
-"""Rings that grow and shrink: the steps of a seed, and the profile that has them.
+"""Generates membership changes, and the profile that uses them.
 
-recipe      join two, then leave two, nothing else going wrong with the ring (riak_kv#1754)
-moves       one to five changes of any kind, in any order, at any distance
-crossing    two operators at the same moment through two nodes
-regret      a change, and its abort soon after
+recipe      two nodes join and then two leave, with no other change (riak_kv#1754)
+moves       one to five changes of any kind, in any order, at random intervals
+crossing    two operators act simultaneously through different nodes
+regret      a change that is aborted soon afterwards
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
-"""What a seed runs: ring, knobs, weather, faults and clients, drawn from the seed alone.
+"""Generates a scenario from a seed: the ring, settings, network conditions, faults and clients.
 
-    default   what `run(seed)` and campaigns use: at least 20 simulated seconds, 100 operations each
-    short     a few seconds with fewer operations, for quick tests
-    calm      the same, and nothing goes wrong: every operation must succeed
-    membership  nodes join, leave, are lost and replaced, while clients work and things go wrong
-    deletes   keys are deleted, forgotten and written again, under all faults; at rest no tombstone
-              is left
-    turnover  the same while nodes join, leave, are lost and replaced
-    returns   nodes that were cut off and removed come back, with writes that only they have
-    clones    copies of disks are started beside their nodes, or while these are down
+    default     used by `run(seed)` and campaigns: at least 20 s of 100 operations per second
+    short       a few seconds with fewer operations, for quick tests
+    calm        a short run without faults, in which every operation must succeed
+    membership  nodes join, leave, fail and are replaced, under load and faults
+    deletes     keys are deleted, purged and rewritten under all faults; no tombstone may remain
+    turnover    `deletes` combined with membership changes
+    returns     isolated nodes are removed and then return with writes that only they have
+    clones      copies of disks are started while the original nodes are up or down
 
-A profile is a function from a seed to a `Draw`, and a draw is plain values: it can be printed,
-written down as JSON, changed in one place with `dataclasses.replace`, and run again.
+A profile is a function from a seed to a `Draw`. A draw is plain data, so it can be printed, saved
+as JSON, edited with `dataclasses.replace` and run again.
 """
 
 from __future__ import annotations
@@ -138,11 +137,11 @@ class Draw:
             f"seed {self.seed} ({self.profile}): {self.nodes} nodes, load {self.load_ms} ms, "
             f"work_ms {self.work_ms}, {' '.join(odd)}",
             f"  disks {self.durability} {self.interval_ms or ''}".rstrip(),
-            f"  knobs {_unusual(self.config)}",
-            f"  weather {_unusual(self.weather)}",
+            f"  settings {_unusual(self.config)}",
+            f"  network {_unusual(self.weather)}",
         ]
         if any(self.drift):
-            lines.append(f"  clocks too fast by {self.drift} millionths")
+            lines.append(f"  clock drift {self.drift} ppm")
         if self.forced:
             lines.append(f"  forced {', '.join(f'{name} {x:g}' for name, x in self.forced)}")
         if self.steps:
@@ -150,7 +149,7 @@ class Draw:
             lines.append(f"  ring: {'; '.join(map(_step_told, self.steps))}{zones}")
         if self.broken:
             broken = ", ".join(f"{host} {how}" for host, how in self.broken)
-            lines.append(f"  broken for ever {broken}, for {self.core_ms} ms")
+            lines.append(f"  broken in the liveness phase: {broken}, for {self.core_ms} ms")
         lines += self._faults_told()
         lines += [f"  c{i} {_unusual(habit)}" for i, habit in enumerate(self.habits) if habit]
         return "\n".join(lines)
@@ -161,7 +160,7 @@ class Draw:
             return [f"  faults {', '.join(self.kinds)}, {every}" if self.kinds else "  no faults"]
         lines = [f"  {_told(fault)}" for fault in self.faults[:FAULTS_TOLD]]
         more = len(self.faults) - FAULTS_TOLD
-        return [*lines, f"  and {more} faults more"] if more > 0 else lines or ["  no faults"]
+        return [*lines, f"  and {more} more faults"] if more > 0 else lines or ["  no faults"]
 
 
 def _told(fault: Fault) -> str:
@@ -193,7 +192,7 @@ def _unusual(thing: Any) -> str:
         elif name not in usual or usual[name] != value:
             shown = f"({_unusual(value)})" if hasattr(value, "_fields") else value
             told.append(f"{name} {shown}")
-    return ", ".join(told) or "as usual"
+    return ", ".join(told) or "defaults"
 
 
 def short(seed: int) -> Draw:

@@ -1,9 +1,8 @@
-"""Pure functions of the core, whose results a world remembers.
+"""Memoizes pure functions of the core during a run.
 
-In a real ring each node works out for itself where a key lies and what an object says. A world has
-all the nodes in one process, and judges beside them, who would ask the same of the same bytes some
-ten times per write. So while a run is on, these functions answer from memory what they were asked
-before. That changes no answer; nobody may change what they return, here or anywhere.
+All nodes and judges share one process, and would otherwise hash the same key and decode the same
+object about ten times per write. Caching does not change the results, provided that callers never
+mutate them.
 """
 
 from __future__ import annotations

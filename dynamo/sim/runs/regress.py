@@ -1,27 +1,23 @@
-"""A failing draw as a file: what was found, how, and everything needed to run it again.
+"""Regression files: a failing scenario, with everything needed to run it again.
 
-A draw that broke a promise is worth more than the bug: it is the one load of which we know that
-our checks were sharp enough. So `dynamo sim shrink` ends with such a file, the file lies in
-`tests/seeds/` for ever, and the ordinary tests run every one of them.
+A scenario that exposed a bug is known to exercise the checks. `dynamo sim shrink` saves it to
+`tests/seeds/`, where the ordinary test suite runs it from then on.
 
     {
-      "violated": "I1",                    the promise that broke when it was found
-      "expected": "clean",                 what a run shows now: "clean", or the number while it is
-                                           not mended yet
+      "violated": "I1",          the invariant that was originally violated
+      "expected": "clean",       the current result: "clean", or the invariant id until it is fixed
       "sentence": "A put was lost when ...",
       "found": "dynamo sim run, seed 4711 at 334f3bd; 38,515 events shrunk to 1,204",
       "date": "2025-11-24",
-      "digest": "",                        of the failing run, if somebody wants to compare
-      "plant": "",                         a mistake of the zoo with which it breaks `violated`
-      "draw": {...}                        every field of `campaign.Draw`
+      "digest": "",              optional digest of the failing run
+      "plant": "",               an injected bug with which the scenario violates `violated`
+      "draw": {...}              every field of `profiles.Draw`
     }
 
-A file with a plant can be asked whether it still has teeth: with the mistake in the code the
-promise must break.
+With `plant`, tests can verify that the scenario still detects the bug.
 
-All fields of the draw are written, those with their default value too: a default that changes
-later must not turn the file into another run. A field that this version does not know is an error
-and not passed over, because a run without it would be clean for the wrong reason.
+All fields of the draw are written, so that changing a default does not change the run. An unknown
+field is an error, because ignoring it could make the run pass for the wrong reason.
 """
 
 from __future__ import annotations
@@ -78,7 +74,7 @@ def from_plain(given: object) -> Draw:
     try:
         return msgspec.convert(given, Draw)
     except msgspec.ValidationError as error:
-        raise NotARegression(f"the draw does not fit this version: {error}") from None
+        raise NotARegression(f"the scenario is not valid for this version: {error}") from None
 
 
 def _nothing_unknown(where: str, given: Mapping[str, Any], kind: type[Any]) -> None:
@@ -109,14 +105,14 @@ def read(text: str, name: str = "the file") -> Regression:
         raise NotARegression(f"{name} is not JSON: {error}") from None
     if not isinstance(given, dict) or "draw" not in given:
         raise NotARegression(
-            f'{name} is no regression file: it must be an object with "draw", "violated", '
-            f'"sentence", "found" and "date", as `dynamo sim shrink SEED --out FILE` writes it'
+            f'{name} is not a regression file: it must be an object with "draw", "violated", '
+            '"sentence", "found" and "date", as written by `dynamo sim shrink SEED --out FILE`'
         )
     try:
         _nothing_unknown("it", given, Regression)
         return msgspec.convert({**given, "draw": from_plain(given["draw"])}, Regression)
     except (NotARegression, msgspec.ValidationError) as error:
-        raise NotARegression(f"{name} is no regression file: {error}") from None
+        raise NotARegression(f"{name} is not a regression file: {error}") from None
 
 
 def _pretty(thing: Any, indent: str) -> str:

@@ -1,8 +1,7 @@
-"""From a run that fails to the smallest one that still breaks the same promise.
+"""Shrinks a failing scenario to a minimal one that violates the same invariant.
 
-A failing seed of a campaign is some hundred thousand events by seven clients in a storm, of which a
-handful matter. `Shrinker` proposes simpler draws one after another, hears what came of each, and
-keeps what still breaks the promise of the same number:
+A failing seed has hundreds of thousands of events, of which only a few matter. `Shrinker` proposes
+simpler scenarios, receives each result, and keeps those that still fail:
 
     shrinker = Shrinker(drawn, "I1", first)
     steps = shrinker.steps()
@@ -11,13 +10,12 @@ keeps what still breaks the promise of the same number:
         candidate = steps.send(trial of candidate)
     shrinker.best                          # at any time: the smallest so far
 
-It sees no clock and runs nothing, so the caller decides where candidates run and when to stop.
+It reads no clock and runs nothing, so the caller decides where candidates run and when to stop.
 
-The first step writes down the faults that the seed would draw; it changes nothing, and from then
-on faults, clients and load can be taken away without the rest being drawn anew. Clients keep their
-names and their generators, so those that stay do what they did. What is left to chance (the order
-of frames) changes all the same: large cuts are therefore tried under a few other seeds as well,
-because the draw that must fail is the one that is written down, whatever its seed.
+The first step makes the seed's fault schedule explicit, so that faults, clients and load can be
+removed without regenerating the rest. The remaining clients keep their names and generators and
+behave as before. Frame order still changes, so large reductions are also tried with a few other
+seeds. The saved scenario need not have the original seed.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""One seed, from its draw to its verdict.
+"""Runs one seed through all phases.
 
-    draw      the seed picks the ring, its knobs, the weather, the faults and the clients
-    safety    clients work while things go wrong
-    liveness  some hosts stay broken for ever, and the others go on without them (`endure`)
-    healing   nothing goes wrong any more, all nodes run, clients have stopped
-    rest      within a bound computed from the knobs: no hints left, owners agree
-    reading   every key is read through every node, all owners asked
-    verdict   the oracle compares what is there with what was promised
+    draw      generate the ring, settings, network conditions, faults and clients
+    safety    clients work while faults are injected
+    liveness  some hosts stay broken, and the others must make progress (`endure`)
+    healing   all faults end, all nodes run, and clients have stopped
+    rest      hints drain and replicas converge, within a time derived from the settings
+    reading   every key is read from all its replicas
+    verdict   the oracle compares the results with the client history
 
-Each concern has a random generator of its own, split from the seed, so that changing one (fewer
-clients, no faults) leaves the others as they were.
+Each concern has its own random generator derived from the seed, so changing one (fewer clients, no
+faults) does not affect the others.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ DRAIN_ROUNDS_MAX = 64  # a client may go on with what it is doing, a scan for ra
 
 @dataclass(slots=True)
 class Report:
-    """What came of one seed."""
+    """The result of one run."""
 
     draw: Draw
     digest: str
@@ -60,7 +60,7 @@ class Report:
     world: World
 
     def story(self) -> str:
-        """What a person needs to see of a failure."""
+        """Return a readable failure report."""
         digest = f"digest {self.digest}, " if self.digest else ""
         lines = [self.draw.story(), f"  {digest}ops {self.ops}"]
         lines += [f"  {violation}" for violation in self.violations[:12]]
@@ -77,9 +77,9 @@ class Report:
 def run(
     what: int | Draw, *, logging: bool = False, tracing: bool = True, brief: bool = False
 ) -> Report:
-    """Run one seed, or a draw, to its verdict.
+    """Run a seed or a scenario and check all invariants.
 
-    `tracing`: somebody wants the digest. `brief`: up to the first broken promise, and no further.
+    `tracing` computes the digest. `brief` stops at the first violation.
     """
     drawn = draw(what) if isinstance(what, int) else what
     seed = drawn.seed
@@ -118,7 +118,7 @@ def run(
 
 
 def faults_of(drawn: Draw) -> tuple[Fault, ...]:
-    """What goes wrong in this draw, and when, counted from the first operation."""
+    """Return the scenario's faults, with times relative to the first operation."""
     if drawn.faults is not None:
         return drawn.faults
     return tuple(

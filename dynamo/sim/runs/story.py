@@ -1,14 +1,14 @@
-"""What happened to one key, in words, for somebody who has not seen the code.
+"""Renders the events that affected one key as a readable timeline.
 
-    The key k1 belongs to n1, n2 and n3. What broke was seen at 700 ms.
+    The key k1 belongs to n1, n2 and n3. The violation was detected at 700 ms.
       495  c3 to n1      puts c3.3 over c2.5
       496  n1 to n2, n3  has written c3.3 as A2, and sends: c3.3 (A2), c2.5 (B1)
       497  n2 to n1      has stored it
       545  n1            *** is killed
 
-A and B are names under which nodes write: A2 is the second write of A to this key, and "past A1"
-means that the first is known and has been replaced. A world keeps what a story needs only if it
-was told to (`run(seed, logging=True)`): it is by far the slowest part of a run.
+A and B are vector clock actors. A2 is A's second write to this key, and "past A1" means that the
+first has been superseded. A timeline needs `run(seed, logging=True)`, which is off by default
+because it is by far the slowest part of a run.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ Line = tuple[int, str, list[str], str]  # when, who, to whom, what
 
 
 def tell(world: World, key: bytes, last: int = 80) -> str:
-    """The last so many events around a full key up to the first violation, oldest first."""
+    """Describe the last events for a full key before the first violation, oldest first."""
     teller = _Teller(world, key)
     lines = teller.lines()
     shown = lines[-last:]
     owners = world.table.owners(ring.arc_of(key, world.config.partitions))
     name = key[1 + key[0] :].decode(errors="replace") if key else ""
     when = f"at {teller.until_ms} ms" if teller.until_ms >= 0 else "at the end, at rest"
-    head = [f"The key {name} belongs to {listed(owners)}. What broke was seen {when}."]
+    head = [f"The key {name} belongs to {listed(owners)}. The violation was detected {when}."]
     if len(lines) > len(shown):
         head.append(f"  ... {len(lines) - len(shown)} earlier events are left out ...")
     return "\n".join([*head, *map(_laid_out, shown), *teller.broken(), *teller.end()])
@@ -69,7 +69,7 @@ class _Teller:
     # --- what happened --------------------------------------------------------------------------
 
     def lines(self) -> list[Line]:
-        """Everything around the key up to the moment when something was seen to be broken."""
+        """Describe the key's events up to the first violation."""
         for now_ms, what, *rest in self.world.log:
             if 0 <= self.until_ms < now_ms:
                 break
@@ -97,14 +97,14 @@ class _Teller:
         self._lines.append((now_ms, who, [to], words))
 
     def broken(self) -> list[str]:
-        """What was seen to be broken, the first of it."""
+        """Describe the first violations."""
         for number, key, text in self.world.oracle.violations:
             if key == self.key:
-                return [f"{number} is broken: {self.names.in_words(text)}."]
+                return [f"{number} is violated: {self.names.in_words(text)}."]
         return []
 
     def end(self) -> list[str]:
-        """Who held what at that moment, and what became of the writes that were mentioned."""
+        """Describe what each node held at that time, and the outcomes of the writes mentioned."""
         skey = ring.storage_key(self.key, self.world.config.partitions) if self.key else b""
         lines = ["Then they held:"] if skey else []
         rows, hints = (rows_of(self.world, skey), hints_of(self.world, skey)) if skey else ({}, {})
@@ -113,7 +113,7 @@ class _Teller:
         for name, obj in rows.items() if skey else ():
             lines.append(f"         {name:16} {self._clock(obj)}")
         for name, (homes, obj) in hints.items() if skey else ():
-            kept = self._clock(obj) if obj else "a mark that its own row is owed"
+            kept = self._clock(obj) if obj else "a hint that refers to its own row"
             lines.append(f"         {name:16} for {listed(homes)}: {kept}")
         writes = [self.world.oracle.writes[uid] for uid in self._met]
         lines += writes_in_words(self.world, sorted(writes, key=lambda write: write.begun_ms))
@@ -127,11 +127,11 @@ class _Teller:
             words = self._request(unpack(message.request, m.FROM_CLIENT))
             if words:
                 self._peer_asks[message.req] = ""
-            return f"passes on: {words}" if words else ""
+            return f"forwards: {words}" if words else ""
         if isinstance(message, m.Forwarded):
             if message.req not in self._peer_asks:
                 return ""
-            return f"passes back: {self._answer(unpack(message.answer, m.TO_CLIENT))}"
+            return f"relays: {self._answer(unpack(message.answer, m.TO_CLIENT))}"
         if isinstance(message, (m.Put, m.Get)):
             words = self._request(message)
             if words:
@@ -163,9 +163,9 @@ class _Teller:
         if put.mode == m.AUTO and not put.context:
             return "where there is nothing yet"
         if put.flags & m.UNREAD:
-            return "beside siblings that it has not read"
+            return "alongside unread siblings"
         if put.mode == m.BLIND:
-            return "beside whatever is there"
+            return "without a context"
         if write.opaque:
             return "over what it had seen"
         covered = self.world.oracle.of(self.key).newest(write.past)
@@ -174,8 +174,8 @@ class _Teller:
 
     def _answer(self, answer: Any) -> str:
         if isinstance(answer, m.Failed):
-            certain = "it may have happened" if answer.maybe_applied else "nothing was done"
-            return f"says it failed, {certain}: {answer.text}"
+            certain = "outcome unknown" if answer.maybe_applied else "not applied"
+            return f"reports failure, {certain}: {answer.text}"
         values = [self._payload(value[m.VALUE_PAYLOAD]) for value in answer.values]
         if isinstance(answer, m.Conflict):
             return f"refuses, as it holds {listed(values)}"
@@ -183,7 +183,7 @@ class _Teller:
             return f"shows {listed(values) or 'nothing'}, from {listed(answer.acked)}"
         beside = f"; it holds {listed(values)}" if values else ""
         kept = [f"{name} for {home}" for name, home in answer.stand_ins]
-        stand_ins = f", of them {listed(kept)}" if kept else ""
+        stand_ins = f", with fallback nodes {listed(kept)}" if kept else ""
         return f"says it is stored, by {listed(answer.acked)}{stand_ins}{beside}"
 
     def _among_nodes(self, source: str, message: Any) -> str:
@@ -202,7 +202,11 @@ class _Teller:
         if isinstance(message, m.IdIs):
             knows = "knows" if message.known else "does not know"
             return f"{knows} {about}, and holds {self._clock(message.obj)}"
-        return "refuses, as the arc has changed hands" if isinstance(message, m.Refused) else ""
+        return (
+            ("refuses, because the partition's owners have changed")
+            if isinstance(message, m.Refused)
+            else ""
+        )
 
     def _question(self, source: str, message: m.Replicate | m.Fetch | m.AskId) -> str:
         if isinstance(message, m.Fetch):
@@ -213,7 +217,7 @@ class _Teller:
             self._meet(uid)
             return f"asks whether it knows {uid}"
         actor, obj = message.actor, message.obj
-        keep = f", to be kept for {message.home}" if message.home else ""
+        keep = f", as a hint for {message.home}" if message.home else ""
         if actor:
             self.names.note(actor, source)
             uid, dot = self._newest(actor, obj)
@@ -228,7 +232,7 @@ class _Teller:
             return f"does not store {about}: {why.get(message.status, 'it keeps nothing')}"
         more = f", and holds more: {self._clock(message.obj)}" if message.obj else ""
         if message.seen:
-            return f"has known that dot, up to {message.seen}, for another write{more}"
+            return f"has already seen that dot, up to {message.seen}, for another write{more}"
         return f"has stored {about or 'it'}{more}"
 
     def _page(self, message: m.Keys | m.KeysAre) -> str:
@@ -238,7 +242,7 @@ class _Teller:
             inside = inside and message.start <= skey < message.end
             if inside:
                 self._peer_asks[message.req] = "it"
-            return "compares the rows of the arc" if inside else ""
+            return "syncs the partition" if inside else ""
         if message.req not in self._peer_asks:
             return ""
         brought = [obj for other, obj in message.objs if other == skey]
@@ -285,7 +289,7 @@ class _Teller:
             if n > len(values):
                 past.append(f"{name}{n - len(values)}")
         if not held and not past:
-            return "what cannot be read"
+            return "an unreadable record"
         gone = f"past {' '.join(past)}" if past else ""
         return "; ".join(filter(None, [", ".join(held), gone]))
 

@@ -1,9 +1,9 @@
-"""The verdict on a ring at rest: every key, every owner, every node, read or never read.
+"""The final checks on a converged ring, covering every key, replica and node.
 
-read      each key through nodes that are asked for all its owners; keys that were much written
-          through every node, the others through two
-compare   what is shown, and what each owner's own row says, with what was promised (`oracle`)
-look      at rows as bytes: equal, intact, only where they belong, only of keys that were put
+read      read each key from all replicas: frequently written keys through every node, and other
+          keys through two
+compare   check the results, and each replica's own row, against the history (`oracle`)
+inspect   stored rows must be equal, intact, only on their replicas, and only for written keys
 """
 
 from __future__ import annotations
@@ -250,9 +250,11 @@ def _judge_rows(world: World, rows: Rows) -> None:
         for skey, record in found.items():
             key = skey_key(skey)
             if key not in known:
-                oracle.accuse("I2", key, f"{name} holds a row of a key that nobody wrote to")
+                oracle.accuse("I2", key, f"{name} holds a row for a key that was never written")
             if not intact(skey, record):
-                oracle.accuse("I14", key, f"the row on {name} is damaged, at rest and after a read")
+                oracle.accuse(
+                    "I14", key, f"the row on {name} is still corrupt at rest, after a read"
+                )
             owners = owned[str(skey_arc(skey))]
             if name in owners:
                 owners[name][key] = record

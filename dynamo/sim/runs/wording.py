@@ -1,4 +1,4 @@
-"""Words for a story: names of actors, faults, and what became of writes."""
+"""Descriptions of actors, faults and write outcomes for timelines."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ _FAULTS = {
     "before": "{host} dies in its next writing step, before it commits, for {for_ms} ms",
     "after": "{host} dies in its next writing step, before it sends anything, for {for_ms} ms",
     "sending": "{host} dies in its next writing step, while it sends, for {for_ms} ms",
-    "loop": "{host} dies again and again, for {for_ms} ms",
+    "loop": "{host} crashes repeatedly, for {for_ms} ms",
     "blackout": "all nodes die, for {for_ms} ms",
-    "pause": "{host} is stopped for {for_ms} ms",
-    "freeze": "{host} is stopped for {for_ms} ms, and so is its clock",
+    "pause": "{host} is paused for {for_ms} ms",
+    "freeze": "{host} and its clock are paused for {for_ms} ms",
     "slow": "frames of {host} take {amount} ms longer, for {for_ms} ms",
-    "deaf": "{host} hears nobody, for {for_ms} ms",
-    "mute": "nobody hears {host}, for {for_ms} ms",
+    "deaf": "{host} cannot receive, for {for_ms} ms",
+    "mute": "{host} cannot send, for {for_ms} ms",
     "wipe": "{host} loses its disk, and is back after {for_ms} ms",
-    "torn": "the disk of {host} is going to lose what it takes in the next {for_ms} ms",
-    "relapse": "the disk of {host} goes back to an old copy",
-    "restore": "the disk of {host} goes back to an old copy, and nobody tells it",
-    "block": "some neighbouring rows on the disk of {host} are damaged",
+    "torn": "the disk of {host} will lose the writes of the next {for_ms} ms",
+    "relapse": "the disk of {host} is rolled back",
+    "restore": "the disk of {host} is silently rolled back",
+    "block": "adjacent rows on the disk of {host} are corrupted",
     "unreadable": "the disk of {host} fails with its next read",
     "fsync": "the disk of {host} fails with its next commit",
-    "full": "the disk of {host} has no room, for {for_ms} ms",
+    "full": "the disk of {host} is full, for {for_ms} ms",
     "skew": "the wall clock of {host} jumps by {amount} ms",
-    "strobe": "the wall clock of {host} jumps to and fro, for {for_ms} ms",
+    "strobe": "the wall clock of {host} jumps back and forth, for {for_ms} ms",
 }
 
 
@@ -61,12 +61,12 @@ def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
             return host, _FAULTS[kind].format(host=host, for_ms=for_ms, amount=amount)
         sides = " | ".join(" ".join(group) for group in groups)
         how = "is held back" if hold else "is lost"
-        cut = f", sides {sides}; what passes {how}" if groups else ""
+        cut = f", sides {sides}; traffic between them {how}" if groups else ""
         return host, f"{kind} at {host} for {for_ms} ms{cut}"
     words = {
         "start": "starts", "killed": "is killed", "wiped": "has lost its disk",
         "power lost": "has lost what was not synced", "taken back": "has an older disk",
-        "forgotten": "has lost a row, and does not know", "rotten": "has a damaged record",
+        "forgotten": "has silently lost a row", "rotten": "has a corrupt record",
         "unreadable": "has rows that cannot be read",
     }  # fmt: skip
     if what in words and rest:
@@ -101,7 +101,7 @@ class Names:
         if not self._letters:
             return []
         said = [
-            f"{letter} is a name of {self._nodes[actor]}"
+            f"{letter} is an actor of {self._nodes[actor]}"
             for actor, letter in self._letters.items()
             if actor in self._nodes
         ]
@@ -112,7 +112,7 @@ def writes_in_words(world: World, writes: Sequence[Write]) -> list[str]:
     """What became of these writes, as their clients know it."""
     if not writes:
         return []
-    said = {OK: "acknowledged", INFO: "outcome unknown", OPEN: "under way"}
+    said = {OK: "acknowledged", INFO: "outcome unknown", OPEN: "in flight"}
     lines = [KNOWN]
     for write in writes[-WRITES_MAX:]:
         history = world.oracle.of(write.key)

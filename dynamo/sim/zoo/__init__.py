@@ -1,9 +1,7 @@
-"""The bug zoo: mistakes put into the real code one at a time, and how fast the simulator sees them.
+"""The bug zoo: bugs injected into the production code, one at a time, to test the simulator.
 
-A simulator that has never failed proves nothing: its faults may miss the rare state, or its
-oracle may not look. So everything that is known to go wrong in stores like this one is planted
-here, from the traps that others fell into and from this project's own history, and a campaign
-must find each of them.
+A simulator can pass because its faults miss a rare state or its oracle lacks a check. The zoo
+contains known bugs from similar stores and from this project, and a campaign must detect each.
 
     from dynamo.sim import zoo
     entry = zoo.ENTRIES["hint-erased-on-send"]
@@ -11,7 +9,7 @@ must find each of them.
     with entry.planted():
         run(1)
 
-An entry that nobody catches is either no mistake, and does not belong here, or shows a hole.
+An undetected entry is either harmless and should be removed, or reveals a gap in the simulator.
 """
 
 from __future__ import annotations
@@ -69,7 +67,7 @@ class Catch(NamedTuple):
 def hunt(
     entry: Entry, seeds_max: int = SEEDS_MAX, start: int = 0, profile: str = "default"
 ) -> Catch | None:
-    """Run seeds with the mistake in the code until one shows it; None if none does."""
+    """Run seeds with the bug injected until one detects it. Return None if none does."""
     for seed in range(start, start + seeds_max):
         drawn = entry.draw(seed, profile)
         number, text = provoke(entry, drawn)
@@ -80,7 +78,7 @@ def hunt(
 
 
 def provoke(entry: Entry, drawn: Draw) -> tuple[str, str]:
-    """The first promise that this draw sees broken with the mistake in the code, and its story."""
+    """Run a scenario with the bug injected, and return its first violation and report."""
     with entry.planted():
         report = run(drawn, brief=True, tracing=entry.twice)
         if report.violations:

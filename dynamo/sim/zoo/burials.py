@@ -1,4 +1,4 @@
-"""Mistakes with deletes: tombstones that go too early, and what then comes back."""
+"""Injected delete bugs: prematurely purged tombstones and resurrected values."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ mistake = Shelf("deletes")
 
 
 def absent(drawn: Draw) -> Draw:
-    """Nodes are away for longer than it takes to collect, one after the other."""
+    """Nodes take turns being down for longer than tombstone collection takes."""
     return replace(
         deletes(drawn.seed), kinds=("kill", "isolate"), every_ms=500, longest_ms=3_000,
         load_ms=8_000, broken=(),
@@ -27,7 +27,7 @@ def absent(drawn: Draw) -> Draw:
 
 
 def restored(drawn: Draw) -> Draw:
-    """Disks go back in time, to before what was collected since."""
+    """Disks are rolled back to before a tombstone collection."""
     drawn = deletes(drawn.seed)
     return replace(
         drawn, kinds=("torn",), every_ms=300, longest_ms=3_000, load_ms=8_000, broken=(),
@@ -41,12 +41,12 @@ def coming_back(drawn: Draw) -> Draw:
 
 
 def working(drawn: Draw, **how: Any) -> tuple[Habit | None, ...]:
-    """The clients of a draw, the loner apart, with other habits."""
+    """Change the habits of every client except the loner."""
     return tuple(x if x is None or x.loner else replace(x, **how) for x in drawn.habits)
 
 
 def with_old_contexts(drawn: Draw) -> Draw:
-    """One node coordinates everything, and clients write with whatever they once knew."""
+    """One node coordinates all requests, and clients write with stale contexts."""
     drawn = deletes(drawn.seed)
     habits = working(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
     return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=habits)
@@ -54,7 +54,7 @@ def with_old_contexts(drawn: Draw) -> Draw:
 
 @mistake("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", near=absent)
 def collected_by_grace_seconds(plant: Plant) -> None:
-    """Each owner forgets a tombstone when it is old enough, and asks nobody."""
+    """Each replica purges old tombstones without consulting the others."""
 
     def run(self: TombstoneGC, now_ms: int) -> None:
         for skey, line in self._expiry_index.page(b"", b"\xff" * 5, 64):
@@ -66,7 +66,7 @@ def collected_by_grace_seconds(plant: Plant) -> None:
 
 @mistake("Y3, riak_kv#1777", "I3", "I1", near=absent)
 def collected_while_an_owner_is_away(plant: Plant) -> None:
-    """Who does not answer is not waited for, nor is what waits for him."""
+    """Tombstone collection ignores unreachable replicas and their pending hints."""
     ask, go_on, stands = (
         TombstoneGC._ask,
         TombstoneGC._go_on,
@@ -108,8 +108,7 @@ class _Sunny:
 
 @mistake("Y1, scylladb#23712", "I3", "I1", "I9", near=absent)
 def collected_while_a_hint_lives(plant: Plant) -> None:
-    """Owners agree, and nobody asks what others keep for them. Hints go home
-    now and then only, which they may."""
+    """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
     send = HintDelivery._send
 
     def now_and_then(
@@ -131,13 +130,13 @@ def old_disk_believed(plant: Plant) -> None:
 
 @mistake("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
 def removed_node_believed(plant: Plant) -> None:
-    """The owners write down nothing of what they erase, and a removed node brings it back."""
+    """Replicas keep no record of purged keys, so a removed node resurrects them."""
     plant.set(Deletions, "note", lambda self, skey, obj: None)
 
 
 @mistake("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
 def old_actor_continued(plant: Plant) -> None:
-    """An actor that comes with an old context goes on counting from what that says."""
+    """An actor resumes its counter from a stale context."""
 
     def meet(self: RetiredActors, actor: bytes) -> bool:
         return actor in self._asleep

@@ -1,4 +1,4 @@
-"""Mistakes of the client: its session, its contexts, its merge functions, and what it is shown."""
+"""Injected bugs in the client engine, contexts, merge functions and responses."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ mistake = Shelf()
     near=near("kill", r=1, w=3, strictly=True, sloppy=False),
 )
 def timeout_passes_for_a_refusal(plant: Plant) -> None:
-    """The client says 'nothing was done' of a put whose coordinator gave up waiting."""
+    """The client reports a put as not applied when its coordinator timed out."""
     real = Engine._refused
 
     def refused(self: Engine, now_ms: int, op: Any, node: Any, failed: m.Failed) -> None:
@@ -38,9 +38,9 @@ def timeout_passes_for_a_refusal(plant: Plant) -> None:
     plant.set(Engine, "_refused", refused)
 
 
-@mistake("S1", "I2", near=near("after", "sending", every_ms=40, tries=1))
+@mistake("CL1", "I2", near=near("after", "sending", every_ms=40, tries=1))
 def broken_connection_proves_nothing_was_done(plant: Plant) -> None:
-    """The client takes a put for undone because the node that it was sent to died."""
+    """The client reports a put as not applied when its coordinator crashed."""
     real = Engine.lost
 
     def lost(self: Engine, now_ms: int, address: str) -> None:
@@ -54,9 +54,9 @@ def broken_connection_proves_nothing_was_done(plant: Plant) -> None:
     plant.set(Engine, "lost", lost)
 
 
-@mistake("S3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
+@mistake("CL3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
 def late_answer_given_to_the_next(plant: Plant) -> None:
-    """What comes after its caller has left is given to whoever waits now."""
+    """A late response is delivered to a different request."""
     real = Engine.handle
 
     def handle(self: Engine, now_ms: int, address: str, messages: Any, tag: bytes = b"") -> None:
@@ -75,15 +75,15 @@ def late_answer_given_to_the_next(plant: Plant) -> None:
     plant.set(Engine, "handle", handle)
 
 
-@mistake("S1, redis-raft: loops on any request", "I13")
+@mistake("CL1, redis-raft: loops on any request", "I13")
 def deadline_forgotten(plant: Plant) -> None:
-    """A client that waits for ever."""
+    """The client ignores its deadline."""
     plant.set(Engine, "_expire", lambda self, now_ms, op: None)
 
 
 @mistake("D5: an id names one put", "I14", "I2", "I12", "I6", near=RACES)
 def put_ids_shared_by_clients(plant: Plant) -> None:
-    """Each client counts its put ids from one: a put is taken for another client's."""
+    """Every client numbers its puts from one, so put ids collide."""
     real = Engine.__init__
 
     def init(self: Engine, *args: Any, **how: Any) -> None:
@@ -95,7 +95,7 @@ def put_ids_shared_by_clients(plant: Plant) -> None:
 
 @mistake("D5: a retry that is a new request", "I4", "I3", near=DYING)
 def retried_under_another_id(plant: Plant) -> None:
-    """Each try of a put has an id of its own, so that nobody knows that they are one."""
+    """Each retry of a put gets a new id, which defeats deduplication."""
     real_message, real_note = Try.message, Client._note_attempt
     at = 8  # the highest byte of the counter in an id: 0 for the first try
 
@@ -124,7 +124,7 @@ def retried_under_another_id(plant: Plant) -> None:
 
 @mistake("D4: a client may send any bytes", "D4", near=RACES)
 def contexts_not_checked(plant: Plant) -> None:
-    """Any bytes pass for a context, whoever made them, and for whatever key they were made."""
+    """Contexts are accepted without checking their origin or key."""
     real = context.unseal
 
     def unseal(secret: bytes, key: bytes, token: bytes) -> dvv.Context:
@@ -136,9 +136,9 @@ def contexts_not_checked(plant: Plant) -> None:
     plant.set(writes, "unseal", unseal)
 
 
-@mistake("a value ends for its readers when its time is over", "I3", near=near(mortal=0.5))
+@mistake("an expired value must not be returned", "I3", near=near(mortal=0.5))
 def expired_shown(plant: Plant) -> None:
-    """A value whose time to live is over is shown as long as its row lies there."""
+    """An expired value is returned for as long as its row exists."""
     plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.dead))
 
 
@@ -151,13 +151,13 @@ def expired_shown(plant: Plant) -> None:
     near=near(encode=True, weather=Weather(corrupt=0.05)),
 )
 def frames_not_checked(plant: Plant) -> None:
-    """A frame is taken as it arrives, and nobody compares its checksum."""
+    """Frame checksums are not verified."""
     plant.set(frames, "crc32", lambda body: 0)
 
 
 @mistake("I8: jepsen set-full", "I8", near=near(weights={"set": 1}))
 def merge_function_drops(plant: Plant) -> None:
-    """A merge function takes one side of a conflict for the whole of it."""
+    """A merge function discards one side of a conflict."""
 
     def union(siblings: Sequence[Any]) -> Any:
         return list(siblings[0])

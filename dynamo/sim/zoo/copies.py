@@ -1,4 +1,4 @@
-"""Mistakes with copies: rows, roots, hints, exchange, and the process around them."""
+"""Injected replication bugs: rows, Merkle roots, hinted handoff, anti-entropy and node limits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ mistake = Shelf()
 
 @mistake("H1: a lost message is a lost write", "I9", "I12", near=FALLS)
 def hint_erased_on_send(plant: Plant) -> None:
-    """A hint is erased when it leaves, not when its home has it on disk."""
+    """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
 
     def deliver(self: HintDelivery, home: str, skey: bytes, now_ms: int) -> int:
@@ -58,7 +58,7 @@ def hint_erased_on_send(plant: Plant) -> None:
 
 @mistake("H1", "I9", near=FALLS)
 def hint_erased_though_it_grew(plant: Plant) -> None:
-    """What was acknowledged is erased together with what was added while it was under way."""
+    """A delivered hint is deleted along with writes added to it during delivery."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
         sent = self._sent.pop(message.req, None)
@@ -73,12 +73,12 @@ def hint_erased_though_it_grew(plant: Plant) -> None:
 
 
 @mistake(
-    "H1: a refusal is no acknowledgement",
+    "H1: a rejection is not an acknowledgement",
     "I9",
     near=near("full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)),
 )
 def hint_erased_by_a_refusal(plant: Plant) -> None:
-    """A home that had no room for a hint answered, and that passes for having it."""
+    """A full replica's rejection of a hint is treated as an acknowledgement."""
     real = HintDelivery.on_replicate_ok
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
@@ -89,7 +89,7 @@ def hint_erased_by_a_refusal(plant: Plant) -> None:
 
 @mistake("H4, riak_core#154", "N0", "I9", near=FALLS)
 def hints_forgotten_at_restart(plant: Plant) -> None:
-    """What is owed is known to the process that took it, and to none after it."""
+    """Pending hints are forgotten on restart."""
     real = Hints.__init__
 
     def init(self: Hints, *args: Any) -> None:
@@ -103,13 +103,13 @@ def hints_forgotten_at_restart(plant: Plant) -> None:
 
 @mistake("riak#1135: hints that stay for ever", "I9", near=FALLS)
 def hints_never_delivered(plant: Plant) -> None:
-    """Hints are kept, and nobody brings them home."""
+    """Hints are stored but never delivered."""
     plant.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
 
 
 @mistake("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
 def needed_hint_dropped_at_the_limit(plant: Plant) -> None:
-    """Past the window or the byte cap a hint is acknowledged and not kept, needed or not."""
+    """Past the hint window or size limit, even required hints are acknowledged and dropped."""
     real = Hints.take
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, needed: bool, *rest: Any) -> bool:
@@ -121,7 +121,7 @@ def needed_hint_dropped_at_the_limit(plant: Plant) -> None:
 
 @mistake("H3", "I5", "I1", "I10", near=FALLS)
 def hint_kept_as_an_own_row(plant: Plant) -> None:
-    """A stand-in stores what it was given among its own rows, and owes and offers it to nobody."""
+    """A fallback node stores a hint as its own row and never hands it off."""
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
         self._replica.merge(skey_arc(skey), skey, obj)
@@ -134,7 +134,7 @@ def hint_kept_as_an_own_row(plant: Plant) -> None:
 
 @mistake("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
 def deletes_not_handed_off(plant: Plant) -> None:
-    """A stand-in takes a tombstone for nothing, and keeps nothing."""
+    """A fallback node discards tombstones."""
     real = Hints.take
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
@@ -152,7 +152,7 @@ def deletes_not_handed_off(plant: Plant) -> None:
     near=near("kill", longest_ms=800, keys=16, hint_batch=1),
 )
 def hints_sent_all_at_once(plant: Plant) -> None:
-    """A home that comes back gets everything that is owed to it in one go."""
+    """A returning replica is sent all its hints at once."""
 
     def send(
         self: HintDelivery, home: str, owed: dict[bytes, int], now_ms: int, window: int
@@ -170,7 +170,7 @@ def hints_sent_all_at_once(plant: Plant) -> None:
 
 @mistake("M1, riak_kv#473", "N0", "I5", near=RACES)
 def leaf_not_updated(plant: Plant) -> None:
-    """A row that is overwritten leaves the tree of its arc as it was."""
+    """Overwriting a row does not update the Merkle tree."""
     real = Trees.change
 
     def change(self: Trees, skey: bytes, delta: int, rows: int) -> None:
@@ -182,7 +182,7 @@ def leaf_not_updated(plant: Plant) -> None:
 
 @mistake("M2, riak_kv#473", "N0", "I5", near=FALLS)
 def old_tree_believed(plant: Plant) -> None:
-    """Trees that were written down once are taken up at every later start, crash or not."""
+    """Saved Merkle trees are reused at every later start, even after a crash."""
     real = Recount.__init__
 
     def init(self: Recount, replica: Replica, store: Any, pace: Pace) -> None:
@@ -202,7 +202,7 @@ def old_tree_believed(plant: Plant) -> None:
 
 @mistake("M2, riak_kv#478", "N0", "I5", near=FALLS)
 def tree_committed_apart(plant: Plant) -> None:
-    """Trees are written down now and then, and not with the last row that is in them."""
+    """Merkle trees are saved periodically instead of atomically with their last row."""
     real = Recount.run
 
     def run(self: Recount, now_ms: int, is_missed: Callable[[], bool]) -> None:
@@ -214,7 +214,7 @@ def tree_committed_apart(plant: Plant) -> None:
 
 
 @mistake(
-    "R4, riak_kv#679: what is damaged is not absent",
+    "R4, riak_kv#679: a corrupt row is not an absent row",
     "I6",
     "I1",
     "N0",
@@ -223,7 +223,7 @@ def tree_committed_apart(plant: Plant) -> None:
     rare=True,
 )
 def corrupt_taken_for_absent(plant: Plant) -> None:
-    """A record that rotted is dropped, and 'nothing here' said in good faith."""
+    """A corrupt record is dropped, and its key is reported as absent."""
 
     def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, skey)
@@ -242,13 +242,13 @@ def corrupt_taken_for_absent(plant: Plant) -> None:
     rare=True,
 )
 def lost_rows_taken_for_absent(plant: Plant) -> None:
-    """A block cannot be read, and its owner goes on as if it had never had what lay there."""
+    """The keys in an unreadable block are reported as absent."""
     plant.set(Gaps, "_is_alone", lambda self, arc: True)
 
 
 @mistake("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
 def trees_keep_lost_rows(plant: Plant) -> None:
-    """A block cannot be read, and the tree goes on saying that its rows are there."""
+    """The rows of an unreadable block remain in the Merkle tree."""
     real = Gaps.hear
 
     def hear(self: Gaps, space: int, start: bytes, end: bytes | None) -> None:
@@ -269,7 +269,7 @@ def trees_keep_lost_rows(plant: Plant) -> None:
     rare=True,
 )  # fmt: skip
 def loss_not_written_down(plant: Plant) -> None:
-    """What a lost block means is known to the process that found it, and to none after it."""
+    """The loss of a block is forgotten on restart."""
     real = Identity.set_synced
 
     def set_synced(self: Identity, arc: int, synced: bool) -> None:
@@ -291,7 +291,7 @@ def loss_not_written_down(plant: Plant) -> None:
     near=near("rot", every_ms=10, keys=8),
 )
 def checks_not_checked(plant: Plant) -> None:
-    """A record is given out as it lies on the disk, rotten or not."""
+    """Record checksums are not verified."""
 
     def record(self: Replica, skey: bytes) -> bytes:
         found: bytes | None = self._store.get(OBJECTS, skey)
@@ -308,7 +308,7 @@ def checks_not_checked(plant: Plant) -> None:
 
 @mistake("I14: values at the limit", "I14", near=near(large=0.2))
 def long_values_cut(plant: Plant) -> None:
-    """A value beyond some size is stored as far as it fits, and nobody says so."""
+    """Large values are silently truncated."""
     real = Writes._operation
 
     def operation(self: Writes, client: Any, asked: m.Put, *rest: Any) -> Any:
@@ -319,7 +319,7 @@ def long_values_cut(plant: Plant) -> None:
 
 @mistake("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
 def failed_commit_ignored(plant: Plant) -> None:
-    """A commit that failed is tried again with the next step, when the disk has dropped it."""
+    """A failed commit is retried in the next step, after the disk has dropped its data."""
     real = Node.commit
 
     def commit(self: Node) -> Any:
@@ -341,13 +341,13 @@ def failed_commit_ignored(plant: Plant) -> None:
     near=near("wipe", every_ms=100, longest_ms=100),
 )
 def owners_never_compare(plant: Plant) -> None:
-    """Without the exchange, what missed an owner stays missing there."""
+    """Anti-entropy never runs, so replicas never recover missed writes."""
     plant.set(Schedule, "start", lambda self, now_ms: None)
 
 
 @mistake("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)
 def copied_and_not_merged(plant: Plant) -> None:
-    """The exchange takes a peer's row for its own, whatever it held."""
+    """Anti-entropy overwrites the local row instead of merging."""
 
     def take(self: MerkleDiff, walk: Any, skey: bytes, obj: bytes) -> None:
         replica = self._replica
@@ -358,7 +358,7 @@ def copied_and_not_merged(plant: Plant) -> None:
 
 @mistake("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", near=RACES)
 def newest_row_wins(plant: Plant) -> None:
-    """An owner that is sent a row keeps the newer of the two by the clock, and not both."""
+    """A replica keeps the row with the later timestamp instead of merging both."""
 
     def newest(obj: bytes) -> int:
         return max((value[dvv.STAMP_MS] for value in dvv.values_of(dvv.decode(obj))), default=0)
@@ -375,7 +375,7 @@ def newest_row_wins(plant: Plant) -> None:
 
 @mistake("O1: rows on the move", "I1", "I3", near=FALLS)
 def moved_and_not_copied(plant: Plant) -> None:
-    """An owner that gives a row to another one, who lacks it, thinks that it is rid of it."""
+    """A replica deletes a row after sending it to another replica."""
     real = MerkleDiff._push
 
     def push(self: MerkleDiff, walk: Any, skey: bytes, theirs: bytes) -> None:
@@ -395,7 +395,7 @@ def moved_and_not_copied(plant: Plant) -> None:
     near=near("wipe", longest_ms=100, keys=24, weights={"modify": 1, "remove": 1}),
 )
 def deletes_not_exchanged(plant: Plant) -> None:
-    """The exchange passes over rows that hold nothing but a tombstone."""
+    """Anti-entropy skips rows that contain only a tombstone."""
     real = Replica.rows
 
     def rows(
@@ -416,7 +416,7 @@ def deletes_not_exchanged(plant: Plant) -> None:
 
 @mistake("a flag that sticks", "I5", "I9", near=FALLS)
 def once_down_always_down(plant: Plant) -> None:
-    """A peer that was given up is not heard any more."""
+    """A peer that was marked down is never marked up again."""
     real = FailureDetector.heard
 
     def heard(self: FailureDetector, name: str, now_ms: int) -> None:
@@ -428,7 +428,7 @@ def once_down_always_down(plant: Plant) -> None:
 
 @mistake("B1, riak_core#314: no cap", "I15", near=near(lanes=4, pending_ops_max=2))
 def no_limit_to_operations(plant: Plant) -> None:
-    """A coordinator takes up whatever comes, and says OVERLOADED to nobody."""
+    """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
 
     def admit(self: Dispatch, key: bytes) -> None:
@@ -445,20 +445,20 @@ def no_limit_to_operations(plant: Plant) -> None:
 
 @mistake("I15", "I15", near=near(ids_max=8))
 def put_ids_kept_for_ever(plant: Plant) -> None:
-    """Ids of superseded puts are remembered, and none is forgotten."""
+    """The ids of superseded puts accumulate without limit."""
     plant.set(PutIds, "forget_ids", lambda self: None)
 
 
 @mistake("a generation that does not rise", "I11", near=FALLS)
 def start_counter_stands_still(plant: Plant) -> None:
-    """A node says in each of its lives that it is the same one."""
+    """A node's boot counter does not increase on restart."""
     real = Rollback._begin
     plant.set(Rollback, "_begin", lambda self, number: real(self, max(1, number - 1)))
 
 
 @mistake("B1, riak_core#314", "I15", "I5", near=FALLS)
 def operations_never_forgotten(plant: Plant) -> None:
-    """What has been answered stays in the table."""
+    """Completed requests stay in the request table."""
     real = Operations.close
 
     def close(self: Operations, op: Any) -> None:
@@ -471,7 +471,7 @@ def operations_never_forgotten(plant: Plant) -> None:
 
 @mistake("N2", "I16", twice=True, near=RACES)
 def numbered_by_address(plant: Plant) -> None:
-    """Request numbers depend on where in memory an operation happens to lie."""
+    """Request numbers depend on memory addresses."""
     real = Operations.enter
 
     def enter(self: Operations, op: Any, due_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Mistakes with dots, actors, contexts and merges: what supersedes what."""
+"""Injected causality bugs: dots, actors, contexts and merges."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ mistake = Shelf()
     near=near("wipe", every_ms=40, longest_ms=20, keys=12, weights=BLINDLY, forced=UNREPAIRED),
 )
 def actor_survives_its_disk(plant: Plant) -> None:
-    """A wiped node counts on from zero under its old names, and nobody tells it."""
+    """A wiped node reuses its old actors and counts from zero."""
     real_init, real_mint = Node.__init__, Replica.mint
 
     def init(self: Node, config: Any, me: Any, *rest: Any) -> None:
@@ -49,14 +49,14 @@ def actor_survives_its_disk(plant: Plant) -> None:
 
 
 @mistake(
-    "D3: what the erased hint said lives on at its home",
+    "D3: a deleted hint's dots survive on its target replica",
     "D1",
     "I1",
     "I12",
     near=near("kill", n=1, every_ms=60, longest_ms=600, load_ms=2_000, keys=6),
 )
 def stand_in_counts_on(plant: Plant) -> None:
-    """A stand-in that delivered and erased its hint continues under the same actor."""
+    """A fallback node reuses an actor after delivering and deleting its hint."""
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc == HINT_ARC))
 
 
@@ -69,7 +69,7 @@ def stand_in_counts_on(plant: Plant) -> None:
     rare=True,
 )
 def actor_survives_its_row(plant: Plant) -> None:
-    """A key whose row is gone is counted on from one, under the actor that it had."""
+    """A key whose row was lost restarts its counter under the same actor."""
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc != HINT_ARC))
     _never_notice_amnesia(plant)
 
@@ -96,7 +96,7 @@ def unclean_start_unnoticed(plant: Plant) -> None:
 
 
 @mistake(
-    "N1: sent while the disk was at work",
+    "N1: messages are sent before the commit",
     "D1",
     "I1",
     "I12",
@@ -107,7 +107,7 @@ def unclean_start_unnoticed(plant: Plant) -> None:
     ),
 )  # fmt: skip
 def power_cut_unnoticed(plant: Plant) -> None:
-    """A store that may lack what its peers have got of it is opened as if it lacked nothing."""
+    """A store ignores that peers may have writes that it lost in a power failure."""
     real = Identity._open
 
     def opened(self: Identity) -> None:
@@ -129,14 +129,14 @@ def power_cut_unnoticed(plant: Plant) -> None:
     rare=True,
 )
 def rollback_unnoticed(plant: Plant) -> None:
-    """A node that is told of a later life than its own takes the next number, and goes on."""
+    """A node that learns of its own rollback only increments its boot counter."""
     plant.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
     _never_notice_amnesia(plant)  # which would save the day, nearly always
 
 
 @mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
 def actors_named_alike(plant: Plant) -> None:
-    """All nodes derive their actors from the key alone: two of them mint one dot."""
+    """Actors are derived from the key alone, so two nodes issue the same dot."""
     plant.set(Identity, "prefix", lambda self, arc: b"always")
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: True))
     plant.set(Identity, "retire", lambda self, arc, why: None)
@@ -167,7 +167,7 @@ def _never_notice_amnesia(plant: Plant) -> None:
 
 @mistake("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
 def siblings_kept_from_the_writer(plant: Plant) -> None:
-    """A put's answer covers siblings that it does not show: the next put erases them unread."""
+    """A put's response covers siblings that it omits, so the next put overwrites them unread."""
     real = Fanout._answer
 
     def answer(self: Fanout, op: Put) -> None:
@@ -182,7 +182,7 @@ def siblings_kept_from_the_writer(plant: Plant) -> None:
 
 @mistake("D4", "I6", "I1", near=RACES)
 def context_newer_than_its_values(plant: Plant) -> None:
-    """The values are those that were read, the context is that of the row as it is now."""
+    """A read returns its values with the context of a newer version of the row."""
     real = Visibility.sealed
 
     def sealed(self: Visibility, key: bytes, clock: dvv.Clock) -> bytes:
@@ -192,15 +192,15 @@ def context_newer_than_its_values(plant: Plant) -> None:
     plant.set(Visibility, "sealed", sealed)
 
 
-@mistake("riak_kv#746: siblings without end", "I4", "I3", near=RACES)
+@mistake("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
 def nothing_superseded(plant: Plant) -> None:
-    """A context that covers nothing leaves every old value beside the new one."""
+    """Contexts cover nothing, so every old value remains as a sibling."""
     plant.set(dvv, "discard", lambda clock, context: clock)
 
 
 @mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
 def last_write_wins(plant: Plant) -> None:
-    """Of several values a reader is shown the newest by the clock, with a context over all."""
+    """A read returns only the latest sibling, with a context that covers them all."""
     real = Visibility.shown
     plant.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
 
@@ -224,7 +224,7 @@ def only_the_new_value_replicated(plant: Plant) -> None:
 
 @mistake("D2", "I6", "I1", "I12", "I9", near=RACES)
 def one_sibling_per_actor(plant: Plant) -> None:
-    """A merge keeps the newest value of each actor: two clients at one coordinator are one."""
+    """A merge keeps one value per actor, losing concurrent writes through one coordinator."""
     real = dvv._sync
 
     def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
@@ -237,7 +237,7 @@ def one_sibling_per_actor(plant: Plant) -> None:
 
 @mistake("D2; riak_kv#1094", "I3", "I4", "I9", near=FALLS)
 def superseded_values_return(plant: Plant) -> None:
-    """A merge keeps what either side still holds, though the other has let it go."""
+    """A merge keeps values that one side has superseded."""
 
     def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
         actor, n, values = newer
@@ -261,7 +261,7 @@ def _discard(clock: dvv.Clock, context: dvv.Context) -> dvv.Clock:
 
 @mistake("D2, riak_core#828: equal content, other hashes", "I5")
 def clocks_not_canonical(plant: Plant) -> None:
-    """Equal clocks have other bytes, by the order in which their entries came."""
+    """The encoding of a vector clock depends on insertion order."""
 
     def merge(mine: dvv.Clock, theirs: dvv.Clock) -> dvv.Clock:
         merged = {entry[0]: entry for entry in mine}
@@ -291,7 +291,7 @@ def delete_covers_everything(plant: Plant) -> None:
 
 @mistake("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
 def tombstone_dropped_at_once(plant: Plant) -> None:
-    """A delete leaves nothing behind, and the next owner that missed it brings the value back."""
+    """A delete leaves no tombstone, so a stale replica resurrects the value."""
     real = Replica._write
 
     def write(self: Replica, skey: bytes, old: bytes, obj: bytes) -> bytes:
@@ -310,7 +310,7 @@ def tombstone_dropped_at_once(plant: Plant) -> None:
 
 @mistake("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
 def refused_and_stored(plant: Plant) -> None:
-    """A put is answered CONFLICT, and stored beside the values that it met all the same."""
+    """A put is rejected with CONFLICT but stored anyway."""
     real = Writes._context
 
     def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:

@@ -1,12 +1,11 @@
-"""What a zoo is made of: mistakes with a name, and the tool that puts them into the real code.
+"""Registers named bugs and patches them into the production code.
 
     @mistake("H1: a lost message is a lost write", "I12", "I9")
     def hint_erased_on_send(plant: Plant) -> None:
-        \"\"\"A hint is erased when it leaves, not when its home has it.\"\"\"
         plant.set(HintDelivery, "_deliver", ...)
 
-A mistake replaces functions of classes and modules while it is planted and puts the very same
-objects back afterwards. The code of production has no switch for it, and pays nothing.
+The function's docstring describes the bug. While injected, a bug replaces attributes of classes and
+modules, and the originals are restored afterwards. Production code needs no hooks for this.
 """
 
 from __future__ import annotations
@@ -24,24 +23,26 @@ _ABSENT = object()
 
 
 class Plant:
-    """Replaces attributes of classes and modules, and puts back what was there."""
+    """Patches attributes of classes and modules, and restores them."""
 
     def __init__(self) -> None:
         self._before: list[tuple[Any, str, Any]] = []
 
     def set(self, owner: Any, name: str, value: Any) -> None:
-        """Let `owner.name` be `value` until `clear`. What is not there cannot be replaced."""
+        """Set `owner.name` to `value` until `clear`. The attribute must already exist."""
         if not hasattr(owner, name):
-            raise AttributeError(f"{owner.__name__} has no {name}: the mistake does not fit it")
+            raise AttributeError(f"cannot inject the bug: {owner.__name__} has no {name}")
         theirs, ours = _parameters(getattr(owner, name)), _parameters(value)
         if theirs and ours and theirs != ours:
-            raise TypeError(f"{owner.__name__}.{name} takes {theirs}, its mistake {ours}")
+            raise TypeError(
+                f"{owner.__name__}.{name} takes {theirs}, but its replacement takes {ours}"
+            )
         # From the dict of the owner: a static method is to come back as one.
         self._before.append((owner, name, vars(owner).get(name, _ABSENT)))
         setattr(owner, name, value)
 
     def clear(self) -> None:
-        """Put everything back, the last first."""
+        """Restore all attributes in reverse order."""
         while self._before:
             owner, name, value = self._before.pop()
             if value is _ABSENT:
@@ -66,7 +67,7 @@ MISFITS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
 
 
 class Entry(NamedTuple):
-    """One mistake. `source`: why it is one, or who has made it."""
+    """An injectable bug. `source` names the rule that it breaks or where it has occurred."""
 
     name: str
     story: str
@@ -79,24 +80,24 @@ class Entry(NamedTuple):
     profile: str = ""  # the only one whose seeds come near it; "" for any
 
     def within(self, profile: str) -> str:
-        """The profile to hunt in where that one is asked for."""
+        """Return the profile to use for this bug, given the requested one."""
         return self.profile or profile
 
     def draw(self, seed: int, profile: str = "default") -> Draw:
-        """What a seed runs that hunts for this mistake."""
+        """Return the scenario that a seed runs when searching for this bug."""
         return self.element(seed) if self.rare else PROFILES[self.within(profile)](seed)
 
     def element(self, seed: int) -> Draw:
-        """What a seed runs that is made for this mistake, and for nothing else."""
+        """Return a scenario tailored to trigger this bug."""
         return self.near(short(seed))
 
     def is_shown_by(self, number: str, text: str) -> bool:
-        """Whether a broken promise is what comes of this mistake, and not of planting it badly."""
+        """Return whether a violation results from the bug itself rather than a faulty patch."""
         return number in self.breaks and not any(misfit in text for misfit in MISFITS)
 
     @contextmanager
     def planted(self) -> Iterator[None]:
-        """The real code with this mistake in it."""
+        """Inject the bug for the duration of a `with` block."""
         plant = Plant()
         try:
             self.planting(plant)
@@ -106,7 +107,7 @@ class Entry(NamedTuple):
 
 
 class Shelf:
-    """Entries of one module, in the order in which they are written down."""
+    """The entries of one module, in definition order."""
 
     def __init__(self, profile: str = "") -> None:
         """`profile`: the one that all of them are hunted in, "" for any."""

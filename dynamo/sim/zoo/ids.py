@@ -1,4 +1,4 @@
-"""Mistakes with put ids: one put, many attempts, one effect (D5)."""
+"""Injected idempotency bugs: a retried put must take effect once (D5)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ mistake = Shelf()
 
 @mistake("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
 def forwarded_again_as_new(plant: Plant) -> None:
-    """The second owner that gets a forwarded put does not learn that there was a first."""
+    """A put forwarded to a second replica is not marked as a retry."""
     real = Forward.silent
 
     def silent(self: Forward, now_ms: int) -> int:
@@ -30,7 +30,7 @@ def forwarded_again_as_new(plant: Plant) -> None:
     plant.set(Forward, "silent", silent)
 
 
-@mistake("D5: a retry would be stored beside what replaced it", "I4", "I6", "I12", near=DYING)
+@mistake("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
 def put_ids_not_remembered(plant: Plant) -> None:
     """The id of a superseded put is forgotten with its value."""
     plant.set(PutIds, "remember_all", lambda self, put_ids, arc, skey: None)
@@ -61,8 +61,8 @@ def ids_compared_and_not_dots(plant: Plant) -> None:
     plant.set(Replica, "settle", settle)
 
 
-@mistake("D5: a put dies with the first of its dots", "I4", "I3", near=DYING)
+@mistake("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
 def second_dot_kept(plant: Plant) -> None:
-    """Nobody takes away, or hides, the second dot of a put that was superseded."""
+    """The second dot of a superseded put is neither removed nor hidden."""
     plant.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
     plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

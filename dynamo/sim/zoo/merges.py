@@ -1,4 +1,4 @@
-"""Mistakes where buckets have rules of their own: values that merge, and those whose last holds."""
+"""Injected bugs in CRDTs and last-write-wins buckets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ mistake = Shelf()
     near=near("after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200),
 )  # fmt: skip
 def update_repeated_elsewhere(plant: Plant) -> None:
-    """A client gives an update that may have been applied to the next node, as it does any put."""
+    """A client retries a possibly applied CRDT update on another node."""
     real = Engine._pick
 
     def pick(self: Engine, now_ms: int, op: Op) -> Node:
@@ -34,12 +34,12 @@ def update_repeated_elsewhere(plant: Plant) -> None:
 
 
 @mistake(
-    "T2: what is known and not held was taken out",
+    "T2: an observed element that is absent was removed",
     "I8",
     near=near("isolate", nodes=3, apart=True, weights={"tag": 1}),
 )
 def only_what_is_held_is_known(plant: Plant) -> None:
-    """A value says that it knows the changes that are left in it, and not all that its row knew."""
+    """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
     real = Update.over
 
     def over(self: Update, clock: dvv.Clock) -> dvv.Context:
@@ -67,7 +67,7 @@ def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
     near=near("isolate", nodes=3, apart=True, weights={"fill": 1}),
 )
 def inner_maps_not_merged(plant: Plant) -> None:
-    """Where two replicas have the same field, and it is a map itself, that of one is taken."""
+    """Nested maps are taken from one replica instead of being merged."""
     real = packed._Join.stores
 
     def stores(
@@ -86,10 +86,10 @@ def inner_maps_not_merged(plant: Plant) -> None:
 
 
 @mistake(
-    "a bucket in which the last write holds shows one value",
+    "a last-write-wins bucket returns one value",
     "I4",
     near=near("isolate", apart=True, weights={"last": 1}),
 )
 def last_write_among_others(plant: Plant) -> None:
-    """A reader is shown everything that stands side by side, though the last write is to hold."""
+    """A last-write-wins bucket returns all siblings."""
     plant.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))

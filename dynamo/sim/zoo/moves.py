@@ -1,4 +1,4 @@
-"""Mistakes with arcs on their way: quorums, ballots, copies, and rows that are left behind."""
+"""Injected rebalancing bugs: quorums, ballots, transfers and orphaned rows."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ mistake = Shelf("membership")
     rare=True,
 )
 def no_fence(plant: Plant) -> None:
-    """A request is served under whatever register it was made."""
+    """Requests are served without checking their ownership register version."""
     plant.set(Routing, "stale", lambda self, *request: False)
 
 
@@ -52,7 +52,7 @@ def no_fence(plant: Plant) -> None:
     rare=True,
 )
 def no_joint_quorum(plant: Plant) -> None:
-    """While an arc moves a put goes to those whom readers ask, and to nobody else."""
+    """While a partition moves, puts go only to the replicas that serve reads."""
     real = Put.aim
 
     def aim(self: Put, routing: Routing, default_w: int) -> None:
@@ -69,7 +69,7 @@ def no_joint_quorum(plant: Plant) -> None:
 
 @mistake("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
 def one_step_flip(plant: Plant) -> None:
-    """A copy that is whole and voted for makes the arc done at once: COPYING to DONE."""
+    """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
     real = Attempt.result
 
     def result(self: Attempt) -> Register:
@@ -83,7 +83,7 @@ def one_step_flip(plant: Plant) -> None:
     "V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True
 )
 def phase_2_without_votes(plant: Plant) -> None:
-    """Whose copy is whole declares the arc switched, and asks nobody."""
+    """A new replica switches a partition without a vote."""
 
     def agree(self: Driver, move: Move) -> None:
         self._cluster.turn.sync = True
@@ -93,9 +93,9 @@ def phase_2_without_votes(plant: Plant) -> None:
     plant.set(Driver, "_agree", agree)
 
 
-@mistake("V1, V5: two sides of a split", "I10", "I6", "I1", near=CONTESTED, rare=True)
+@mistake("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
 def superseded_without_a_quorum_of_promises(plant: Plant) -> None:
-    """One promise, be it the proposer's own, is enough to put another version above the last."""
+    """A single Paxos promise, even the proposer's own, suffices for a new version."""
     real = Attempt.enough
     plant.set(
         Attempt,
@@ -114,7 +114,7 @@ def _follower(attempt: Attempt) -> Register:
 
 @mistake("V2, Lamport: Paxos made simple", "I10", "I6", "I1", near=CROSSING, rare=True)
 def promise_not_kept(plant: Plant) -> None:
-    """An owner that has promised a ballot votes below it all the same."""
+    """A replica votes for a ballot lower than one that it has promised."""
     real = paxos.on_vote
 
     def on_vote(
@@ -126,14 +126,14 @@ def promise_not_kept(plant: Plant) -> None:
 
 
 @mistake(
-    "the driver of a switched arc may be lost for good",
+    "the driver of a switched partition may be lost permanently",
     "I10",
     "I13",
     near=BEREFT,
     rare=True,
 )
 def phase_2_left_to_its_driver(plant: Plant) -> None:
-    """Nobody ends phase 2 but the node that began the move."""
+    """Only the node that began a move can finish phase 2."""
     real = Moves._finishes
 
     def finishes(self: Moves, arc: int, register: Register) -> bool:
@@ -144,7 +144,7 @@ def phase_2_left_to_its_driver(plant: Plant) -> None:
 
 @mistake("R1: goals are stored, never derived again", "I10", near=SLOWLY)
 def target_derived_again(plant: Plant) -> None:
-    """Each node plans for itself where arcs go, from those whom it knows and what they have now."""
+    """Each node recomputes target owners from its own view of the ring."""
     real = Moves._task
 
     def task(self: Moves, arc: int) -> Task | None:
@@ -175,13 +175,13 @@ def target_derived_again(plant: Plant) -> None:
     rare=True,
 )
 def copy_from_one_owner_only(plant: Plant) -> None:
-    """A copy is whole when it has been compared with one owner, whatever W is."""
+    """A transfer is considered complete after syncing with one replica, regardless of W."""
     real = paxos.need
     plant.set(paxos, "need", lambda *args: min(1, real(*args)))
 
 
 @mistake(
-    "X1: the absence that a new owner finds is no evidence",
+    "X1: a new replica cannot confirm that a key is absent",
     "I6",
     "I4",
     "I1",
@@ -189,7 +189,7 @@ def copy_from_one_owner_only(plant: Plant) -> None:
     rare=True,
 )
 def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
-    """An owner to be is taken for evidence from the moment it knows, and has nothing to copy."""
+    """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
     def judge(self: SyncStatus, arc: int, before: Register, register: Register) -> None:
@@ -203,9 +203,9 @@ def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
 # --- Rows left behind -----------------------------------------------------------------------------
 
 
-@mistake("O1: nobody else may have them", "I1", "I3", near=moving(forced=LONELY))
+@mistake("O1: they may be the only copy", "I1", "I3", near=moving(forced=LONELY))
 def dropped_before_proof(plant: Plant) -> None:
-    """Who owns an arc no more drops its rows, and offers them to nobody."""
+    """A former owner drops its rows without handing them off."""
 
     def step(
         self: RowHandover, orphan: Any, name: str, walk: Any, now_ms: int, may_send: bool
@@ -229,7 +229,7 @@ def dropped_before_proof(plant: Plant) -> None:
     ),
 )
 def orphan_dropped_when_one_owner_confirmed(plant: Plant) -> None:
-    """Rows are dropped when the first of the owners has them all."""
+    """A former owner drops its rows after only one replica has confirmed them."""
     real = RowHandover._confirm
 
     def confirm(self: RowHandover, orphan: Any, walk: Any, want: list[bytes]) -> None:
@@ -244,7 +244,7 @@ def orphan_dropped_when_one_owner_confirmed(plant: Plant) -> None:
 
 @mistake("M1, riak_core#828", "I5", "I10", "N0", near=moving())
 def emptied_leaf_differs(plant: Plant) -> None:
-    """A leaf that had rows and was emptied is another one than a leaf that never had any."""
+    """An emptied Merkle leaf differs from one that never had rows."""
     real = Trees.drop
 
     def drop(self: Trees, arc: int) -> None:

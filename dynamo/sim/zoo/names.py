@@ -1,4 +1,4 @@
-"""Mistakes with names: two processes that pass for one node."""
+"""Injected identity bugs: two processes that serve as the same node."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ BESIDE = near("clone", every_ms=300, longest_ms=600, load_ms=4_000, gossip_ms=50
 
 @mistake("a machine was cloned", "I11", near=BESIDE)
 def nobody_gives_up(plant: Plant) -> None:
-    """Two of one name go on side by side, and take the node's address from each other."""
+    """Two processes with the same name keep serving and overwrite each other's address."""
     plant.set(Duplicates, "_give_up", lambda self, claim, now_ms: None)

@@ -1,13 +1,13 @@
-"""Small rings in which one mistake is in its element.
+"""Small scenarios that trigger one injected bug quickly.
 
-An ordinary seed has a little of everything, and meets a mistake by chance. A test cannot wait for
-that, and every change of the core moves the seed that happened to see it. So each entry of the zoo
-says what it takes, and gets a ring that does little else, over and over, within a second or two:
+Ordinary seeds trigger a bug only by chance, and any change to the core changes which seed does. For
+tests, each zoo entry therefore declares the conditions that it needs and gets a scenario that
+repeats them for a second or two:
 
     near("wipe", every_ms=40, keys=12)      disks are lost one after the other, under many keys
 
-Whatever is not named is as in `CONFIG` and `HABIT`, and nothing else goes wrong. The seed decides
-the order of frames, who does what when, and which host a fault hits. The promises are the same.
+Unspecified options come from `CONFIG` and `HABIT`, and no other faults occur. The seed determines
+frame order, client actions and fault targets. The usual invariants are checked.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ def near(
     *kinds: str, clients: int = 4, apart: bool = False, strictly: bool = False,
     restless_ms: int = 0, **changes: Any,
 ) -> Needs:  # fmt: skip
-    """A ring where faults of these kinds happen all the time.
+    """Describe a scenario with continuous faults of these kinds.
 
-    `apart`: each client talks to a node of its own. `strictly`: with levels that overlap.
-    `restless_ms`: so often people change the weight of a node, so that arcs are always on the move.
-    `changes`: fields of `Config`, of the clients' `Habit`, or of the `Draw`.
+    `apart` gives each client its own coordinator. `strictly` uses overlapping quorums.
+    `restless_ms` is the interval between weight changes, which keep partitions moving. `changes`
+    sets fields of `Config`, `Habit` or `Draw`.
     """
     config = replace(CONFIG, **{name: x for name, x in changes.items() if name in OF_CONFIG})
     habit = replace(HABIT, **{name: x for name, x in changes.items() if name in OF_HABIT})
@@ -122,7 +122,7 @@ def _restless(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
 
 
 def moving(*kinds: str, **changes: Any) -> Needs:
-    """Arcs go to and fro, under clients that notice whatever is missing."""
+    """Partitions move back and forth while clients check for missing data."""
     return near(*kinds, **{
         "apart": True, "strictly": True, "restless_ms": 250, "load_ms": 3_000, "gossip_ms": 100,
         "partitions": 8, "keys": 6, "exchange_ms": 3_000, "transfer_arcs": 8,
@@ -142,8 +142,7 @@ FALLS = near("kill", "after", "sending", every_ms=80)
 
 
 def dying(**changes: Any) -> Needs:
-    """One process at a time dies with a step that nobody hears of: what its clients do then is
-    judged."""
+    """One process at a time crashes before responding, to test how its clients react."""
     return near("after", "sending", **{
         "nodes": 3, "every_ms": 40, "longest_ms": 100, "weather": Weather(), "singly": True,
         **changes,
@@ -160,7 +159,7 @@ BLINDLY = {"read": 1, "modify": 2, "blind": 10}
 
 
 def contested(**changes: Any) -> Needs:
-    """Hardly any clients, and people who know nothing of each other move the same arcs."""
+    """Uncoordinated operators move the same partitions, with little client load."""
     lost = (("news lost", 0.7), ("register lost", 0.3), ("vote lost", 0.2), ("promise lost", 0.2))
     return moving(**{
         "restless_ms": 150, "gossip_ms": 500, "partitions": 16, "clients": 1, "lanes": 1,

@@ -1,4 +1,4 @@
-"""Mistakes on the road of a put: what it replaces that its caller, or its client, was not shown."""
+"""Injected bugs in which a put overwrites values that its caller has not seen."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _covering_all(plant: Plant, if_same: bool) -> None:
     near=near(weights={"auto": 1}),
 )
 def auto_put_covers_what_is_held(plant: Plant) -> None:
-    """A put by who has not read replaces what its coordinator holds, shown to its client or not."""
+    """A put without a prior read replaces values that its client never received."""
     _covering_all(plant, if_same=False)
 
 
@@ -55,13 +55,13 @@ def auto_put_covers_what_is_held(plant: Plant) -> None:
     "D4: a compare-and-set that compares nothing", "I1", "I6", near=near(weights={"change": 1})
 )
 def changed_though_it_was_not_the_same(plant: Plant) -> None:
-    """A change on condition is stored over what came since its client has read."""
+    """A conditional write succeeds although the value has changed."""
     _covering_all(plant, if_same=True)
 
 
 @mistake("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
 def each_round_another_put(plant: Plant) -> None:
-    """A put that met what its client had not seen goes on under another id."""
+    """A put that encounters unseen values continues under a new id."""
     real = overwrite.again
 
     def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
@@ -75,7 +75,7 @@ def each_round_another_put(plant: Plant) -> None:
 
 @mistake("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)
 def changed_anew_though_it_may_be_stored(plant: Plant) -> None:
-    """`modify` gives its function what came since, though that may hold what it made before."""
+    """`modify` reapplies its function to a value that may already include the change."""
     real = writing._sent
 
     def sent(view: Any, full: bytes, op: Op) -> Any:
@@ -89,14 +89,13 @@ def changed_anew_though_it_may_be_stored(plant: Plant) -> None:
 
 @mistake("D4", "I1", "I6", near=UNREAD)
 def unread_siblings_replaced(plant: Plant) -> None:
-    """A put by who has not read replaces all siblings that its client was shown."""
+    """A put without a prior read replaces all siblings that its client received."""
     plant.set(dvv, "overwritten", lambda clock, context: context)
 
 
 @mistake("D4", "I1", "I6", near=APART)
 def siblings_that_are_missing_replaced(plant: Plant) -> None:
-    """A node that holds one of two siblings takes it for the only one, and lets a put replace both
-    that has read neither."""
+    """A node that holds only one of two siblings lets a put replace both without reading them."""
     real = dvv.overwritten
 
     def overwritten(clock: dvv.Clock, context: dvv.Context) -> dvv.Context:
@@ -111,7 +110,7 @@ def siblings_that_are_missing_replaced(plant: Plant) -> None:
 
 @mistake("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
 def turn_handed_on_with_siblings(plant: Plant) -> None:
-    """Who has waited for his turn at a key replaces the siblings that the put before him met."""
+    """A put queued behind another for the same key replaces the siblings that the first found."""
     real = Queues.ended
 
     def ended(self: Queues, op: Op) -> Op | None:
@@ -137,13 +136,13 @@ def _never_apart(plant: Plant) -> None:
 
 @mistake("D4: no version vector covers one of them without the other", "I4", near=SAVING)
 def values_not_kept_apart(plant: Plant) -> None:
-    """A value lies above siblings under one actor, and its writer cannot replace it alone."""
+    """A value shares an actor with older siblings, so it cannot be replaced on its own."""
     _never_apart(plant)
 
 
 @mistake("D4", "I1", "I6", near=SAVING)
 def own_context_covers_siblings(plant: Plant) -> None:
-    """What a writer is given to replace his own value covers the siblings that lie below it."""
+    """The context for replacing a writer's own value also covers older siblings."""
 
     def dot_of(clock: dvv.Clock, put_id: bytes) -> dvv.Context:
         return {
@@ -156,5 +155,5 @@ def own_context_covers_siblings(plant: Plant) -> None:
 
 @mistake("L3", "L3", "I1", near=near("skew"))
 def own_clock_believed(plant: Plant) -> None:
-    """Each node dates writes, and tells what has expired, by the clock of its own machine."""
+    """Nodes use their local wall clocks for timestamps and expiry."""
     plant.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)

@@ -1,4 +1,4 @@
-"""Mistakes with who belongs to the ring: records, wishes, gossip, keys, and what is owed."""
+"""Injected membership bugs: node records, status, gossip, access keys and pending hints."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ mistake = Shelf("membership")
     rare=True,
 )
 def news_never_compared(plant: Plant) -> None:
-    """What changes is told once to a few. Nobody ever compares what it knows with others."""
+    """Gossip pushes each change once and never compares state."""
     plant.set(Gossip, "_speak", lambda self, receiver: None)
 
 
 @mistake("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))
 def register_adopted_and_not_written_down(plant: Plant) -> None:
-    """A register that others tell is known to the process, and its disk has the one before."""
+    """A register received by gossip is not persisted."""
     real = ClusterState.adopt
 
     def adopt(self: ClusterState, arc: int, register: Register) -> bool:
@@ -51,7 +51,7 @@ def register_adopted_and_not_written_down(plant: Plant) -> None:
 
 @mistake("G4, Das et al.: SWIM", "I13", "I10", "I5", near=REHOUSED, rare=True)
 def own_record_not_refuted(plant: Plant) -> None:
-    """A node whose address is another one lets claims of the old one be, as new as its own."""
+    """A node that has moved does not refute an equally recent record of its old address."""
     plant.set(ClusterState, "_refute", lambda self, claimed: False)
     plant.set(ClusterState, "surpass", lambda self, incarnation: None)
 
@@ -64,7 +64,7 @@ def own_record_not_refuted(plant: Plant) -> None:
     rare=True,
 )
 def incarnation_from_the_clock(plant: Plant) -> None:
-    """The incarnation of a node is when it was started, by its wall clock."""
+    """A node's incarnation is its wall clock time at startup."""
     start, introduce = World.start, ClusterState._introduce
     at_ms = [0]
 
@@ -85,7 +85,7 @@ def incarnation_from_the_clock(plant: Plant) -> None:
 
 @mistake("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
 def removed_node_admitted_again(plant: Plant) -> None:
-    """A node that hears that it is out of the ring says, under a higher number, that it is not."""
+    """A removed node refutes its removal with a higher version."""
     real = Gossip._round
 
     def speak(self: Gossip, now_ms: int) -> None:
@@ -104,13 +104,13 @@ def removed_node_admitted_again(plant: Plant) -> None:
 
 @mistake("A3", "I10", near=RACES)
 def last_key_revoked(plant: Plant) -> None:
-    """The only key that may give others can be taken back, and nobody is ever let in again."""
+    """The last admin key can be revoked."""
     plant.set(access, "_check_last", lambda cluster, name: None)
 
 
 @mistake("A1", "I10", near=RACES)
 def any_key_speaks_for_any_node(plant: Plant) -> None:
-    """Whoever has a key speaks under whatever name he gives."""
+    """An access key can be used under any node name."""
 
     def speaks_for(self: Access, public: str, sender: str) -> bool:
         return self.holder(public) is not None
@@ -123,13 +123,13 @@ def any_key_speaks_for_any_node(plant: Plant) -> None:
 
 @mistake("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
 def hints_of_a_moved_home_dropped(plant: Plant) -> None:
-    """A hint for a home that owns nothing of it any more is erased."""
+    """A hint is deleted if its target has stopped owning the key."""
     plant.set(HintDelivery, "_targets", lambda self, arc: [])
 
 
 @mistake("H5, riak_core#154", "I9", near=GIVEN_UP)
 def hints_of_a_removed_home_kept_for_it(plant: Plant) -> None:
-    """A hint stays owed to its home although that one is out of the ring for good."""
+    """A hint stays addressed to a node that has permanently left the ring."""
     real = HintDelivery._pass_on
 
     def pass_on(self: HintDelivery, arc: int, skey: bytes, row: HintRow) -> None:

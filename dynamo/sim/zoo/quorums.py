@@ -1,4 +1,4 @@
-"""Mistakes with counting: who has a write, whose answer is evidence, and what a client is told."""
+"""Injected quorum bugs: miscounted responses and wrongly reported outcomes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ mistake = Shelf()
 
 @mistake("C2", "I12")
 def answer_counted_twice(plant: Plant) -> None:
-    """A duplicated acknowledgement reaches W alone."""
+    """A duplicated acknowledgement counts twice towards W."""
     real = Fanout.on_replicate_ok
 
     def on_replicate_ok(self: Fanout, op: Put, sender: str, message: Any) -> None:
@@ -44,9 +44,9 @@ def answer_counted_twice(plant: Plant) -> None:
     plant.set(Fanout, "on_replicate_ok", on_replicate_ok)
 
 
-@mistake("C2: an answer from whom nobody asked", "N0", "I12", near=near("slow", weather=LOSSY))
+@mistake("C2: an unsolicited response", "N0", "I12", near=near("slow", weather=LOSSY))
 def answer_of_a_stranger(plant: Plant) -> None:
-    """A put takes every acknowledgement with its number, whether or not one is still due."""
+    """A put counts unsolicited acknowledgements that carry its request number."""
     real = Fanout.on_replicate_ok
 
     def on_replicate_ok(self: Fanout, op: Put, sender: str, message: Any) -> None:
@@ -64,7 +64,7 @@ def answer_of_a_stranger(plant: Plant) -> None:
     rare=True,
 )
 def names_counted_and_not_disks(plant: Plant) -> None:
-    """An owner and the stand-in that delivered its hint to it count as two."""
+    """A replica and the fallback node that handed off to it count as two."""
 
     def count(self: Put, node: str, home: str) -> None:
         op = self
@@ -81,7 +81,7 @@ def names_counted_and_not_disks(plant: Plant) -> None:
 
 @mistake("C2", "I12", near=RACES)
 def acknowledged_by_the_coordinator_alone(plant: Plant) -> None:
-    """The client hears OK when the first disk has its put, whatever W says."""
+    """A put is acknowledged after one replica, regardless of W."""
     real = Fanout.progress
 
     def progress(self: Fanout, op: Put) -> None:
@@ -93,7 +93,7 @@ def acknowledged_by_the_coordinator_alone(plant: Plant) -> None:
 
 @mistake("C3", "I12", near=FALLS)
 def stand_in_counts_for_a_strict_put(plant: Plant) -> None:
-    """A put that asked for owners is acknowledged by a stand-in."""
+    """A fallback node counts towards a put that requires primary replicas."""
     real, aim = Put.count, Put.aim
 
     def count(self: Put, node: str, home: str) -> None:
@@ -127,7 +127,7 @@ def stand_in_counts_for_a_strict_put(plant: Plant) -> None:
     ),
 )
 def numbers_begin_alike(plant: Plant) -> None:
-    """Request numbers are the same in every life: a slow answer to one counts in the next."""
+    """Request numbers repeat after a restart, so a late response matches a new request."""
     real = Node.__init__
 
     def init(self: Node, config: Any, me: Any, founders: Any, cluster: Any, store: Any,
@@ -150,7 +150,7 @@ def numbers_begin_alike(plant: Plant) -> None:
     near=near("kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)),
 )
 def sent_before_the_commit(plant: Plant) -> None:
-    """The outbox leaves first, and the rows become durable with the next step."""
+    """Responses are sent before the rows are committed."""
     real = Node.prepare
 
     def prepare(self: Node, *given: Any) -> Any:
@@ -174,7 +174,7 @@ def sent_before_the_commit(plant: Plant) -> None:
     near=near("kill", n=1, every_ms=60, longest_ms=600, keys=6, levels=Levels(pw=1)),
 )
 def empty_stand_in_counts(plant: Plant) -> None:
-    """'Nothing here' of a node that is no owner is taken for evidence."""
+    """A 'not found' from a non-replica counts towards the read quorum."""
     real = Serving.on_fetch
 
     def on_fetch(self: Serving, sender: str, message: Any, born_ms: int) -> None:
@@ -204,7 +204,7 @@ def empty_stand_in_counts(plant: Plant) -> None:
     ),
 )
 def blank_owner_counts(plant: Plant) -> None:
-    """'Nothing here' of a node that was just wiped is taken for evidence."""
+    """A 'not found' from a freshly wiped node counts towards the read quorum."""
     plant.set(Identity, "counts", lambda self, arc: True)
 
 
@@ -212,7 +212,7 @@ def blank_owner_counts(plant: Plant) -> None:
     "R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY)
 )
 def first_answer_decides(plant: Plant) -> None:
-    """A read is answered by the first who answers, whatever R says."""
+    """A read returns after the first response, regardless of R."""
     real = Reads._reach
 
     def reach(self: Reads, op: Get) -> None:
@@ -224,7 +224,7 @@ def first_answer_decides(plant: Plant) -> None:
 
 @mistake("a put may overtake a get", "I6", "I1", near=RACES)
 def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
-    """A get hides what was superseded while it waited, and does not look at what took its place."""
+    """A get hides a concurrently superseded value without returning its successor."""
 
     def answer(self: Reads, op: Get) -> None:
         op.done = True
@@ -243,7 +243,7 @@ def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
 
 @mistake("an earlier owner may have applied the put", "I2", near=FORWARDS)
 def second_refusal_passed_on(plant: Plant) -> None:
-    """The refusal of the second owner is told, while the first, who is slow, stores the put."""
+    """A second replica's rejection is reported while the slow first replica stores the put."""
     real = Forwarding.on_forwarded
 
     def on_forwarded(self: Forwarding, sender: str, message: Any, born_ms: int) -> None:
@@ -257,7 +257,7 @@ def second_refusal_passed_on(plant: Plant) -> None:
 
 @mistake("an owner that is slow may still store it", "I2", near=FORWARDS)
 def stand_in_forgets_the_forward(plant: Plant) -> None:
-    """A node that gave a put to slow owners refuses it as if it had not."""
+    """A node rejects a put as not applied after forwarding it to slow replicas."""
     real = Writes._refuse
 
     def refuse(self: Writes, op: Put, refusal: Any) -> None:
@@ -273,7 +273,7 @@ def stand_in_forgets_the_forward(plant: Plant) -> None:
     near=near("kill", r=1, w=3, strictly=True, sloppy=False),
 )
 def minted_and_denied(plant: Plant) -> None:
-    """A coordinator that runs out of time says that nothing was done."""
+    """A coordinator reports a timed-out put as not applied."""
     real = Put.expired
 
     def expired(self: Put) -> None:
