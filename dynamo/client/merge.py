@@ -1,14 +1,12 @@
-"""Merge functions: several concurrent values in, the one that replaces them out.
+"""Merge functions, which resolve concurrent values (siblings) into one value.
 
-Any function `merge(siblings: list) -> value` will do. Siblings come newest first, by the clock of
-the node that took them; a value that is just being put is the newest.
+Any function `merge(siblings: list) -> value` works. Siblings are ordered newest first, by their
+coordinators' timestamps; a value that is being put counts as the newest.
 
-It should obey three laws, or clients that merge the same siblings at the same time, or in another
-order, end up with different values: the order does not matter (commutative), nor who is merged
-first (associative), and a value merged with itself stays what it is (idempotent).
-`dynamo.testing.check_merge` looks for values that break them. Below, what depends on which value is
-the newest does so by request: `newest` itself, and `union` and `intersection` where a dict key has
-several values, or in the order of a list.
+The function should be commutative, associative and idempotent. Otherwise, clients that merge the
+same siblings concurrently or in a different order get different results.
+`dynamo.testing.check_merge` searches for counterexamples. Some functions here depend on the order
+by design: `newest`, and `union` and `intersection` for list order and conflicting dict values.
 """
 
 from __future__ import annotations
@@ -25,11 +23,11 @@ Merge = Callable[[list[Any]], Any]
 
 
 class Undecided(Exception):
-    """Raise it in a merge function that cannot tell: the caller gets a ConflictError instead."""
+    """Raise this in a merge function that cannot decide. The caller gets a ConflictError."""
 
 
 def raise_(siblings: Sequence[Any]) -> NoReturn:
-    """The default by name: no merge, `ConflictError`."""
+    """Do not merge: raise `ConflictError`. This is the default for reads."""
     raise Undecided
 
 
@@ -37,7 +35,7 @@ __all__ = ["by_field", "greatest", "intersection", "longest", "newest", "raise_"
 
 
 class _Newest:
-    """Last writer wins, by the nodes' wall clocks: concurrent updates are lost, by request."""
+    """Last write wins, by the nodes' timestamps. The other concurrent values are discarded."""
 
     def __call__(self, siblings: Sequence[T]) -> T:
         return siblings[0]
@@ -50,16 +48,16 @@ newest = _Newest()
 
 
 class _Made(partial[Any]):
-    """A merge function that was made of others. It can be pickled if they can."""
+    """A composed merge function. It can be pickled if its parts can."""
 
     __name__ = "merge"
 
 
 def union(siblings: Sequence[Any]) -> Any:
-    """All elements of all lists, sets, or dicts. What was removed on one side comes back.
+    """Combine the elements of all lists, sets or dicts. An element removed on one side returns.
 
-    Lists keep first-seen order without repeats, oldest value first, so their order is no more than
-    a habit; of a dict key with several values the newest stays.
+    Lists are combined oldest first, skipping elements that an older list has; do not rely on the
+    order. If a dict key has several values, the newest wins.
     """
     kind = _kind(siblings, "union")
     oldest_first = list(reversed(siblings))
@@ -74,9 +72,9 @@ def union(siblings: Sequence[Any]) -> Any:
 
 
 def intersection(siblings: Sequence[Any]) -> Any:
-    """What is in all lists, sets, or dicts: whoever removes wins, and who adds may lose it.
+    """Keep the elements common to all lists, sets or dicts. Removals win; additions may be lost.
 
-    Lists are in the order of the newest value; a dict key stays with its newest item.
+    List order and dict values come from the newest sibling.
     """
     kind = _kind(siblings, "intersection")
     first, *others = siblings
@@ -87,9 +85,9 @@ def intersection(siblings: Sequence[Any]) -> Any:
 
 
 def greatest(by: Callable[[Any], Any]) -> Merge:
-    """The value for which `by(value)` is greatest: `greatest(lambda user: user["changed"])`.
+    """Keep the value with the greatest `by(value)`: `greatest(lambda user: user["changed"])`.
 
-    Of several such values all clients choose the same one.
+    All clients break ties in the same way.
     """
     return _Made(_greatest, by)
 
@@ -99,7 +97,7 @@ def _greatest(by: Callable[[Any], Any], siblings: list[Any]) -> Any:
 
 
 def longest(siblings: Sequence[Any]) -> Any:
-    """The longest value; of equally long ones all clients choose the same."""
+    """Keep the longest value. All clients break ties in the same way."""
     return greatest(len)(list(siblings))
 
 
@@ -127,17 +125,17 @@ def _by_field(fields: Mapping[str, Merge], others: Merge, siblings: list[Any]) -
 
 
 def _kind(siblings: Sequence[Any], name: str) -> type:
-    """What all of them are: set, dict, or list, which includes tuples."""
+    """Return the siblings' common type: set, dict, or list (which includes tuples)."""
     kinds = {type(value) for value in siblings}
     for kind, alike in ((set, {set, frozenset}), (dict, {dict}), (list, {list, tuple})):
         if kinds <= alike:
             return kind
     names = ", ".join(sorted(kind.__name__ for kind in kinds))
-    raise TypeError(f"merge.{name} takes lists, sets or dicts, all alike; these are {names}")
+    raise TypeError(f"merge.{name} needs all lists, all sets or all dicts; got {names}")
 
 
 def fields_of(value: Any) -> dict[str, Any]:
-    """The parts of a dict, dataclass or Struct by their names."""
+    """Return the fields of a dict, dataclass or Struct by name."""
     if isinstance(value, dict):
         return value
     if isinstance(value, msgspec.Struct):
@@ -148,7 +146,7 @@ def fields_of(value: Any) -> dict[str, Any]:
 
 
 def with_fields(value: Any, fields: dict[str, Any]) -> Any:
-    """A value like this one, of these parts."""
+    """Return a value of the same type with the given fields."""
     if isinstance(value, dict):
         return fields
     if isinstance(value, msgspec.Struct):

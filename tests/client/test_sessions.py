@@ -66,7 +66,7 @@ def test_what_cannot_be_reached_is_waited_for_and_then_said() -> None:
         there = right.with_session(Session.from_token(session.to_token()))
         assert right["k"] == "old"
         began = ring.now
-        with pytest.raises(dynamo.StaleRead, match=r"as new as .* in 700 ms") as caught:
+        with pytest.raises(dynamo.StaleRead, match=r"after 700 ms") as caught:
             there.get("k", timeout=0.7)
         assert 0.5 < ring.now - began <= 0.71
         assert caught.value.key == "k"

@@ -1,4 +1,4 @@
-"""What each call means, written once for both drivers: flows, which are generators of requests.
+"""The logic of each client call, shared by both drivers as flows: generators of requests.
 
-Read `operations` first, then `writing`; `batch` runs many flows side by side.
+Start with `operations`, then `writing`. `batch` runs many flows concurrently.
 """

@@ -1,4 +1,4 @@
-"""What flows take from an operation that has ended."""
+"""Helpers for reading the response to a finished operation."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import convergent, packed
 
+STAMP, PAYLOAD, EXPIRES = range(3)  # the fields of a value in a response; the last is optional
+
 
 def answered(op: Op) -> Any:
-    """The answer of an operation that has ended, of a kind in `ANSWERS`, or its error, raised."""
+    """Return a finished operation's response (see `ANSWERS`), or raise its error."""
     if op.error is not None:
         raise op.error
     answer = op.answer
@@ -24,27 +26,27 @@ def answered(op: Op) -> Any:
 
 
 def left_ms(values: list[Any]) -> int:
-    """The time to live that these values were given, in ms; 0 if any of them stays."""
-    if any(len(value) < 3 for value in values):
+    """Return the longest original TTL of these values in ms, or 0 if any never expires."""
+    if any(len(value) <= EXPIRES for value in values):
         return 0
-    return int(max((value[2] - value[0] for value in values), default=0))  # by nodes' clocks alone
+    return int(max((value[EXPIRES] - value[STAMP] for value in values), default=0))
 
 
 def joined(values: list[Any]) -> list[Any]:
-    """What a node shows of a key, newest first, with convergent values of one type made one."""
+    """Return a key's values, newest first, with CRDT states of the same type merged."""
     kinds: dict[int, list[Any]] = {}
-    plain = [value for value in values if value[1][:1] != b"\x05"]
+    plain = [value for value in values if value[PAYLOAD][:1] != b"\x05"]
     if len(values) - len(plain) < 2:
         return values
     try:
         for value in values:
-            if value[1][:1] == convergent.CONVERGENT:
-                state = packed.decode(value[1])
-                kinds.setdefault(state.kind, []).append((value[0], state))
+            if value[PAYLOAD][:1] == convergent.CONVERGENT:
+                state = packed.decode(value[PAYLOAD])
+                kinds.setdefault(state.kind, []).append((value[STAMP], state))
         merged = [
             [found[0][0], packed.encode(packed.merge(state for _, state in found))]
             for found in kinds.values()
         ]
     except Malformed:
         return values  # decoding them reports the error
-    return sorted([*merged, *plain], key=lambda value: -value[0])
+    return sorted([*merged, *plain], key=lambda value: -value[STAMP])

@@ -1,8 +1,8 @@
-"""Many flows side by side: get_many, put_many, scans, imports.
+"""Runs many flows concurrently, for get_many, put_many, scans and imports.
 
-A batch is itself a flow, but of lists: it yields the operations to start now and gets back those
-that have ended since. So many are under way at a time that neither this client nor the nodes have
-to shed load, and each flow's deadline begins when its turn comes.
+A batch is a flow of lists: it yields the operations to start and receives those that have finished.
+It limits the operations in flight so that neither the client nor the nodes have to shed load. Each
+flow's timeout starts when that flow starts.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ R = TypeVar("R")
 Key = str | bytes
 Flow = Generator[Op, Op, R]
 BatchFlow = Generator[list[Op], list[Op], Results]
-Progress = Callable[[int], Any]  # hears how many keys are done
+Progress = Callable[[int], Any]  # receives the number of finished keys
 Ended = Callable[[Any, Any, Exception | None], None]  # under which key, the value or the error
 
 BATCH_OPS = 512
 BATCH_BYTES = 16 << 20
-# Nodes that refuse some for load get fewer at a time: one less for each refused, and one more for
-# so many that were not. Otherwise a few batches can keep a ring busy with refusals.
+# The window shrinks by one for each overload rejection, and grows by one per GROWS_EVERY other
+# responses. Otherwise a few batches can keep a ring busy with refusals.
 BATCH_OPS_MIN = 16
 GROWS_EVERY = 32
 PROGRESS_KEYS = 100  # are done between two calls of `progress`
@@ -33,14 +33,14 @@ MISSING: Any = object()  # what a get in a batch returns for a key without a val
 
 
 class _Batch:
-    """The flows under way; `ended` hears of the others."""
+    """The flows in progress. `ended` is called for each one that finishes."""
 
     __slots__ = ("_most", "active", "bytes", "ended", "issue", "room")
 
     def __init__(self, ended: Ended, most: int) -> None:
         self.ended = ended
         self._most = most
-        self.room = float(most)  # operations that may be under way
+        self.room = float(most)  # the limit on operations in flight
         self.issue: list[Op] = []
         self.active = 0
         self.bytes = 0
@@ -74,7 +74,7 @@ class _Batch:
 def stream(
     flows: Iterable[tuple[Any, Flow[Any]]], ended: Ended, options: Options
 ) -> Generator[list[Op], list[Op], None]:
-    """Run `flows`, begun one by one as there is room; `ended` hears of each under its key."""
+    """Run `flows` as capacity allows, and call `ended` with the key and outcome of each."""
     state = _Batch(ended, min(BATCH_OPS, options.max_in_flight))
     waiting = iter(flows)
     bytes_max = min(BATCH_BYTES, options.max_queued_bytes // 2)
@@ -85,7 +85,7 @@ def stream(
             if job is None:
                 exhausted = True
             else:
-                state.advance(job[0], job[1], None)
+                state.advance(*job, None)
         if not state.active:
             return
         issue, state.issue = state.issue, []
@@ -99,7 +99,7 @@ def batch(
     options: Options,
     progress: Progress | None = None,
 ) -> BatchFlow:
-    """Run `flows`, each under the key that its outcome goes to."""
+    """Run (key, flow) pairs and collect the outcomes by key."""
     results = Results()
     done = 0
 
@@ -124,5 +124,5 @@ def batch(
 
 
 def later(begin: Callable[[], Flow[Any]]) -> Flow[Any]:
-    """A flow that begins when its turn comes, so that a value that cannot be stored fails alone."""
+    """Create a flow lazily, so that a value that cannot be encoded fails only its own key."""
     return (yield from begin())

@@ -1,24 +1,23 @@
-"""Sessions: what somebody has written or read, they are never shown an older state of.
+"""Session guarantees: a session never reads a state older than one it has written or read.
 
-A quorum read sees every acknowledged write as long as no stand-in was involved and R + W > N. A
-session holds further, in this order of things:
+A quorum read sees every acknowledged write if R + W > N and no fallback node was involved. A
+session provides these guarantees without those conditions:
 
-    read your writes     a read shows all that the session has written
-    monotonic reads      ... and all that it was shown before
-    writes follow reads  a put without a context replaces what the session has seen, no more
+    read your writes     a read includes everything the session has written
+    monotonic reads      a read includes everything the session has read before
+    writes follow reads  after a read, a put replaces only what the session has seen
 
-It needs nothing from the nodes. A context names everything that had happened to its key; sealed as
-it is, its owner may look into it. So an answer can be told to be older than the last one. Then the
-flow here asks again, all owners if they can be reached, until the deadline; and then it says so.
+Nodes need no support for this. A context holds the key's version vector, which the client can read
+but not forge, so the client can detect a stale response. It then retries, with all replicas if they
+are reachable, and raises StaleRead at the deadline.
 
-Deleted keys go away for good after a while (see `core.collecting`), and what was there cannot be
-shown any more. An owner that has collected a key answers like one that never heard of it. So when
-all owners have answered, every node is asked what it holds of the key, hints included. If nobody
-has what the session has seen, a last read counts, whatever it shows: what was on its way from a
-stand-in to an owner while the nodes were asked has arrived by then.
+Tombstones are eventually purged (see `core.tombstones`), after which a replica responds as if the
+key never existed. If all replicas look stale, the client therefore asks every node for its row and
+hint. If none has the session's version, one final read is accepted whatever it returns: a hint that
+was in flight during the check has arrived by then.
 
-Not covered: scans, and two calls on one key at the same time, of which each sees what had ended
-when it began.
+Scans are not covered. Concurrent calls on one key each see only the calls that finished before they
+started.
 
 Source: Terry et al., Session Guarantees for Weakly Consistent Replicated Data, 1994.
 """
@@ -49,10 +48,10 @@ _Held = list[tuple[bytes, bytes, Versions]]  # full key, context or b"", version
 
 
 class Session:
-    """What one user of the ring has seen. `bucket.with_session(session)` keeps to it.
+    """Read-your-writes and monotonic reads for one user: pass it to `bucket.with_session`.
 
-    Of the `keys_max` keys that were used last: about 50 bytes each, besides the key. A session is
-    one person's: what one has seen must not be replaced by what another one writes.
+    It tracks the `keys_max` most recently used keys, at about 50 bytes each plus the key. Do not
+    share a session between users: one user's writes would replace values that only the other read.
     """
 
     __slots__ = ("memory",)
@@ -69,12 +68,12 @@ class Session:
         return Session.from_token, (self.to_token(), self.memory._limit)
 
     def to_token(self) -> str:
-        """As text for a cookie or a message, so that another process can go on with it."""
+        """Encode the session as text for a cookie or message, for use in another process."""
         return to_text(TOKEN_VERSION, msgspec.msgpack.encode(self.memory.held()))
 
     @classmethod
     def from_token(cls, token: str, keys_max: int = KEYS_MAX) -> Session:
-        """The session that `to_token` made into text. Raises ValueError for anything else."""
+        """Decode the result of `to_token`. Raises ValueError for any other input."""
         session = cls(keys_max)
         try:
             held = msgspec.msgpack.decode(from_text(TOKEN_VERSION, token, "session"), type=_Held)
@@ -85,7 +84,7 @@ class Session:
 
 
 class Floors(Memory):
-    """The contexts of a session, and per key the versions that no read may fall behind."""
+    """A session's contexts, and for each key the minimum version that a read must return."""
 
     __slots__ = ("floors",)
 
@@ -127,18 +126,18 @@ class Floors(Memory):
                 self.floors.pop(next(iter(self.floors)), None)
 
     def lacks(self, key: bytes, versions: Versions) -> bool:
-        """Whether somebody who knows only `versions` of a key is behind this session."""
+        """Whether `versions` is missing something that this session has seen."""
         floor = self.floors.get(key, {})
         return any(versions.get(actor, 0) < n for actor, n in floor.items())
 
     def forget(self, key: bytes) -> None:
-        """What was seen of it is nowhere any more."""
+        """Drop a key whose versions have been purged from every node."""
         with self._lock:
             self.floors.pop(key, None)
             self._drop(key)
 
     def held(self) -> _Held:
-        """Everything, for a token. The context of a key that was only written covers nothing."""
+        """Export the state for a token. A key that was only written gets an empty context."""
         held: _Held = []
         for key, floor in list(self.floors.items()):
             seen = self.get(key)
@@ -149,7 +148,7 @@ class Floors(Memory):
         return held
 
     def hold(self, held: _Held) -> None:
-        """Take in what `held` gave."""
+        """Import the result of `held`."""
         for key, context, beyond in held:
             if context:
                 self.read(key, moment(), context)
@@ -157,7 +156,7 @@ class Floors(Memory):
 
 
 def caught_up(floors: Floors, full: bytes, op: Op) -> Flow[Op]:
-    """`op`, a get that has ended, or a later one that shows all that the session has seen.
+    """Return the finished get `op` if it is recent enough for the session, or else retry it.
 
     Raises StaleRead.
     """
@@ -169,7 +168,7 @@ def caught_up(floors: Floors, full: bytes, op: Op) -> Flow[Op]:
     while now_ms + pause_ms < until_ms:
         limit_ms = now_ms + max(
             pause_ms, (until_ms - now_ms) // 4
-        )  # one that is away may be silent
+        )  # a replica that is down may never respond
         op = Op(m.Get, full, limit_ms, tail, tries=op.tries)
         yield op
         if op.answer is not None:
@@ -187,11 +186,13 @@ def caught_up(floors: Floors, full: bytes, op: Op) -> Flow[Op]:
         now_ms = pause.ended_ms
         pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
     raise StaleRead(
-        f"{shown_key(full)!r} could not be read as new as this session has seen it, in "
-        f"{until_ms - began_ms:,} ms: whoever has that cannot be reached",
-        op="get", key=shown_key(full), elapsed=(now_ms - began_ms) / 1000,
-        hint="Try again later, or read without the session for what there is",
-    )  # fmt: skip
+        f"{shown_key(full)!r} is older than this session's version after "
+        f"{until_ms - began_ms:,} ms: the nodes with the newer version are unreachable",
+        op="get",
+        key=shown_key(full),
+        elapsed=(now_ms - began_ms) / 1000,
+        hint="Try again later, or read without the session to accept stale data",
+    )
 
 
 def _nobody_has(floors: Floors, full: bytes, until_ms: int) -> Flow[bool]:
@@ -201,8 +202,8 @@ def _nobody_has(floors: Floors, full: bytes, until_ms: int) -> Flow[bool]:
     if ring.answer is None:
         return False
     known: Versions = {}
-    for member in ring.answer.members:
-        op = Op(m.Status, b"", until_ms, (f"key {full.hex()}",), pin=member[0], tries=1)
+    for name, *_ in ring.answer.members:
+        op = Op(m.Status, b"", until_ms, (f"key {full.hex()}",), pin=name, tries=1)
         yield op
         if op.answer is None:
             return False

@@ -1,17 +1,9 @@
-"""How a call was served. With `explain=True` every step of it is told.
+"""Builds the trace of a call. With `explain=True`, the trace lists every step.
 
-The session notes what it does with the operations of such a call, the coordinator sends an account
-of whom it asked (see `core.accounts`), and the trace has both in the order of time:
+The client engine logs what it does with the call's operations, and the coordinator reports which
+replicas it contacted (see `core.coordinator.explanations`). The trace merges both by time.
 
-    answered after 6 ms by n2 and n3; the owners are n1, n2 and n3
-         0 ms  client asks n1
-         4 ms  n1 loses its connection
-         4 ms  client asks n2
-         4 ms  n2 asks n3
-         6 ms  n3 answers n2
-         6 ms  n2 answers client
-
-Clocks are not compared: what a coordinator did is counted from the moment in which it was asked.
+Clocks are never compared: a coordinator's steps are timed from when the client sent it the request.
 """
 
 from __future__ import annotations
@@ -29,13 +21,13 @@ R = TypeVar("R")
 
 
 def summary(op: Op, answered: list[str]) -> Trace:
-    """What is known of an operation anyway."""
+    """Return the short trace that is available without `explain=True`."""
     asked = [node.shown for node in op.asked]
     return Trace(op.coordinator, answered, asked, (op.ended_ms - op.started_ms) / 1000)
 
 
 def explained(flow: Flow[R]) -> Flow[R]:
-    """Carry out a flow; what it returns, or the error that it raises, gets the trace."""
+    """Run a flow, and attach the trace to its result or exception."""
     tale = _Tale()
     try:
         op = next(flow)
@@ -54,7 +46,7 @@ def explained(flow: Flow[R]) -> Flow[R]:
 
 
 class _Tale:
-    """The operations of one call, and what was noted of them."""
+    """The operations of one call and their logged steps."""
 
     def __init__(self) -> None:
         self._ops: list[Op] = []
@@ -70,7 +62,7 @@ class _Tale:
             op.tail = (*op.tail[:2], op.flags | m.EXPLAIN, *op.tail[3:])
 
     def end(self, op: Op) -> None:
-        """Note how an operation ended, and take the account off its answer."""
+        """Log an operation's outcome, and remove the coordinator's report from its response."""
         if op.answer is None or op.kind not in (m.Put, m.Get):
             return
         if isinstance(op.answer, m.Conflict):
@@ -86,7 +78,7 @@ class _Tale:
     def _coordinated(
         self, op: Op, me: str, owners: list[str], behind: list[str], events: list[Any]
     ) -> None:
-        """Put what a coordinator did between the question to it and its answer."""
+        """Insert the coordinator's steps between the client's request and the response."""
         self._owners = tuple(owners)
         self._behind |= dict.fromkeys(behind)
         asked = f"asks {op.coordinator}"

@@ -1,4 +1,4 @@
-"""Whose reads count for whose writes, and what has been seen of each key.
+"""Causality tracking: which reads a write is based on, and the contexts those reads returned.
 
-Read `context` first, then `callers`.
+Start with `context`, then `callers` and `memory`.
 """

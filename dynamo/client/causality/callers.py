@@ -1,14 +1,14 @@
-"""Who "you" are: whose reads count for whose puts.
+"""Identifies the caller, whose earlier reads decide what a put replaces.
 
-    a request      `with dynamo.request():`, and what runs in it: tasks, `asyncio.to_thread`, and
-                   threads started with `dynamo.in_request(f)`. See `webrequests` for frameworks
-    a session      `kv.with_session(session)`, see `guarantees`
-    else           the thread, or the task of asyncio
+    a session      `kv.with_session(session)`; see `guarantees`
+    a request      `with dynamo.request():`, including its tasks, `asyncio.to_thread`, and threads
+                   started with `dynamo.in_request(f)`; see `webrequests` for frameworks
+    otherwise      the current thread or asyncio task
 
-What a thread or task has seen of a key counts for it alone until it has left the key alone for 30 s
-(`memory.ALONE_MS`). Then, and where it has never touched the key, it is what the process has seen
-through this client, outside of requests: so a value that one thread has read may be written by
-another one, and nothing that came in between is lost.
+A thread or task uses its own context for a key until it has not used the key for 30 s
+(`memory.ALONE_MS`). After that, or if it never used the key, it uses the latest context that this
+client has seen outside requests. One thread can therefore write back a value that another thread
+read without overwriting newer writes.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ R = TypeVar("R")
 
 
 class Callers:
-    """All who use one client, and what they have seen."""
+    """The threads and tasks that use one client, and their contexts."""
 
     __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "common", "loop")
 
     def __init__(self) -> None:
         self.common = Common(freed_in_children(threading.RLock()))
         self._threads = threading.local()
-        # By the number of the task, which ends before another one can have it.
+        # Keyed by id(task). An entry is removed before its id can be reused.
         self._tasks: dict[int, tuple[ref[Any], Own]] = {}
-        self._modules = 0  # there were so many when it was last looked for frameworks
-        self.loop: Any = None  # the event loop that all of them are in, where that is so
+        self._modules = 0  # len(sys.modules) at the last check for frameworks
+        self.loop: Any = None  # the event loop, if all callers share one
         _hook()
 
     def memory(self) -> Memory:
-        """That of whoever calls."""
+        """Return the context cache of the current request, task or thread."""
         if UNHOOKED and len(sys.modules) != self._modules:
             self._modules = len(sys.modules)
             _hook()
@@ -75,14 +75,14 @@ class Callers:
 
 
 class request:  # noqa: N801 - used as a statement
-    """One request, job or page: what it reads and writes counts for itself alone.
+    """A scope for one web request or job, whose writes are based only on its own reads.
 
         with dynamo.request():
             cart = kv.get("cart:7", [])
             kv["cart:7"] = [*cart, "tea"]
 
-    Tasks and `asyncio.to_thread` inside it belong to it, and threads by `dynamo.in_request`. It may
-    be entered again, to go on. Web frameworks: `dynamo.per_request`.
+    Tasks and `asyncio.to_thread` calls inherit the scope; other threads need `dynamo.in_request`.
+    Enter the same object again to resume it. For web frameworks, see `dynamo.per_request`.
     """
 
     __slots__ = ("_lock", "_memories")
@@ -94,7 +94,7 @@ class request:  # noqa: N801 - used as a statement
         self._lock = freed_in_children(threading.RLock())
 
     def memory(self, callers: Callers) -> Memory:
-        """What it has seen through one client."""
+        """Return this request's context cache for one client."""
         memory = self._memories.get(callers)
         if memory is None:
             with self._lock:
@@ -117,7 +117,7 @@ class request:  # noqa: N801 - used as a statement
 
 
 class Entered(NamedTuple):
-    """A request that this context is in, and the one around it."""
+    """An active request and the request that encloses it."""
 
     request: request
     outer: Entered | None
@@ -127,7 +127,7 @@ _entered: ContextVar[Entered | None] = ContextVar("dynamo_request", default=None
 
 
 def entered() -> Entered | None:
-    """The request that runs here."""
+    """Return the innermost request that has been entered, if any."""
     return _entered.get()
 
 
@@ -143,18 +143,18 @@ def _current() -> Entered | None:
 
 
 def leave() -> None:
-    """Go back to what was around the request that runs here."""
+    """Leave the current request and restore the enclosing one."""
     inner = _entered.get()
     if inner is not None:
         _entered.set(inner.outer)
 
 
 def in_request(function: Callable[P, R]) -> Callable[P, R]:
-    """`function` as a part of the request that runs now, for a thread that is about to begin.
+    """Bind `function` to the current request, so that it can run in another thread.
 
         pool.submit(dynamo.in_request(load), "cart:7")
 
-    Outside of a request it changes nothing.
+    Outside a request, the function is returned unchanged.
     """
     here = _current()
 
@@ -172,13 +172,13 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
 
 # --- frameworks that tell when a request begins ---------------------------------------------------
 
-UNHOOKED = ["flask", "django.core.signals"]  # modules that have not been met yet
+UNHOOKED = ["flask", "django.core.signals"]  # modules not imported yet
 FINDERS: list[Callable[[], request | None]] = []  # each returns a framework's current request
 _hooking = freed_in_children(threading.RLock())
 
 
 def _hook() -> None:
-    """Hear of requests from here on: when a client is made, and until all modules were met."""
+    """Subscribe to the request signals of the frameworks that have been imported so far."""
     for name in UNHOOKED:
         if name in sys.modules:
             break

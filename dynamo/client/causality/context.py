@@ -1,9 +1,9 @@
-"""What a client has seen of one key, as an opaque object.
+"""The causal context of one key, as an opaque object and as a text token.
 
     token = base64url( version u8 | crc32 of the rest, 4 bytes | bytes from the node )
 
-The checksum is only there to tell a mangled token from a real one, here and now, with a
-ValueError; what makes a context unforgeable is the node's own seal inside it.
+The checksum only lets the client reject a corrupt token early, with a ValueError. Forgery is
+prevented by the keyed hash that the node puts inside the context.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _HEAD = 5
 
 
 class Auto(Enum):
-    """The default of `put(..., context=)`: cover what this client has seen."""
+    """The default for `put(..., context=)`: use the context of the caller's last read, if any."""
 
     AUTO = "AUTO"
 
@@ -31,7 +31,7 @@ AUTO: Final = Auto.AUTO
 
 
 class Context:
-    """Pass it back to `put` or `delete` to replace exactly what it came with."""
+    """The versions that a read saw. Pass it to `put` or `delete` to replace exactly those."""
 
     __slots__ = ("_raw",)
 
@@ -51,34 +51,34 @@ class Context:
         return f"<Context {crc32(self._raw):08x}, {len(self._raw)} bytes>"
 
     def to_token(self) -> str:
-        """As text that survives a URL or a web form."""
+        """Encode the context as text that is safe in a URL or a web form."""
         return to_text(TOKEN_VERSION, self._raw)
 
     @classmethod
     def from_token(cls, token: str) -> Context:
-        """The context that `to_token` made into text. Raises ValueError for anything else."""
+        """Decode the result of `to_token`. Raises ValueError for any other input."""
         return cls(from_text(TOKEN_VERSION, token, "context"))
 
 
 def to_text(version: int, raw: bytes) -> str:
-    """A token. The version tells what is in it."""
+    """Encode a token. The version identifies the kind of content."""
     body = bytes([version]) + crc32(raw).to_bytes(4, "big") + raw
     return urlsafe_b64encode(body).decode("ascii").rstrip("=")
 
 
 def from_text(version: int, token: str, what: str) -> bytes:
-    """What `to_text` made into a token. Raises ValueError for anything else."""
+    """Decode the result of `to_text`. Raises ValueError for any other input."""
     if not isinstance(token, str):
-        raise ValueError(f"a {what} token is a str, not {type(token).__name__}")
+        raise ValueError(f"a {what} token must be a str, not {type(token).__name__}")
     if not token.isascii() or set(token) & set("+/= \n\t"):
-        raise ValueError(f"not a {what} token: it has characters that no token has")
+        raise ValueError(f"not a {what} token: it contains invalid characters")
     try:
         body = urlsafe_b64decode(token + "=" * (-len(token) % 4))
     except (binascii.Error, ValueError):
         raise ValueError(f"not a {what} token: not base64") from None
     if len(body) < _HEAD or body[0] != version:
-        raise ValueError(f"not a {what} token, or one of a newer version")
+        raise ValueError(f"not a {what} token, or one from a newer release")
     raw = body[_HEAD:]
     if crc32(raw) != int.from_bytes(body[1:_HEAD], "big"):
-        raise ValueError(f"a damaged {what} token: its checksum does not match")
+        raise ValueError(f"corrupt {what} token: its checksum does not match")
     return raw

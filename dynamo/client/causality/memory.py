@@ -1,22 +1,22 @@
-"""What has been seen of each key: bounded memories of contexts.
+"""Bounded caches of the contexts that each caller has seen.
 
-A put covers what its caller has *seen*: what he has read, and his own writes since. Who he is says
-`callers`. A request and a session have a `Memory` each, a thread or task has an `Own`; what any of
-these have seen last is in `Common`. Who has read nothing of a key replaces what is there
-(`overwrite`), and needs no memory for it; the context that the client was told last only spares him
-a round trip.
+A put replaces what its caller has read, and that caller's own writes since. `callers` identifies
+the caller. A request or session has a `Memory`; a thread or task has an `Own`, and `Common` holds
+the latest context of any thread or task. Reads that overflow a cache move to the `archive`.
 
-    A reads a job, B adds `cancel` to it, A saves progress again and again: the saves replace each
-    other, and stand beside `cancel`. After a put whose answer shows others, A has seen its own
-    value, and not those.
+A caller that has not read a key overwrites it (see `overwrite`). Its cached context only saves a
+round trip, so it is dropped rather than archived.
 
-Overlap. Calls of one caller may run at once, so an answer can describe an older state than what is
-remembered. What a put has taught is kept against any read that began before that put ended:
-forgetting a put's own context would make the next write a sibling of the last one.
+    A reads a job, B adds `cancel` to it, and A saves its progress repeatedly. The saves replace
+    each other and `cancel` remains as a sibling: values in a put's response do not count as read.
 
-Puts in doubt. A put that ended without an answer may have been stored, and no context that its
-caller has covers it then. So the values of such puts are remembered. The next put that is
-acknowledged, and stands beside nothing but these, is put once more over them.
+Overlapping calls. One caller's calls may run concurrently, so a response can be older than the
+cache. A read that began before a put finished does not replace that put's context; otherwise the
+next write would become a sibling of the previous one.
+
+Unknown outcomes. A put that got no response may have been stored, and none of the caller's contexts
+covers it. Its value is remembered. If the only siblings of the next acknowledged put are such
+values, that put is repeated to replace them.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from dynamo.client.causality.archive import Archive
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
 SHARED = 0  # the caller number under which `Common` archives its keys
-ALONE_MS = 30_000  # what a thread or task has seen counts for it alone for so long
-SEEN_MIN = 100  # keys, before a thread or task looks for some that it may forget
+ALONE_MS = 30_000  # how long a thread or task prefers its own context to the shared one
+SEEN_MIN = 100  # keys that a thread or task caches before it looks for expired ones
 DOUBTS_MAX, DOUBTS_OF_KEY, DOUBT_BYTES_MAX = 100, 8, 64 << 10
 
-# Numbers the beginnings and ends of calls, whoever makes them.
+# A process-wide sequence that orders the starts and ends of calls, and numbers the callers.
 moment: Callable[[], int] = count(1).__next__
 
 
@@ -46,7 +46,7 @@ class Seen(msgspec.Struct, eq=False, gc=False, array_like=True):
     """What one caller has seen of a key."""
 
     context: bytes
-    is_read: bool  # he has looked at it, and did not only write
+    is_read: bool  # False if the caller has only written the key
     by_put: bool
     at_ms: int
     ended: int  # which `moment` it was
@@ -64,7 +64,7 @@ def _archived(archive: Archive, caller: int, key: bytes) -> Seen | None:
 
 
 def after_read(held: Seen | None, began: int, context: bytes, now_ms: int, era: int = 0) -> Seen:
-    """What is seen when a read that began at `began` has delivered everything under `context`."""
+    """Return the cache entry after a read that started at `began` and returned `context`."""
     if held is None or not held.by_put or began > held.ended:
         return Seen(context, True, False, now_ms, moment(), era)
     held.is_read = True
@@ -72,11 +72,11 @@ def after_read(held: Seen | None, began: int, context: bytes, now_ms: int, era: 
 
 
 class Memory:
-    """What one caller has seen, least recently used first; of `limit` keys at most."""
+    """One caller's contexts: an LRU cache of `limit` keys, whose reads overflow into `archive`."""
 
     __slots__ = ("_caller", "_keys", "_limit", "_lock", "_overflow", "archive")
 
-    tells = False  # whether it also notes what the client was told
+    tells = False  # whether `read` and `put` also do the work of `Common.tell`
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class Memory:
         lock: AbstractContextManager[Any] | None = None,
         archive: Archive | None = None,
     ) -> None:
-        """`lock`: for a memory that threads share."""
+        """Pass `lock` if threads share this cache."""
         # Not a dict: taking the first of a dict walks over all that were taken before (6 us here).
         self._keys: OrderedDict[bytes, Seen] = OrderedDict()
         self._limit = limit
@@ -97,7 +97,7 @@ class Memory:
         return len(self._keys)
 
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
-        """What was seen of a full key, or None."""
+        """Return the entry for a full key, or None."""
         seen = self._keys.get(key)
         if seen is None and self._overflow is not None:
             return _archived(self._overflow, self._caller, key)
@@ -110,16 +110,16 @@ class Memory:
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
     ) -> None:
-        """A read that began at `began` delivered so many values under `context` to the caller."""
+        """Record a read that started at `began`. `values` is the number of siblings."""
         with self._lock:
             self._keep(key, after_read(self.get(key), began, context, now_ms))
 
     def put(
         self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
     ) -> None:
-        """A put was acknowledged, and `context` covers it; `values` are there now.
+        """Record an acknowledged put that `context` covers. `values` is the number of siblings.
 
-        `is_read`: over what its caller had read, wherever that was.
+        `is_read` means that the put was based on a read, possibly one made elsewhere.
         """
         with self._lock:
             held = self.get(key)
@@ -127,13 +127,13 @@ class Memory:
             self._keep(key, Seen(context, is_read, True, now_ms, moment()))
 
     def wrote(self, key: bytes, context: bytes) -> None:
-        """A put was acknowledged that stands beside what its caller has not read."""
+        """Record an acknowledged put whose siblings the caller has not read."""
 
     def updated(self, key: bytes, context: bytes) -> None:
-        """An update was acknowledged. What it was applied to its caller may never have seen.
+        """Record an acknowledged CRDT update, applied to a state the caller may not have seen.
 
-        So the next put or delete replaces what is there. (With the context of an older read a
-        delete would leave the update standing.)
+        The next put or delete overwrites the key. With the context of an older read, a delete would
+        leave the update in place.
         """
         with self._lock:
             self._drop(key)
@@ -168,7 +168,7 @@ class Known:
 
 
 class Common:
-    """What the threads and tasks of one client have seen, and what nodes have told it."""
+    """The contexts shared by one client's threads and tasks, and its unresolved puts."""
 
     __slots__ = ("_doubts", "_keys", "_limit", "_lock", "archive", "is_shared", "overflowed")
 
@@ -211,20 +211,17 @@ class Common:
     # --- what nodes have told -----------------------------------------------------------------
 
     def told(self, key: bytes) -> bytes:
-        """The context with which a put begins whose caller has not read the key."""
+        """Return the initial context for a put whose caller has not read the key."""
         known = self._keys.get(key)
         return b"" if known is None else known.told
 
     def tell(self, key: bytes, context: bytes, values: int) -> None:
-        """An answer came with so many values.
-
-        A context of siblings is not for those who have not read them.
-        """
+        """Record the context of a response, unless it covers siblings, which must be read first."""
         with self._lock:
             self._of(key).told = context if values < 2 else b""
 
     def doubt(self, key: bytes, payload: bytes) -> None:
-        """A put has ended, and nobody knows whether it was stored."""
+        """Remember the value of a put whose outcome is unknown."""
         if len(payload) > DOUBT_BYTES_MAX:
             return
         with self._lock:
@@ -233,19 +230,19 @@ class Common:
                 self._doubts.popitem(last=False)
 
     def settle(self, key: bytes) -> None:
-        """A put was acknowledged, and stands alone: nothing that was in doubt is left."""
+        """Forget the key's unknown outcomes, after an acknowledged put that has no siblings."""
         if self._doubts:
             with self._lock:
                 self._doubts.pop(key, None)
 
     def are_own(self, key: bytes, payload: bytes, values: list[Any]) -> bool:
-        """Whether these are the value just put, and others of this client that were in doubt."""
+        """Whether each value is `payload`, or comes from a put with an unknown outcome."""
         own = self._doubts.get(key)
         return own is not None and all(held in (payload, *own) for _, held, *_ in values)
 
 
 class Own(Memory):
-    """What one thread or task has seen; of keys that it has left alone, what any of them has."""
+    """The contexts of one thread or task. Keys not used recently fall back to `Common`."""
 
     __slots__ = ("__weakref__", "_common", "_seen", "_seen_max")
 
@@ -259,7 +256,7 @@ class Own(Memory):
         self._seen_max = SEEN_MIN
 
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
-        """What counts for its next put."""
+        """Return the entry on which this caller's next put is based."""
         known = self._common._find(key)
         if known is None or known.latest is None:
             return None
@@ -335,7 +332,7 @@ class Own(Memory):
             common.archive.put(SHARED, key, b"")
 
     def _tidy(self, now_ms: int) -> None:
-        """Let go of what counts no more, and of the oldest beyond `KEYS_MAX`."""
+        """Drop expired entries and the oldest beyond `KEYS_MAX`, archiving those `Common` lacks."""
         common = self._common
         with common._lock:
             held = self._seen.copy()  # a signal handler may call the client meanwhile

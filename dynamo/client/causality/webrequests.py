@@ -1,7 +1,6 @@
-"""Requests of web frameworks, each a `dynamo.request`.
+"""Runs each request of a web framework in its own `dynamo.request` scope.
 
-Flask and Django (under WSGI) say when a request begins, so nothing has to be written there. Any
-other application is wrapped:
+Flask and Django (under WSGI) are detected automatically. Wrap any other application:
 
     app.wsgi_app = dynamo.per_request(app.wsgi_app)           WSGI
     app.add_middleware(dynamo.per_request)                    Starlette, FastAPI
@@ -22,7 +21,7 @@ _SCOPE = "_dynamo_request"
 
 
 def per_request(app: Callable[..., Any]) -> Callable[..., Any]:
-    """A WSGI or ASGI application that handles each request as a `dynamo.request` of its own."""
+    """Wrap a WSGI or ASGI application so that each request runs in its own `dynamo.request`."""
     return _Asgi(app) if _is_asgi(app) else _Wsgi(app)
 
 
@@ -34,7 +33,7 @@ def _is_asgi(app: Callable[..., Any]) -> bool:
         inspect.signature(app).bind(None, None)  # environ, start_response
     except TypeError:
         return True
-    except ValueError:  # it cannot be told of what is written in C
+    except ValueError:  # a C function without a signature
         pass
     return False
 
@@ -59,7 +58,7 @@ class _Wsgi:
         request = callers.request()
         with request:
             body: Iterable[bytes] = self.app(environ, start_response)
-        # What is a list is there already, and a server sends files itself if it can.
+        # A list is already complete, and wrapping a file would disable the server's sendfile.
         wrapper = environ.get("wsgi.file_wrapper")
         if isinstance(body, list | tuple) or (
             isinstance(wrapper, type) and isinstance(body, wrapper)
@@ -69,7 +68,7 @@ class _Wsgi:
 
 
 class _Body:
-    """A body that is made while it is sent: still a part of its request."""
+    """A streamed response body, generated inside its request's scope."""
 
     def __init__(self, body: Iterable[bytes], request: callers.request) -> None:
         self._body = body
@@ -86,7 +85,7 @@ class _Body:
             return next(self._parts)
 
     def close(self) -> None:
-        """As servers call it, also where the body was not sent to its end."""
+        """Close the body. Servers call this even if it was not sent completely."""
         close = getattr(self._body, "close", None)
         if close is not None:
             with self._request:
@@ -97,7 +96,7 @@ class _Body:
 
 
 class _Signalled(callers.request):
-    """A request that a framework has told of; one that it did not end is replaced by the next."""
+    """A scope created for a framework. If it is never ended, the next request replaces it."""
 
     __slots__ = ()
 
@@ -135,7 +134,7 @@ def _end(*_: Any, **__: Any) -> None:
 
 
 def hook(name: str) -> bool:
-    """Hear of the requests of a framework; False while it is not imported to its end."""
+    """Subscribe to a framework's request signals. Returns False until it is fully imported."""
     module: Any = sys.modules.get(name)
     ends = "request_tearing_down" if name == "flask" else "request_finished"
     if not hasattr(module, "request_started") or not hasattr(module, ends):
@@ -149,6 +148,6 @@ def hook(name: str) -> bool:
 
 
 def join() -> None:
-    """Begin the request that runs here if it began before anybody heard of it."""
+    """Enter the current request if it started before the signals were connected."""
     if callers.entered() is None and _flask_request() is not None:
         _begin()
