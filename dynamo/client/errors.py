@@ -12,6 +12,7 @@
     │   ├─ StaleRead (TimeoutError)      a session found only data older than it has seen
     │   ├─ Overtaken (TimeoutError)      concurrent writes beat every attempt of a `modify`
     │   ├─ PreconditionFailed            the key no longer matches `if_match`
+    │   ├─ ContextLost                   a write's read context was evicted; opt-in
     │   ├─ AccessDenied (PermissionError)    the access key is unknown or lacks permission
     │   ├─ Overloaded                    rejected to shed load; .retry_after
     │   ├─ DiskFull                      a node is low on disk space
@@ -226,6 +227,13 @@ class StaleRead(OperationError, TimeoutError):
 
     timeout = True
     retryable = True
+
+
+class ContextLost(OperationError):
+    """A write was refused because the client may have evicted the context of the caller's read.
+
+    Raised only with `on_context_lost="raise"`. Read the key again, then repeat the write.
+    """
 
 
 class Overtaken(OperationError, TimeoutError):

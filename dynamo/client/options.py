@@ -19,6 +19,7 @@ from difflib import get_close_matches
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from dynamo.client.causality.archive import BYTES_DEFAULT
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
@@ -65,6 +66,10 @@ class Options:
     # Overloaded, at once: a queue without end would only turn load into timeouts.
     max_in_flight: int = 10_000
     max_queued_bytes: int = 64 << 20
+    # Memory budget for the contexts of reads beyond the most recent 10,000 keys.
+    max_context_bytes: int = BYTES_DEFAULT
+    # "warn" or "raise" when a write needs an evicted context. It can be set per view.
+    on_context_lost: str = "warn"
 
 
 # --- single values ----------------------------------------------------------------------------
@@ -124,6 +129,12 @@ def _text(name: str, value: Any) -> str:
     if not isinstance(value, str):
         raise ConfigurationError(f"{name} must be a str, not {value!r}")
     return value
+
+
+def _reaction(name: str, value: Any) -> str:
+    if value not in ("warn", "raise"):
+        raise ConfigurationError(f"{name} must be 'warn' or 'raise', not {value!r}")
+    return str(value)
 
 
 def bucket_name(name: str, value: Any) -> str:
@@ -191,8 +202,21 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "wait": ("wait_ms", _maybe_seconds_ms, _duration_text),
     "max_in_flight": ("max_in_flight", _count, _count_text),
     "max_queued_bytes": ("max_queued_bytes", _count, _count_text),
+    "max_context_bytes": ("max_context_bytes", _count, _count_text),
+    "on_context_lost": ("on_context_lost", _reaction, _reaction),
 }
-PER_VIEW = ("r", "w", "pr", "pw", "sloppy", "durable", "timeout", "tries", "write_back")
+PER_VIEW = (
+    "r",
+    "w",
+    "pr",
+    "pw",
+    "sloppy",
+    "durable",
+    "timeout",
+    "tries",
+    "write_back",
+    "on_context_lost",
+)
 
 
 def _unknown(name: str, known: list[str]) -> ConfigurationError:

@@ -39,6 +39,7 @@ class View(Generic[T]):
         self, core: Any, options: Options, coder: Coder, merge: Merge | None, name: str
     ) -> None:
         self._core = core
+        core.callers.common.archive.set_budget(options.max_context_bytes)
         self._session: Memory | None = None  # that of a session, if there is one
         self._options = options
         self._coder = coder
@@ -71,6 +72,8 @@ class View(Generic[T]):
             raise WrongType(f"with_session takes a dynamo.Session, not {type(session).__name__}")
         view = self._derived(self._options, self._coder, self._merge, self.name)
         view._session = session.memory
+        if session.memory.archive is None:
+            session.memory.archive = self._core.callers.common.archive
         return view
 
     def _derived(self, options: Options, coder: Coder, merge: Merge | None, name: str) -> Any:

@@ -11,6 +11,7 @@ Who the caller is: see `callers`.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any, Protocol
@@ -22,7 +23,7 @@ from dynamo.client.calls.overwrite import again, further, is_last
 from dynamo.client.calls.results import Written
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.memory import Memory, moment
-from dynamo.client.errors import ConflictError, KeyMissing, Overtaken, WrongType
+from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds
 from dynamo.client.protocol.op import PAUSE, Op
@@ -89,11 +90,15 @@ def put(
     if context is AUTO:
         seen = memory.get(full, view._now())
         if seen is None or not seen.is_read:
-            raw = common.told(full)
+            is_forgotten = memory.has_forgotten(full)
+            # After a forgotten read, only the caller's own last write is safe to replace silently.
+            raw = (seen.context if seen else b"") if is_forgotten else common.told(full)
             op = Op(m.Put, full, until, (*tail, payload), mode=m.AUTO, context=raw, tries=tries)
-            op.place = Place()
+            op.place = None if is_forgotten else Place()  # a queue passes newer contexts on
             yield op
             if op.answer is not None and isinstance(op.answer, m.Conflict):
+                if is_forgotten:
+                    _report_forgotten(view, key, op)
                 op = yield from _over(view, key, value, payload, op)
             return written(view, key, full, op, _settled(view, full, op), memory, False)
         mode, raw = m.CAUSAL, seen.context
@@ -114,6 +119,24 @@ def put(
         if over.answer is not None:  # else they stand beside each other, as the answer says
             op, answer = over, answered(over)
     return written(view, key, full, op, answer, memory, mode != m.BLIND)
+
+
+def _report_forgotten(view: Writer, key: Key, op: Op) -> None:
+    """Warn or raise before a write replaces a value that may be newer than the caller's read."""
+    options = view._options
+    cause = f"the client's read contexts exceeded max_context_bytes={options.max_context_bytes}"
+    advice = "Increase max_context_bytes, read and write in smaller batches, or use modify()"
+    if options.on_context_lost == "raise":
+        raise ContextLost(
+            f"writing {key!r} could overwrite a newer value: {cause}",
+            op="delete" if op.flags & m.DELETE else "put",
+            key=key,
+            maybe_applied=op.maybe_applied,
+            hint=advice,
+        )
+    # Without the key in the text, Python shows the warning once rather than once per key.
+    text = f"dynamo: writes may overwrite newer values: {cause}. {advice}"
+    warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 
 def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op]:
