@@ -39,7 +39,7 @@ _REQUESTS = {
 # What concerns rows: not for a node that may have an old disk, and is about to be told (Y5).
 OF_ROWS = {
     m.Replicate, m.Fetch, m.AskId, m.State, m.StateIs, m.Roots, m.RootsAre, m.Parents, m.Leaves,
-    m.Keys, m.KeysAre, m.Offer, m.Sweep, m.Bury, m.AskDeleted,
+    m.Keys, m.KeysAre, m.Offer, m.Sweep, m.Bury, m.AskDeleted, m.RelayScan,
 }  # fmt: skip
 
 # What a step does with a message of some kind: who handles it, whether it has a time to live, and
@@ -110,6 +110,8 @@ def for_peers(node: Components) -> dict[type[m.Message], Handled]:
             m.Refused: node.epoch_check.on_refused,
             m.Forward: node.dispatch.on_forward,
             m.Forwarded: node.forwarding.on_forwarded,
+            m.RelayScan: node.scanning.on_relay,
+            m.RelayedScan: node.scanning.on_relayed,
             m.Ping: node.detector.on_ping,
             m.Pong: node.detector.on_pong,
             m.PingFor: node.detector.on_ping_for,

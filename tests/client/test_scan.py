@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 import dynamo
+import dynamo.sim
 from dynamo.client.calls.scan import Walk, _Listing, from_cursor, to_cursor
 from dynamo.client.errors import ConfigurationError, QuorumTimeout, ScanUnavailable
 from dynamo.client.options import Options
@@ -557,9 +558,38 @@ def test_more_owners_than_there_are_replicas_are_refused(hand):
         Walker(hand, 4).fetch()
 
 
-def test_a_client_that_may_talk_to_one_node_only_cannot_scan(hand):
-    with pytest.raises(ConfigurationError, match="talks to n1 only: connect without via="):
-        Walker(hand, via="n1").fetch()
+def test_a_scan_through_one_node_lists_the_keys_of_all_replicas(hand):
+    for key in everything():
+        hand.forget_row("n1", key)
+    walker = Walker(hand, via="n1")
+    assert sorted(walker.all()) == everything()
+    assert {via for via, op in walker.asked if op.kind is m.Scan} == {"n1"}
+
+
+def test_a_scan_through_one_node_needs_a_quorum(hand):
+    hand.kill("n2")
+    assert sorted(Walker(hand, via="n1").all()) == everything()
+    hand.kill("n3")
+    with pytest.raises(ScanUnavailable):
+        Walker(hand, via="n1").all()
+
+
+def test_a_scan_through_a_node_that_cannot_relay_is_refused(hand):
+    class Old(Walker):
+        def run(self, op):
+            op.tail = op.tail[:6]  # older releases ignore the replica's name
+            super().run(op)
+
+    with pytest.raises(ConfigurationError, match="via="):
+        Old(hand, via="n1").all()
+
+
+def test_a_scan_through_one_node_of_a_simulated_ring_survives_a_crash():
+    with dynamo.sim.Ring(nodes=5, seed=1) as simulated:
+        kv = simulated.client(via="n1")
+        kv.put_many(dict.fromkeys(everything(), 1)).check()
+        simulated.kill("n3")
+        assert sorted(entry.key for entry in kv.scan()) == everything()
 
 
 def test_the_cursor_after_any_key_yields_exactly_the_rest(hand):
@@ -810,7 +840,7 @@ def test_bad_arguments_are_refused_at_the_call(arguments, error, text):
 def test_len_and_iter_are_refused_and_name_scan():
     with SimRing(nodes=3) as sim, sim.client() as kv:
         for refused in (len, iter, lambda bucket: bucket.clear()):
-            with pytest.raises(dynamo.WrongType, match=r"scan\(\)"):
+            with pytest.raises(dynamo.WrongType, match=r"scan\(\)|delete_all"):
                 refused(kv)
 
 

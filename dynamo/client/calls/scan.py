@@ -99,6 +99,10 @@ class _Listing(NamedTuple):
     stamp: int  # the register under which it counts, with its number of owners; 0: it does not
 
 
+class _CannotRelay(ConfigurationError):
+    """The `via` node listed its own keys instead of those of the requested replica."""
+
+
 class Walk:
     """One scan: where it is, what it has listed, what it has read."""
 
@@ -222,17 +226,9 @@ class Walk:
         self._ring, self._partitions = ring, ring.partitions
 
     def _owners(self, arc: int) -> list[str]:
-        """The owners that this client may ask."""
+        """The names of a partition's replicas."""
         assert self._ring is not None, "learnt before anything is asked"
-        via = self._options.via
-        owners = self._ring.owners[arc]
-        found = [node.name for node in owners if not via or via in (node.name, node.address)]
-        if len(found) < self._needed(arc):
-            raise ConfigurationError(
-                f"a scan asks {self._needed(arc)} owners of every arc, and this client talks to "
-                f"{via} only: connect without via="
-            )
-        return found
+        return [node.name for node in self._ring.owners[arc]]
 
     def _needed(self, arc: int, owners: int = 0) -> int:
         """How many synced owners make a list that misses nothing acknowledged.
@@ -326,6 +322,11 @@ class Walk:
                 break
             self._left_out.pop(name, None)
             page: m.ScanIs = op.answer
+            if self._options.via and name not in (page.node, op.coordinator):
+                raise _CannotRelay(
+                    f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
+                    "an older one: upgrade the nodes, or connect without via="
+                )
             keys += self._checked(page.keys, arc)
             stamp = page.stamp if stamp in (-1, page.stamp) else 0
             rows -= PAGE_ROWS
@@ -341,6 +342,8 @@ class Walk:
         # The rest of the time is for asking again, should somebody have died just now.
         until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
         tail = (arc, self._ring.version, 0, self.match, start, rows)
+        if via := self._options.via:  # that node relays the request
+            return Op(m.Scan, b"", until_ms, (*tail, name), tries=TRIES, pin=via)
         return Op(m.Scan, b"", until_ms, tail, tries=TRIES, pin=name)
 
     def _checked(self, keys: list[Any], arc: int) -> list[bytes]:
@@ -354,6 +357,9 @@ class Walk:
 
     def _heard(self, results: Results) -> dict[tuple[int, str], _Listing]:
         """The lists among the outcomes of a batch."""
+        for error in results.failed.values():
+            if isinstance(error, _CannotRelay):
+                raise ConfigurationError(*error.args)
         return {where: made for where, made in results.found.items() if type(where) is tuple}
 
     def _absorb(self, spots: list[Position], heard: dict[tuple[int, str], _Listing]) -> bool:

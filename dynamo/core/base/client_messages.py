@@ -148,6 +148,7 @@ class Scan(Request, tag=6):
     match: bytes
     start: bytes
     limit: int
+    node: str = ""  # the replica to relay this to; "" for the receiver itself
 
 
 class Change(Request, tag=7):
@@ -238,6 +239,7 @@ class ScanIs(Answer, tag=22):
     upto: bytes  # where to go on, b"" when the arc is done
     # 0 if the list does not count, else (ver * 4 + phase) * 256 + owners of the arc's register
     stamp: int
+    node: str = ""  # echoes `Scan.node`; releases before 0.4.0 ignore that and omit this
 
 
 class Changed(Answer, tag=23):

@@ -357,6 +357,19 @@ class DeletedAre(Message, tag=76):
     rows: list[Any]  # [[storage_key, deleted, known, gone], ...]; the last two: clocks alone
 
 
+class RelayScan(Request, tag=77):
+    """A SCAN from a client that can reach only the sender (see `scanning`)."""
+
+    request: msgspec.Raw
+
+
+class RelayedScan(Message, tag=78):
+    """The SCAN_IS or FAILED for that client."""
+
+    req: int
+    answer: msgspec.Raw
+
+
 # What a node that does not belong to the ring may say: a joiner, or one that was removed.
 FROM_STRANGER: Kinds = frozenset(
     (Gossip, Buckets, Items, Registered, Offer, Ping, Pong, Swept, Claim, AskDeleted)
