@@ -2,13 +2,13 @@
 
     change       changing the ring
     values       keys and values
-    watch        the ring as it is
-    nodes        nodes, their files and their data
+    watch        monitoring and repair
+    nodes        node processes, configuration and data
     simulator    `dynamo sim`
     bulk         many keys
-    common       what all commands use
+    common       shared options and output
 
-Read `main` first (the table of commands, and what becomes of errors), then `common`, then any
+Read `main` first (the command table and top-level error handling), then `common`, then any
 command. A command is imported when it is used.
 """
 

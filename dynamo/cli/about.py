@@ -18,7 +18,7 @@ _WHERE = {
 @command(examples="\n".join(_WHERE.values()))
 @click.argument("name", type=click.Choice(list(_WHERE)), metavar="bash|zsh|fish")
 def completion(shell: Shell, name: str) -> None:
-    """Print what a shell needs to complete commands and options."""
+    """Print a shell completion script for commands and options."""
     from click.shell_completion import get_completion_class
 
     from dynamo.cli.group import cli

@@ -1,4 +1,4 @@
-"""The group of all commands: loaded one at a time, misspellings answered, errors made sentences."""
+"""The root command group: lazy loading, dispatch and error reporting."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ class LazyGroup(Verbs):
     cls=LazyGroup,
     table=COMMANDS,
     examples="""
-    dynamo demo                        see a ring lose a node, and lose nothing
-    dynamo config init --nodes 3       files for a ring of your own
+    dynamo demo                        watch a ring survive failures
+    dynamo config init --nodes 3       configure a three-node ring
     dynamo put cart:7 '["tea"]' --as json
-    dynamo explain cart:7              who holds what of a key, and why
+    dynamo explain cart:7              inspect the replicas of a key
     """,
     context_settings={**CONTEXT, "ignore_unknown_options": True},
     invoke_without_command=True,
@@ -61,10 +61,10 @@ class LazyGroup(Verbs):
 @click.option("--version", is_flag=True, help="Show the version and exit.")
 @click.pass_context
 def cli(ctx: click.Context, version: bool) -> None:
-    """An always-writable, eventually consistent key-value store.
+    """A highly available, eventually consistent key-value store.
 
-    Commands talk to the ring at --url, else DYNAMO_URL, else dynamo://127.0.0.1:7001; one
-    reachable node is enough. All take --json, --url and --timeout.
+    Commands connect to --url, which defaults to DYNAMO_URL and then to dynamo://127.0.0.1:7001. One
+    reachable node is enough. Use --json for machine-readable output and --timeout to limit waiting.
     """
     if version:
         import dynamo
@@ -76,7 +76,7 @@ def cli(ctx: click.Context, version: bool) -> None:
 
 
 def dispatch(args: list[str]) -> int:
-    """Run the command in `args`; every foreseeable error becomes a sentence and a code."""
+    """Run the command in `args`, turning expected errors into a message and an exit code."""
     try:
         with cli.make_context("dynamo", args) as ctx:
             code = cli.invoke(ctx)
@@ -97,7 +97,7 @@ def dispatch(args: list[str]) -> int:
 
 
 def foreseen(error: Exception) -> bool:
-    """Whether an error is the user's or the world's, and not a bug of this program."""
+    """Whether an error is caused by input or the environment rather than by a bug."""
     from dynamo.client.errors import DynamoError
     from dynamo.server.admin import Denied
     from dynamo.server.config import ConfigError
@@ -109,7 +109,7 @@ def foreseen(error: Exception) -> bool:
 
 
 def complain(error: Exception, as_json: bool) -> None:
-    """Say on stderr what went wrong: a sentence, or with --json one object."""
+    """Print an error to stderr, as text or as a JSON object."""
     if as_json:
         print(json.dumps(error_json(error), ensure_ascii=False), file=sys.stderr)
         return
@@ -121,14 +121,14 @@ def complain(error: Exception, as_json: bool) -> None:
         message += f"\nNext: {then}"
     key = getattr(error, "key", "")
     if key and getattr(error, "maybe_applied", False):
-        message += f"\nSee who holds what: dynamo explain {show.shell_word(show.key_arg(key))}"
+        message += f"\nCheck the replicas: dynamo explain {show.shell_word(show.key_arg(key))}"
     if trace := getattr(error, "trace", None):  # of --explain
         message += f"\n{trace}"
     print(show.wrapped(show.escaped_lines(f"dynamo: {message}"), sys.stderr), file=sys.stderr)
 
 
 def complete(instruction: str) -> int:
-    """Answer a shell that asks what could stand where the user pressed the tab key."""
+    """Respond to a shell's tab-completion request."""
     from click.shell_completion import shell_complete
 
     return shell_complete(cli, {}, "dynamo", COMPLETE, instruction)

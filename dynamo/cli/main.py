@@ -1,7 +1,7 @@
-"""`dynamo` and `python -m dynamo`: the table of commands, and what becomes of their errors.
+"""The entry point of `dynamo` and `python -m dynamo`, and the command table.
 
-Nothing heavy is imported here, and a command imports only its own module: `dynamo node start`
-must not pay for tables and clients, and Ctrl-C during an import still ends in one line.
+Commands are imported lazily, so `dynamo node start` does not load the table renderer or the client,
+and Ctrl-C during an import does not print a traceback.
 """
 
 from __future__ import annotations
@@ -47,54 +47,54 @@ COMMANDS = {
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
-# What `dynamo --help` says of them, and in which groups. Here, so that help imports no command.
+# The sections of `dynamo --help`, defined here so that help does not import the commands.
 SECTIONS = {
     "Start here": {
-        "demo": "See a ring lose a node, split in two, and lose nothing",
+        "demo": "Watch a ring survive a node failure and a network partition",
     },
     "Keys and values": {
         "get": "Print the value of a key",
         "put": "Store a value under a key",
-        "delete": "Remove a key",
+        "delete": "Delete a key",
         "siblings": "List the concurrent values of a key",
-        "resolve": "Replace the concurrent values of a key by one",
-        "explain": "Show who holds what of a key, and why",
+        "resolve": "Replace the siblings of a key with a single value",
+        "explain": "Show each replica's version of a key and why they differ",
     },
     "Many keys": {
-        "bucket": "Say how a bucket is served: conflicts, type, levels, ttl",
+        "bucket": "Manage bucket properties: conflicts, type, consistency, TTL",
         "scan": "List keys",
-        "import": "Store keys and values from JSON lines",
-        "export": "Write keys and values as JSON lines",
+        "import": "Import keys and values from JSON lines",
+        "export": "Export keys and values as JSON lines",
     },
     "The ring": {
-        "status": "Show all nodes, and whether anything is wrong",
-        "health": "The same as an exit code; waits for a healthy ring",
-        "doctor": "Look for what is wrong or will be, and say how to mend it",
-        "ring": "Show who owns how much, or who owns a key",
-        "hints": "Show what is kept for nodes that were away",
-        "links": "Show who reaches whom, and how quickly",
-        "gossip": "Show whether all nodes know the same of the ring",
-        "repair": "Compare and heal all replicas now; see how far that is",
+        "status": "Show all nodes and the health of the ring",
+        "health": "Report health as an exit code, or wait for a healthy ring",
+        "doctor": "Diagnose problems and suggest fixes",
+        "ring": "Show partition ownership, or the replicas of a key",
+        "hints": "Show writes awaiting hinted handoff",
+        "links": "Show connectivity and latency between nodes",
+        "gossip": "Show whether all nodes agree on the ring state",
+        "repair": "Run anti-entropy repair now, or show its progress",
     },
     "Changing the ring": {
-        "cluster": "Grow, shrink and repair it: stage, plan, commit",
+        "cluster": "Add, remove and replace nodes: stage, plan, commit",
         "tasks": "Show committed changes; follow, abort or resume one",
-        "transfers": "Show what moves from node to node, and what waits",
+        "transfers": "Show partition transfers between nodes",
     },
     "Nodes": {
-        "node": "Run a node, drain it, or stop it",
-        "backup": "Have all nodes write down what they hold",
-        "restore": "Make the data of a node from its backup",
-        "aside": "Print what nodes keep for you to decide on",
-        "salvage": "Print all that can be read of a data directory",
-        "metrics": "Print the figures of a node, as Prometheus reads them",
-        "config": "Write, check and show the files of nodes",
-        "keys": "Say who may speak to the ring, and what they may ask",
+        "node": "Start, drain or stop a node",
+        "backup": "Back up the data of every node",
+        "restore": "Restore a node's data from a backup",
+        "aside": "Export, restore or purge keys held for operator review",
+        "salvage": "Recover readable keys from a data directory",
+        "metrics": "Print a node's metrics in Prometheus format",
+        "config": "Create, check and show node configuration files",
+        "keys": "Manage access keys and their permissions",
     },
     "More": {
-        "sim": "Search the simulator for faults in the protocol",
-        "completion": "Completion of commands and options for a shell",
-        "version": "Show versions, of the nodes in reach as well",
+        "sim": "Search for protocol bugs with the simulator",
+        "completion": "Print a shell completion script",
+        "version": "Show the versions of this program and of reachable nodes",
     },
 }
 COMPLETE = "_DYNAMO_COMPLETE"
@@ -122,7 +122,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _broken_pipe() -> int:
-    """The reader of our output has gone (`dynamo scan | head`): no error, and no last words."""
+    """Exit quietly when the output pipe closes, as in `dynamo scan | head`."""
     # What is still buffered would raise again at exit.
     quiet = os.open(os.devnull, os.O_WRONLY)
     for stream in (sys.stdout, sys.stderr):

@@ -1,4 +1,4 @@
-"""`dynamo version`: of this program, of what it writes and speaks, and of the nodes in reach."""
+"""`dynamo version`: report program, storage format, protocol and node versions."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from dynamo.cli.common.survey import FIRST_ROUND_S, Survey, runs
     """
 )
 def version(shell: Shell) -> None:
-    """Versions of this program, its storage format and protocol, and of each node in reach.
+    """Show the versions of this program, its storage format, its protocol and reachable nodes.
 
-    Two builds of one version, such as checkouts between two releases, differ in their build.
+    The build id distinguishes different checkouts with the same version number.
     """
     from dynamo.core.base.frames import VERSION as PROTOCOL
     from dynamo.core.version import VERSION
@@ -44,15 +44,15 @@ def version(shell: Shell) -> None:
     )
     if not found["format"]:
         shell.print(
-            "Data on disk needs the package rocksdict, which is not installed; clients need none."
+            "Disk storage requires rocksdict, which is not installed. Clients do not need it."
         )
     if ring is not None:
-        silent = f"; {show.listed(ring.silent)}: no answer" if ring.silent else ""
+        silent = f"; {show.listed(ring.silent)}: no response" if ring.silent else ""
         shell.print(show.escaped(f"Ring {ring.ring.cluster}: {runs(ring)}{silent}"))
 
 
 def _format() -> int | None:
-    """That of data on disk; None where this installation can keep none."""
+    """Return the storage format version, or None if disk storage is not installed."""
     try:
         from dynamo.storage.rocks import FORMAT
     except ModuleNotFoundError:
@@ -61,7 +61,7 @@ def _format() -> int | None:
 
 
 def _ring(shell: Shell) -> Survey | None:
-    """What the nodes say, if there are any: nobody needs a ring to ask for a version."""
+    """Query the nodes, or return None if no ring is accessible."""
     from dynamo.client.errors import ConnectionFailed
     from dynamo.server.admin import Denied
 
@@ -73,6 +73,6 @@ def _ring(shell: Shell) -> Survey | None:
     except ConnectionFailed:
         return None
     except Denied as error:
-        shell.say(f"The nodes do not say what they run: {error}")
+        shell.say(f"Could not read the node versions: {error}")
         return None
     return Survey(ring, {name: answers[name] for name in ring.nodes if name in answers})

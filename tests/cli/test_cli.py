@@ -77,6 +77,21 @@ def test_no_command_prints_help(argv: list[str], capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().out.startswith("Examples:")
 
 
+@pytest.mark.parametrize(("words", "made"), [x for x in every_command() if " " in x[0]], ids=str)
+def test_group_help_shows_whole_summaries(
+    words: str, made: click.Command, capsys: pytest.CaptureFixture[str]
+) -> None:
+    main([words.split()[0], "--help"])
+    first_sentence = re.split(r"\.(?:\s|$)", made.short_help or made.help or "")[0]
+    assert first_sentence
+    assert "".join(first_sentence.split()) in "".join(capsys.readouterr().out.split())
+
+
+def test_rotate_help_names_its_default_file(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["keys", "rotate", "--help"])
+    assert "NAME.new.key" in capsys.readouterr().out
+
+
 def test_every_command_stands_in_the_help_once() -> None:
     listed = [name for commands in SECTIONS.values() for name in commands]
     assert sorted(listed) == sorted(COMMANDS)
@@ -96,20 +111,20 @@ def test_the_help_of_all_commands_fits_80_columns(capsys: pytest.CaptureFixture[
         (["gte", "cart:7"], "did you mean get?"),
         (["stauts"], "did you mean status"),
         (["node", "strat"], "did you mean start"),
-        (["frobnicate"], "there are: "),
+        (["frobnicate"], "available: "),
         (["get", "k", "--tiemout", "3"], "--timeout"),
         (["put", "k", "v", "--contxt", "x"], "--context"),
-        (["--url", NOBODY, "status"], "behind the command"),
+        (["--url", NOBODY, "status"], "must follow the command"),
         (["get"], "missing argument 'KEY'"),
-        (["get", "k", "--timeout", "soon"], "write 2, 500ms, 2s or 1m"),
-        (["get", "k", "--timeout", "0"], "above 0"),
-        (["get", "k", "--r", "most"], "a count from 1, quorum or all"),
+        (["get", "k", "--timeout", "soon"], "2, 500ms, 2s or 1m"),
+        (["get", "k", "--timeout", "0"], "positive duration"),
+        (["get", "k", "--r", "most"], "a positive number, quorum or all"),
         (["get", "b64:!"], "not base64"),
-        (["get", ""], "at least one byte"),
+        (["get", ""], "empty"),
         (["put", "k", "{", "--as", "json"], "not JSON"),
         (["put", "k", "NaN", "--as", "json"], "NaN is not a JSON value"),
         (["put", "k", "v", "--context", "abc"], "context token"),
-        (["put", "k", "v", "--context", "abc", "--blind"], "choose one"),
+        (["put", "k", "v", "--context", "abc", "--blind"], "cannot be used with"),
         (["resolve", "k"], "either --pick N or --value VALUE"),
         (["get", "k", "--url", "http://x"], "no dynamo URL"),
         (["get", "k", "--url", "dynamo://x?timeuot=1s"], "did you mean 'timeout'?"),
@@ -273,7 +288,7 @@ def test_init_of_one_node_is_what_node_start_takes_by_default(
     assert main(["config", "init"]) == exits.OK
     assert "dynamo node start 2> dynamo.log &" in capsys.readouterr().out
     assert main(["config", "check"]) == exits.OK
-    assert "n1, alone" in capsys.readouterr().out
+    assert "n1, the only member" in capsys.readouterr().out
 
 
 def test_init_overwrites_nothing_unless_forced(
@@ -332,9 +347,9 @@ def test_init_of_a_node_that_joins_takes_over_what_must_be_the_rings(
     assert "dynamo cluster join n6" in capsys.readouterr().out
     assert load(here / "more" / "n6.toml", {}).cluster == known.cluster
     assert main(["config", "check", "ring/n1.toml", "ring/n4.toml", "more/n6.toml"]) == exits.OK
-    assert "n4, to join a ring at 127.0.0.1:7101" in capsys.readouterr().out
+    assert "n4, with seeds 127.0.0.1:7101" in capsys.readouterr().out
     assert main(["config", "show", "-c", "ring/n4.toml"]) == exits.OK
-    assert "No members listed: it joins the ring of its seeds" in capsys.readouterr().out
+    assert "No members listed" in capsys.readouterr().out
     assert main(["config", "init", "--zone", "west"]) == exits.USAGE
 
 
@@ -386,8 +401,8 @@ def test_check_finds_what_keeps_files_from_being_one_ring(
     capsys.readouterr()
     assert main(["config", "check", "a/n1.toml", "b/n1.toml"]) == exits.USAGE
     out = capsys.readouterr().out
-    assert "cluster name of b/n1.toml and of a/n1.toml" in out
-    assert "both of node n1" in out
+    assert "b/n1.toml and a/n1.toml disagree on cluster name" in out
+    assert "both configure node n1" in out
     (here / "a" / "n2.toml").write_text("[nod]\n")
     assert main(["config", "check", "a/n1.toml", "a/n2.toml", "--json"]) == exits.USAGE
     told = json.loads(capsys.readouterr().out)
@@ -576,7 +591,7 @@ def hint(home: str, row: Any) -> dict[str, Any]:
 def test_owners_that_hold_the_same_agree() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
-    assert keyview.headline(seen) == "1 value; all 3 owners agree"
+    assert keyview.headline(seen) == "1 value; all 3 replicas agree"
     assert keyview.reason(seen) == ""
 
 
@@ -606,20 +621,20 @@ def test_all_owners_are_as_equal_as_the_two_that_were_compared_the_longest_ago()
 def test_an_owner_that_is_behind_and_who_keeps_a_hint_for_it() -> None:
     old, new = obj(entry(A, 1, value(1, "p1"))), obj(entry(A, 2, value(2, "p2")))
     seen = view(answer("n1", new), answer("n2", old), answer("n3", new))
-    assert keyview.headline(seen) == "1 value; n2 has not yet got the newest value"
+    assert keyview.headline(seen) == "1 value; n2 has not received the newest value"
     assert seen.holdings[1].superseded == 1
     kept = answer("n4", hint=hint("n2", new))
     seen = view(answer("n1", new), answer("n2", old), answer("n3", new), kept)
-    assert keyview.headline(seen).endswith("newest value; n4 keeps a hint for it")
+    assert keyview.headline(seen).endswith("newest value; n4 holds a hint for it")
     assert seen.holdings[3].role == "for n2"
 
 
 def test_an_owner_that_does_not_answer() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(answer("n1", row), answer("n3", row), n2="down")
-    assert keyview.headline(seen) == "1 value; n2 does not answer"
+    assert keyview.headline(seen) == "1 value; n2 did not respond"
     seen = view(answer("n1", row), n2="down", n3="down")
-    assert keyview.headline(seen) == "1 value; n2 and n3 do not answer"
+    assert keyview.headline(seen) == "1 value; n2 and n3 did not respond"
 
 
 def test_two_sides_of_a_split_each_with_a_value() -> None:
@@ -627,7 +642,7 @@ def test_two_sides_of_a_split_each_with_a_value() -> None:
     right = obj(entry(B, 1, value(1, "p2", stamp_ms=NOW_MS), here=True))
     seen = view(answer("n1", left), answer("n2", right), answer("n3", right))
     assert keyview.headline(seen) == (
-        "2 concurrent values; n1 has not yet got value 1; n2 and n3 have not yet got value 2"
+        "2 concurrent values; n1 has not received value 1; n2 and n3 have not received value 2"
     )
     # As `siblings` numbers them: newest first.
     assert [v.put_id for v in seen.siblings] == ["p2", "p1"]
@@ -639,7 +654,7 @@ def test_why_there_are_siblings_names_nodes_dots_and_times() -> None:
     seen = view(answer("n1", both), answer("n2", other), answer("n3", both | {"x": 1}))
     said = keyview.reason(seen)
     assert "Why 2 values?" in said
-    assert "minted by n2 as n2:2 at" in said
+    assert "coordinated by n2 as n2:2 at" in said
     assert "neither writer had seen the other" in said
 
 
@@ -647,14 +662,12 @@ def test_where_the_last_write_holds_a_get_shows_one_value_or_none() -> None:
     bucket = {"bucket": "61", "conflicts": "newest", "type": None, "r": 1, "w": None, "ttl_ms": 500}
     old, new = entry(A, 1, value(1, "p1")), entry(B, 2, value(2, "p2"))
     seen = view(*(answer(name, obj(old, new), bucket=bucket) for name in ("n1", "n2", "n3")))
-    assert keyview.headline(seen).startswith(
-        "2 concurrent writes, of which the last one holds; all"
-    )
+    assert keyview.headline(seen).startswith("2 concurrent writes; the last one wins; all")
     assert [v.put_id for v in seen.shown] == ["p2"]
     assert "the next write replaces them all" in keyview.reason(seen)
     gone = entry(B, 2, value(2, "p2", tombstone=True))
     seen = view(answer("n1", obj(old, gone), bucket=bucket))
-    assert "the last one, a delete, holds" in keyview.headline(seen)
+    assert "the last one, a delete, wins" in keyview.headline(seen)
     assert seen.shown == []
     assert words(bucket) == "conflicts newest, r 1, ttl 500ms"
 
@@ -663,13 +676,13 @@ def test_a_stand_in_that_minted_is_named_as_one() -> None:
     stood_in = obj(entry(C, 1, value(1, "p3"), here=True))
     row = obj(entry(A, 1, value(1, "p1"), here=True))
     seen = view(answer("n1", row), answer("n4", hint=hint("n2", stood_in)), n2="down", n3="down")
-    assert "n4, standing in, as n4:1" in keyview.reason(seen)
+    assert "n4 (fallback) as n4:1" in keyview.reason(seen)
 
 
 def test_siblings_that_went_through_one_node_are_told_apart() -> None:
     row = obj(entry(A, 2, value(2, "p2"), value(1, "p1"), here=True))
     seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
-    assert "All went through one node" in keyview.reason(seen)
+    assert "One node coordinated all" in keyview.reason(seen)
 
 
 def test_what_nobody_who_answers_has_minted_came_from_the_only_silent_node() -> None:
@@ -684,7 +697,7 @@ def test_what_nobody_who_answers_has_minted_came_from_the_only_silent_node() -> 
 def test_one_put_under_two_dots_is_one_value_and_dies_with_its_first_dot() -> None:
     twice = obj(entry(A, 1, value(1, "p1")), entry(B, 1, value(1, "p1")))
     seen = view(*(answer(name, twice) for name in ("n1", "n2", "n3")))
-    assert keyview.headline(seen) == "1 value; all 3 owners agree"
+    assert keyview.headline(seen) == "1 value; all 3 replicas agree"
     assert seen.values[0].dots == [(A, 1), (B, 1)]
     # The second dot is still listed somewhere; the first was superseded.
     after = obj(entry(A, 2, value(2, "p2")))
@@ -696,22 +709,22 @@ def test_deleted_expired_and_never_written() -> None:
     dead = obj(entry(A, 2, value(2, "p2", tombstone=True)))
     three = ("n1", "n2", "n3")
     seen = view(*(answer(name, dead) for name in three))
-    assert keyview.headline(seen) == "deleted; all 3 owners agree"
+    assert keyview.headline(seen) == "deleted; all 3 replicas agree"
     assert seen.siblings == []
     old = obj(entry(A, 2, value(2, "p2", expires_ms=NOW_MS - 1)))
     assert keyview.headline(view(*(answer(name, old) for name in three))).startswith("expired;")
     assert keyview.headline(view(*(answer(name) for name in three))).startswith("never written;")
-    assert keyview.headline(view(answer("n4"))).startswith("no owner answers")
+    assert keyview.headline(view(answer("n4"))).startswith("no replica responded")
 
 
 def test_a_damaged_copy_and_a_write_that_was_not_delivered_of_the_holders_own() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(answer("n1", row), answer("n2", corrupt=True), answer("n3", row))
-    assert "n2 has set its damaged copy aside" in keyview.headline(seen)
+    assert "n2 has quarantined a corrupt record" in keyview.headline(seen)
     owed = answer("n1", row, hint=hint("n2", None))
     seen = view(owed, answer("n3", row), n2="down")
     assert seen.hints[0].own
-    assert keyview.headline(seen) == "1 value; n2 does not answer; n1 keeps a hint for it"
+    assert keyview.headline(seen) == "1 value; n2 did not respond; n1 holds a hint for it"
 
 
 # --- the verdict, from canned answers -----------------------------------------------------------
@@ -742,10 +755,10 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
     [
         (survey_of(), "healthy", "all 5 nodes are up"),
         (survey_of({"n4"}), "degraded", "n4 is down; all keys are readable and writable"),
-        (survey_of({"n4", "n5"}), "critical", "fewer than R=2 owners left"),
+        (survey_of({"n4", "n5"}), "critical", "fewer than R=2 replicas left"),
         (survey_of({"n2", "n3", "n4", "n5"}), "critical", "no key can be written"),
-        (survey_of(n1={"hints": {"n2": 3}}), "recovering", "not all is in place"),
-        (survey_of(n1={"ready": False}), "recovering", "not all is in place"),
+        (survey_of(n1={"hints": {"n2": 3}}), "recovering", "while the ring recovers"),
+        (survey_of(n1={"ready": False}), "recovering", "while the ring recovers"),
     ],
 )
 def test_the_verdict(found: Survey, level: str, said: str) -> None:
@@ -771,7 +784,7 @@ def test_stopping_a_node_is_refused_when_a_write_quorum_would_go() -> None:
     from dynamo.cli.nodes.stopping import refuse_if_needed
 
     refuse_if_needed(survey_of(), "n1")
-    with pytest.raises(exits.Refused, match=r"W=2 live owners, as n4 is away"):
+    with pytest.raises(exits.Refused, match=r"W=2 live replicas, because n4"):
         refuse_if_needed(survey_of({"n4"}), "n1")
 
 

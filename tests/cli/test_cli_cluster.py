@@ -105,7 +105,7 @@ def test_a_node_that_was_started_just_now_is_waited_for(
 
     monkeypatch.setattr(changing.time, "sleep", time_passes)
     text = said(capsys, "cluster", *argv)
-    assert "Waiting to hear of n6.\n" in text
+    assert "Waiting for the ring to discover n6.\n" in text
     assert [(verb, body["verb"]) for _, verb, body in ring.done] == [("stage", argv[0])]
 
 
@@ -231,11 +231,11 @@ def test_a_removal_shows_what_goes_and_asks_for_the_name(
     types(monkeypatch, "n4\n")
     text = said(capsys, "cluster", "remove", "n4", "--force")
     assert "DOWN 3m 20s" in text
-    assert "at least 2 other copies" in text
-    assert "1,204 hints wait for it" in text
-    assert "what only its copies hold is given up" in text
+    assert "at least 2 other live replicas" in text
+    assert "1,204 hints pending for it" in text
+    assert "data stored only on this node is abandoned" in text
     assert "type n4: " in text
-    assert "Staged  remove n4, giving its copies up" in text
+    assert "Staged  remove n4, abandoning its replicas" in text
     assert down.done == [("n1", "stage", {"verb": "remove", "node": "n4", "force": True})]
 
 
@@ -244,7 +244,7 @@ def test_anything_else_that_is_typed_changes_nothing(
     typed: str, down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, typed)
-    assert "nothing is changed" in said(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
+    assert "nothing was changed" in said(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
     assert down.done == []
 
 
@@ -260,7 +260,7 @@ def test_a_script_that_reads_json_is_never_asked(
 ) -> None:
     types(monkeypatch, "n4\n")
     found = told(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
-    assert "confirmed" in found["message"]
+    assert "--yes" in found["message"]
     assert told(capsys, "cluster", "remove", "n4", "--yes")["staged"]
 
 
@@ -283,11 +283,11 @@ def test_a_plan_shows_before_and_after_what_moves_and_how_to_go_on(
     assert "Staged  join n5 with weight 2" in text
     [row] = [line for line in text.splitlines() if line.startswith("n5")]
     assert re.fullmatch(r"n5 +2  up, joins +0\.0 % → +\d+\.\d % +0\.0 % → +\d+\.\d %", row)
-    assert re.search(r"Moves \d+ of 192 replicas \(\d+ %\), in \d+ of 64 arcs: about", text)
-    assert "of copying at the limit of 5.0 MiB/s a node" in text
-    assert "costs no quorum" in text
+    assert re.search(r"Moves \d+ of 192 replicas \(\d+ %\), in \d+ of 64 partitions: about", text)
+    assert "of copying at the limit of 5.0 MiB/s per node" in text
+    assert "No single node failure" in text
     assert f"Apply: dynamo cluster commit {ring.plan_id}\n" in text
-    assert text.endswith("Forget: dynamo cluster clear\n")
+    assert text.endswith("Clear: dynamo cluster clear\n")
     found = told(capsys, "cluster", "plan")
     assert {"plan", "staged", "moves", "bytes", "seconds", "nodes", "risks"} <= set(found)
 
@@ -299,7 +299,7 @@ def test_risks_violations_and_losses_are_told(ring: FakeRing, capsys: Out) -> No
     assert "risk    if n1 fails" in text
     assert "warn    late" in text
     assert "broken  two in z1" in text
-    assert "costs no quorum" not in text
+    assert "No single node failure" not in text
     ring.extra = {"loss": "all of 3 arcs"}
     assert "LOSS  all of 3 arcs" in said(capsys, "cluster", "plan")
 
@@ -353,7 +353,7 @@ def test_a_commit_that_may_lose_data_asks_for_the_names_even_of_a_known_plan(
     text = said(capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED)
     assert "LOSS  all keys of 3 arcs" in text
     types(monkeypatch, "yes\n")
-    assert "something else" in said(capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED)
+    assert "did not match" in said(capsys, "cluster", "commit", down.plan_id, code=exits.REFUSED)
     types(monkeypatch, "n4\n")
     assert "Committed" in said(capsys, "cluster", "commit", down.plan_id)
 
@@ -368,7 +368,7 @@ def test_a_dry_run_of_a_commit_shows_the_plan(ring: FakeRing, capsys: Out) -> No
 
 def test_clear_forgets_all_or_what_is_staged_for_one(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN, {"verb": "leave", "node": "n2"}]
-    assert "Forgotten: leave n2." in said(capsys, "cluster", "clear", "n2")
+    assert "Cleared: leave n2." in said(capsys, "cluster", "clear", "n2")
     assert ring.staged == [JOIN]
     assert told(capsys, "cluster", "clear") == {"forgotten": [JOIN], "staged": []}
     assert "Nothing is staged." in said(capsys, "cluster", "clear")
@@ -401,8 +401,8 @@ def test_tasks_and_one_of_them(moving: FakeRing, capsys: Out) -> None:
     moving.tasks[0]["waiting"] = ["n5 is down: 12 arcs wait for it"]
     moving.tasks[0]["waiting_here"] = ["n2 has to compare"]
     text = said(capsys, "tasks", "c3")
-    assert "waits  n5 is down: 12 arcs wait for it" in text
-    assert text.count("waits  n2 has to compare") == 1, "what only another node knows"
+    assert "waiting  n5 is down: 12 arcs wait for it" in text
+    assert text.count("waiting  n2 has to compare") == 1, "what only another node knows"
     assert told(capsys, "tasks", "c3")["task"] == "c3-9f21"
     assert "there is no task 'c9'" in said(capsys, "tasks", "c9", code=exits.USAGE)
 
@@ -410,7 +410,7 @@ def test_tasks_and_one_of_them(moving: FakeRing, capsys: Out) -> None:
 def test_waiting_ends_with_the_task(moving: FakeRing, capsys: Out) -> None:
     moving.step = 7
     assert "DONE: n5 joins. " in said(capsys, "tasks", "--wait")
-    assert "Nothing is under way" in said(capsys, "tasks", "--wait")
+    assert "No task is running" in said(capsys, "tasks", "--wait")
     assert told(capsys, "tasks", "c3", "--wait")["state"] == "done"
 
 
@@ -422,9 +422,9 @@ def test_a_commit_may_wait_for_its_task(ring: FakeRing, capsys: Out) -> None:
 def test_whoever_has_left_is_to_be_stopped(ring: FakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [{"verb": "leave", "node": "n2"}], 50
     text = said(capsys, "cluster", "commit", "--yes", "--wait")
-    assert "Next: dynamo node stop -c FILE for n2: it holds nothing any more" in text
+    assert "Next: dynamo node stop -c FILE for n2: it holds no data" in text
     both = ["n5 takes the places of n3, which leaves", "n2 leaves"]
-    assert "for n3 and n2: they hold nothing" in tasks._after(both)
+    assert "for n3 and n2: they hold no data" in tasks._after(both)
 
 
 def test_waiting_says_what_the_task_waits_for_and_ends_in_time(
@@ -432,8 +432,8 @@ def test_waiting_says_what_the_task_waits_for_and_ends_in_time(
 ) -> None:
     moving.tasks[0]["waiting"] = ["n5 is down: 12 arcs wait for it"]
     text = said(capsys, "tasks", "--wait", "--timeout", "30ms", code=exits.UNKNOWN)
-    assert text.count("c3-9f21 waits: n5 is down") == 1
-    assert "goes on" in text
+    assert text.count("c3-9f21 is waiting: n5 is down") == 1
+    assert "still running" in text
 
 
 def test_ctrl_c_leaves_the_task_running_and_says_how_to_come_back(
@@ -471,7 +471,7 @@ def test_waiting_outlives_a_silence_of_all_nodes(
 def test_abort_and_resume_make_new_tasks_which_are_followed(moving: FakeRing, capsys: Out) -> None:
     text = said(capsys, "tasks", "c3", "--abort")
     assert moving.done[-1][1:] == ("abort", {"task": "c3-9f21"})
-    assert "10 go back" in text
+    assert "10 will move back" in text
     assert "Next: dynamo tasks c4-9f21 --wait" in text
     failed = said(capsys, "tasks", "c3", "--wait", code=exits.TASK_FAILED)
     assert "c3-9f21 was aborted" in failed
@@ -483,12 +483,12 @@ def test_abort_and_resume_make_new_tasks_which_are_followed(moving: FakeRing, ca
 def test_abort_dry_run_and_both_at_once(moving: FakeRing, capsys: Out) -> None:
     assert "Would abort c3-9f21" in said(capsys, "tasks", "--abort", "--dry-run")
     assert told(capsys, "tasks", "--abort", "--dry-run")["would"] == "abort"
-    assert "opposites" in said(capsys, "tasks", "--abort", "--resume", code=exits.USAGE)
+    assert "cannot be used" in said(capsys, "tasks", "--abort", "--resume", code=exits.USAGE)
     assert moving.done == []
 
 
 def test_no_task_at_all(ring: FakeRing, capsys: Out) -> None:
-    assert "No change was ever committed" in said(capsys, "tasks")
+    assert "No ring changes" in said(capsys, "tasks")
     assert told(capsys, "tasks") == {"tasks": []}
 
 
@@ -503,7 +503,7 @@ def test_status_shows_who_joins_how_many_arcs_are_left_and_what_to_type(
     assert re.search(r"n5 .* up, joining \+\d+ ", text)
     assert re.search(r"n1 .* up, −\d+ ", text)
     assert "CHANGING: all keys are readable and writable" in text
-    assert re.search(r"\d+ arcs of 64 have yet to move \(n5 joins, c3-9f21\)", text)
+    assert re.search(r"\d+ partitions of 64 have yet to move \(n5 joins, c3-9f21\)", text)
     assert "Next: dynamo tasks c3-9f21 --wait" in text
     found = told(capsys, "status")
     assert found["verdict"] == "changing"
@@ -515,11 +515,11 @@ def test_status_shows_who_leaves_who_is_outside_and_what_is_staged(
     ring: FakeRing, capsys: Out
 ) -> None:
     text = said(capsys, "status")
-    assert "up, outside" in text
+    assert "up, not joined" in text
     assert "Next: dynamo cluster join n5" in text
     ring.staged = [{"verb": "leave", "node": "n2"}]
     text = said(capsys, "status")
-    assert "Staged, and not committed: leave n2." in text
+    assert "Staged, not committed: leave n2." in text
     assert "HEALTHY" in text
     assert "Next: dynamo cluster plan" in text
     ring._do_commit({"plan": ring.plan_id})
@@ -547,9 +547,9 @@ def test_health_waits_for_no_node_that_was_removed_meanwhile(ring: FakeRing, cap
 def test_nodes_that_know_different_rings_are_not_healthy(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n3"].hash = "44aa" * 4
     text = said(capsys, "health", code=exits.UNHEALTHY)
-    assert "not all know the same of the ring: n1 n2 n4 | n3" in text
+    assert "nodes disagree on the ring state: n1 n2 n4 | n3" in text
     assert told(capsys, "status")["changes"]["views"] == [["n1", "n2", "n4"], ["n3"]]
-    assert "NOT YET EQUAL" in said(capsys, "gossip")
+    assert "NOT CONVERGED" in said(capsys, "gossip")
 
 
 def test_a_member_that_refuses_requests_is_trouble(ring: FakeRing, capsys: Out) -> None:
@@ -572,17 +572,17 @@ def test_transfers_show_copies_first_and_why_others_wait(moving: FakeRing, capsy
     assert re.search(r"copy +3  n1, n3 → n5  copying  1,204  94 KiB", text)
     assert text.index("copy ") < text.index("propose")
     assert re.search(r"propose +1  n1, n3 → n5  – ", text)
-    assert "waits  n5, arc 1: n4 is down; tries again in 2.5 s" in text
-    assert "n5 takes in 4.7 MiB/s of at most 5.0 MiB/s." in text
+    assert "waiting  n5, partition 1: n4 is down; retrying in 2.5 s" in text
+    assert "n5 is receiving 4.7 MiB/s of at most 5.0 MiB/s." in text
     found = told(capsys, "transfers")
     assert found["arcs_left"] > 0
     assert len([item for node in found["nodes"] for item in node["transfers"]]) == 2
 
 
 def test_nothing_moves_and_all_know_the_same(ring: FakeRing, capsys: Out) -> None:
-    assert "Nothing moves" in said(capsys, "transfers")
+    assert "No transfers" in said(capsys, "transfers")
     text = said(capsys, "gossip")
-    assert "EQUAL: all 4 nodes that answered know the same of the ring." in text
+    assert "CONVERGED: all 4 responding nodes agree on the ring." in text
     assert re.search(r"n1 +up +9f3a21c4 +1,204 ", text)
     assert set(told(capsys, "gossip")) == {"views", "nodes", "silent"}
 
@@ -592,18 +592,18 @@ def test_drain_waits_until_the_node_owes_nothing_to_anybody_who_is_there(
 ) -> None:
     text = said(capsys, "node", "drain", "n2")
     assert ring.done == [("n2", "drain", {"node": "n2"})]
-    assert "it takes no requests and owes nothing" in text
+    assert "it accepts no requests and has no pending hints" in text
     ring.nodes["n4"].state = "down"
     ring.nodes["n2"].hints = {"n4": 3}
-    assert "3 hints for n4 stay on its disk" in said(capsys, "node", "drain", "n2")
+    assert "3 hints for n4 will stay on its disk" in said(capsys, "node", "drain", "n2")
     ring.nodes["n2"].hints = {"n3": 3}
     text = said(capsys, "node", "drain", "n2", "--timeout", "30ms", code=exits.UNKNOWN)
-    assert "still owes hints" in text
+    assert "still has pending hints" in text
     assert told(capsys, "node", "drain", "n2", "--off") == {"node": "n2", "draining": False}
 
 
 def test_a_node_that_is_not_there_cannot_be_drained(down: FakeRing, capsys: Out) -> None:
-    assert "hand nothing over" in said(capsys, "node", "drain", "n4", code=exits.REFUSED)
+    assert "cannot be drained" in said(capsys, "node", "drain", "n4", code=exits.REFUSED)
     assert "no member 'n9'" in said(capsys, "node", "drain", "n9", code=exits.REFUSED)
 
 
@@ -614,7 +614,7 @@ def test_the_ring_in_the_terminal_has_a_sign_per_arc_and_marks_what_moves(
     moving: FakeRing, capsys: Out
 ) -> None:
     text = said(capsys, "ring")
-    assert "OF ITS SHARE" in text
+    assert "OF TARGET" in text
     lines = text.splitlines()
     [at] = [i for i, line in enumerate(lines) if line.startswith("     0  ")]
     signs, marks = lines[at][8:], lines[at + 1][8:]

@@ -132,7 +132,7 @@ def test_a_bucket_is_given_properties_and_gets_rid_of_them(capsys: Out) -> None:
     }  # fmt: skip
     assert run_json(capsys, "bucket", "show", "sessions") == told
     out, _ = run_text(capsys, "bucket", "show", "sessions")
-    assert re.search(r"^ttl +30d +after a write its value is gone$", out, re.M)
+    assert re.search(r"^ttl +30d +values expire this long after a write$", out, re.M)
     run_text(capsys, "bucket", "set", "b64:/wAb", "--type", "set")
     run_text(capsys, "bucket", "set", "a\x1b[2J", "--w", "1")
     listed = run_json(capsys, "bucket", "list")["buckets"]
@@ -262,7 +262,7 @@ def test_ring_and_a_key_of_it(capsys: Out) -> None:
     out, _ = run_text(capsys, "ring")
     assert "PRIMARY" in out
     assert max(map(len, out.splitlines())) <= 80
-    assert "owners" in run_text(capsys, "ring", "--key", "cart:7")[0]
+    assert "replicas" in run_text(capsys, "ring", "--key", "cart:7")[0]
 
 
 def test_hints_when_nobody_is_away(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -271,7 +271,7 @@ def test_hints_when_nobody_is_away(capsys: Out, monkeypatch: pytest.MonkeyPatch)
     assert told["hints"] == 0
     monkeypatch.setenv("COLUMNS", "50")
     lines = run_text(capsys, "hints")[0].splitlines()
-    assert lines[0] == "No hint waits: every write has reached all its", "broken between words"
+    assert lines[0] == "No pending hints: every write has reached all its", "broken between words"
     assert max(map(len, lines)) <= 50
 
 
@@ -280,7 +280,7 @@ def test_explain_tells_values_dots_and_why(ring: Ring, capsys: Out) -> None:
     main(["get", "cart:10", "--r", "all"])
     told = run_json(capsys, "explain", "cart:10")
     assert {"headline", "hash", "owners", "values", "nodes", "hints", "reason"} <= set(told)
-    assert told["headline"] == "2 concurrent values; all 3 owners agree"
+    assert told["headline"] == "2 concurrent values; all 3 replicas agree"
     assert all(dot["node"] for value in told["values"] for dot in value["dots"])
     out, err = run_text(capsys, "explain", "cart:10")
     assert "Why 2 values?" in out
@@ -342,10 +342,10 @@ def test_one_node_down_seen_from_every_command(ring: Ring, capsys: Out) -> None:
         assert hints["silent"] == ["n3"]
         assert any(hint["home"] == "n3" for node in hints["nodes"] for hint in node["hints"])
         told = run_json(capsys, "explain", "half")
-        assert told["headline"].startswith("1 value; n3 does not answer; ")
+        assert told["headline"].startswith("1 value; n3 did not respond; ")
         assert told["headline"].endswith("a hint for it")
         out, _ = run_text(capsys, "explain", "half")
-        assert "no answer" in out
+        assert "no response" in out
         assert run_json(capsys, "ring", "--key", "half")["states"]["n3"] == "down"
         # Stopping a second of three would leave one owner, and a write needs two.
         config = str(ring.path / "n2" / "node.toml")
@@ -355,7 +355,7 @@ def test_one_node_down_seen_from_every_command(ring: Ring, capsys: Out) -> None:
     finally:
         ring.start("n3")
     assert main(["health", "--wait", "15s"]) == exits.OK
-    assert run_json(capsys, "explain", "half")["headline"] == "1 value; all 3 owners agree"
+    assert run_json(capsys, "explain", "half")["headline"] == "1 value; all 3 replicas agree"
 
 
 def test_stop_waits_until_the_process_has_ended(ring: Ring, capsys: Out) -> None:
@@ -417,7 +417,7 @@ def test_from_init_to_the_first_value_and_a_clean_stop(tmp_path: Path, capsys: O
         assert main(["put", "greeting", "hello", *at]) == exits.OK
         assert run_text(capsys, "get", "greeting", *at)[0] == "hello\n"
         told = run_json(capsys, "explain", "greeting", *at)
-        assert told["headline"] == "1 value; its only owner has it"
+        assert told["headline"] == "1 value; its only replica has it"
         assert main(["config", "check", file]) == exits.OK
         assert main(["node", "stop", "-c", file]) == exits.OK
         node.communicate(timeout=10)

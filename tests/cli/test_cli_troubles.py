@@ -54,8 +54,8 @@ def test_a_ring_of_one_version_does_not_speak_of_it_but_to_scripts(
 ) -> None:
     assert "ersion" not in said(capsys, "status")
     assert {node["version"] for node in told(capsys, "status")["nodes"]} == {VERSION}
-    assert f"all 3 nodes that answer run {VERSION}" in said(capsys, "version")
-    assert said(capsys, "doctor").endswith("Nothing is wrong, as far as this tells.")
+    assert f"all 3 responding nodes run {VERSION}" in said(capsys, "version")
+    assert said(capsys, "doctor").endswith("No problems found.")
 
 
 def test_who_runs_what_is_said_where_nodes_differ(ring: Troubled, capsys: Out) -> None:
@@ -65,7 +65,7 @@ def test_who_runs_what_is_said_where_nodes_differ(ring: Troubled, capsys: Out) -
     assert f"Versions differ: {who}." in said(capsys, "status")
     versions = {node["name"]: node["version"] for node in told(capsys, "status")["nodes"]}
     assert versions == {"n1": VERSION, "n2": "0.1.0", "n3": None}
-    assert f"Ring shop: {who}; n3: no answer" in said(capsys, "version")
+    assert f"Ring shop: {who}; n3: no response" in said(capsys, "version")
     assert told(capsys, "version")["nodes"] == versions
     found = said(capsys, "doctor", code=exits.UNHEALTHY)
     assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in found
@@ -107,21 +107,23 @@ def test_nodes_that_ask_for_a_key_do_not_keep_the_version_back(
 @pytest.mark.parametrize(
     ("alone", "fix"),
     [
-        (20, f"20 keys have writes that only it took: dynamo aside --url dynamo://{TWIN} > "
+        (20, f"20 keys have writes stored only on the duplicate: "
+             f"dynamo aside --url dynamo://{TWIN} > "
              f"taken.jsonl, dynamo import taken.jsonl; then stop the one at {TWIN}"),
-        (1, "1 key has a write that only it took"),
-        (0, f"stop the one at {TWIN}; it has taken no write alone"),
-        (None, f"stop the one at {TWIN}, and look at its directory before you delete it"),
+        (1, "1 key has a write stored only on the duplicate"),
+        (0, f"stop the one at {TWIN}; it has no unreplicated writes"),
+        (None, f"stop the one at {TWIN}, and check its data directory before you delete it"),
     ],
 )  # fmt: skip
 def test_a_node_that_runs_twice_is_named_with_both_addresses(
     alone: int | None, fix: str, ring: Troubled, capsys: Out
 ) -> None:
     run_twice(ring, alone)
-    what = f"n3 runs twice: the ring works with the one at 127.0.0.1:7003, and the one at {TWIN}"
+    what = "n3 is running twice: the ring uses the process at 127.0.0.1:7003, "
+    what += f"and the duplicate at {TWIN}"
     for argv, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
         found = said(capsys, argv, code=code)
-        assert f"{what} serves nobody" in found
+        assert f"{what} is not serving requests" in found
         assert fix in found
     assert what in said(capsys, "health", code=exits.UNHEALTHY)
     assert told(capsys, "status")["duplicates"] == [
@@ -138,9 +140,9 @@ def test_asked_itself_it_is_said_first_that_it_is_not_the_node(
     ring.twin_is_member = twin_is_member
     found = said(capsys, "status", "--url", f"dynamo://{TWIN}")
     assert found.startswith(
-        f"{TWIN} IS NOT n3: it calls itself so, and the ring works with n3 at 127.0.0.1:7003."
+        f"{TWIN} IS NOT n3: it uses that name, but the ring's n3 is at 127.0.0.1:7003."
     )
-    assert "20 keys have writes that only it took" in found
+    assert "20 keys have writes stored only on the duplicate" in found
     nodes = told(capsys, "status", "--url", f"dynamo://{TWIN}")["nodes"]
     assert [node["address"] for node in nodes] == [
         f"127.0.0.1:{port}" for port in (7001, 7002, 7003)
@@ -155,14 +157,14 @@ def test_a_node_that_lacks_its_data_is_named_until_that_is_over(
 ) -> None:
     ring.says["n2"] |= {"began_empty": True}
     sentence = (
-        "n2 began with an empty data directory, and the ring knows it as a node with data: if its "
-        "disk is merely not mounted, stop it, mount the disk and start it again; the other nodes "
-        "refill it otherwise"
+        "n2 started with an empty data directory, but is known to have stored data: if its "
+        "disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
+        "other nodes will restore its data"
     )
     assert sentence in said(capsys, "status")
     found = said(capsys, "doctor", code=exits.UNHEALTHY)
-    assert "n2 began with an empty data directory" in found
-    assert "Fix: if its disk is merely not mounted, stop it" in found
+    assert "n2 started with an empty data directory" in found
+    assert "Fix: if its disk is not mounted, stop the node" in found
     assert told(capsys, "health")["healthy"] is True, (
         "a disk that was replaced keeps nobody waiting"
     )
@@ -184,8 +186,8 @@ def test_hints_begin_with_their_totals(
     ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     for homes, total in (
-        (("n3", "n3"), "14 hints wait (4.0 KiB) for n3."),
-        (("n3", "n10"), "14 hints wait (4.0 KiB): 7 for n3 and 7 for n10."),
+        (("n3", "n3"), "14 hints pending (4.0 KiB) for n3."),
+        (("n3", "n10"), "14 hints pending (4.0 KiB): 7 for n3 and 7 for n10."),
     ):
         owed = [{"home": home, "count": 7, "bytes": 2048, "oldest_wall_ms": 0} for home in homes]
         answers = {"n1": {"hints": owed[:1]}, "n2": {"hints": owed[1:]}, "n3": {"hints": []}}

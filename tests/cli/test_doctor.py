@@ -153,56 +153,57 @@ def transfer(why: str) -> dict[str, Any]:
     ("check", "what", "fix", "break_it"),
     [
         ("nodes", "n3 is down for 3m 20s", "cluster remove n3", kill_n3),
-        ("links", "n1 and n3 do not reach each other, and other nodes", "routes", cut_n1_from_n3),
+        ("links", "n1 and n3 cannot reach each other, although other", "routes", cut_n1_from_n3),
         ("requests", "n2 is drained", "drain n2 --off",
          lambda told: told["status"]["n2"].update(draining=True)),
         ("doors", "n1 can be reached", "config init secured",
          lambda told: told["status"]["n1"].update(door="open")),
-        ("versions", "n2: 0.9; n1 and n3: 1.0", "one node after the other",
+        ("versions", "n2: 0.9; n1 and n3: 1.0", "one node at a time",
          lambda told: told["status"]["n2"].update(version="0.9")),
-        ("versions", "n2: 0.1.0; n1 and n3: 1.0", "one node after the other",
+        ("versions", "n2: 0.1.0; n1 and n3: 1.0", "one node at a time",
          lambda told: told["status"]["n2"].pop("version")),
-        ("names", "n3 runs twice: the ring works with the one at 127.0.0.1:3, and the one at "
-         "127.0.0.1:7013", "stop the one at 127.0.0.1:7013",
+        ("names", "n3 is running twice: the ring uses the process at 127.0.0.1:3, and the "
+         "duplicate at 127.0.0.1:7013", "stop the one at 127.0.0.1:7013",
          lambda told: told["status"]["n1"].update(duplicates={"n3": ["127.0.0.1:7013"]})),
-        ("directories", "n2 began with an empty data directory", "merely not mounted",
+        ("directories", "n2 started with an empty data directory", "not mounted",
          lambda told: told["status"]["n2"].update(began_empty=True)),
-        ("settings", "r is 2 at n1 and n2, 1 at n3", "for n3 write r = 2",
+        ("settings", "r is 2 at n1 and n2, 1 at n3", "for n3, set r = 2",
          lambda told: told["status"]["n3"]["settings"].update(r=1)),
         ("settings", "durability is fsync at n1 and n3, memory at n2",
-         'for n2 write durability = "fsync"',
+         'for n2, set durability = "fsync"',
          lambda told: told["status"]["n2"].update(durability="memory")),
         ("clocks", "clock of n2 is 3.0 s behind", "machine of n2",
          lambda told: told["clocks"]["n2"].update(s=997.0)),
         ("copies", "share 1 zone (a)", "2 more zones",
          lambda told: [x.update(zone="a") for x in told["members"]["n1"]["members"]]),
-        ("copies", "n1 is in no zone", "restart it, then dynamo cluster plan",
+        ("copies", "n1 is in no zone", "restart it, then run dynamo cluster plan",
          lambda told: told["members"]["n1"]["members"][0].update(zone="")),
-        ("hints", "for n3 (2.0 KiB), for 10m 0s, though n3 is up", "log of n3",
+        ("hints", "for n3 (2.0 KiB), pending for 10m 0s, though n3 is up", "disk of n3",
          lambda told: told["hints"].update(n1=hint("n3", 600_000))),
-        ("hints", "n1 keeps 7 hints for n3", "bring n3 back", old_hints_of_a_dead_node),
-        ("comparing", "it was paused", "repair resume",
+        ("hints", "n1 holds 7 hints for n3", "bring n3 back", old_hints_of_a_dead_node),
+        ("comparing", "anti-entropy is paused", "repair resume",
          lambda told: told["repair"]["n1"].update(paused=True)),
-        ("comparing", "n1 and n2 have not found arc 6", "dynamo repair",
+        ("comparing", "n1 and n2 have not confirmed partition 6", "dynamo repair",
          lambda told: told["repair"]["n1"]["pairs"].append([6, "n2", HOUR_MS, 0, 0])),
-        ("comparing", "n1 may lack keys in 12 arcs", "bring n3 back",
+        ("comparing", "n1 may lack keys in 12 partitions", "bring n3 back",
          lambda told: told["repair"]["n1"].update(missed={"n3": 12})),
-        ("damage", "n1 has 1 damaged key", "repair status",
+        ("damage", "n1 has 1 corrupt key", "repair status",
          lambda told: told["repair"]["n1"].update(lost=["00"])),
-        ("losses", "at least 7 keys of arcs 1, 2, 3, 4, 5 and 3 more, and no", "repair accept",
+        ("losses", "at least 7 keys in partitions 1, 2, 3, 4, 5 and 3 more, and no",
+         "repair accept",
          lambda told: told["status"]["n2"].update(gaps=lost("gone"))),
-        ("losses", "of arcs 1, 2, 3, 4, 5 and 3 more, and other nodes", "health --wait",
+        ("losses", "in partitions 1, 2, 3, 4, 5 and 3 more, and other replicas", "health --wait",
          lambda told: told["status"]["n2"].update(gaps=lost("healing"))),
         ("tombstones", "the oldest for 2h 0m: n3 does not answer", "dynamo repair", tombstones),
-        ("transfers", "1 arc waits at n1, for 11m 40s: n2 is away", "dynamo tasks",
+        ("transfers", "1 partition is stalled at n1, for 11m 40s: n2 is away", "dynamo tasks",
          lambda told: told["transfers"].update(n1=transfer("n2 is away"))),
-        ("disks", "n2 has 5 % of its disk left", "make room",
+        ("disks", "n2 has 5 % of its disk left", "free disk space",
          lambda told: put_figure(told, "dynamo_disk_free_bytes", 5 << 30)),
-        ("disks", "n2 takes no writes: its disk is full", "make room on the disk of n2",
+        ("disks", "n2 is rejecting writes: its disk is full", "free disk space on n2",
          lambda told: told["status"]["n2"].update(writable=False)),
-        ("descriptors", "n2 may have 1,024 files", "LimitNOFILE",
+        ("descriptors", "n2 has a limit of 1,024", "LimitNOFILE",
          lambda told: put_figure(told, "process_max_fds", 1_024)),
-        ("descriptors", "and has 60,000", "LimitNOFILE",
+        ("descriptors", "using 60,000", "LimitNOFILE",
          lambda told: put_figure(told, "process_open_fds", 60_000)),
     ],
 )  # fmt: skip
@@ -220,29 +221,29 @@ def test_each_check_finds_what_it_is_for_and_says_what_to_do(
 @pytest.mark.parametrize(
     ("level", "sentence", "break_it"),
     [
-        ("healthy", "all 3 nodes are up, and no hint waits.", lambda told: None),
-        ("degraded", "n3 is down; all keys are readable and writable, and what it misses is kept "
+        ("healthy", "all 3 nodes are up, with no pending hints.", lambda told: None),
+        ("degraded", "n3 is down; all keys are readable and writable, and missed writes are stored "
          "as hints.", kill_n3),
-        ("degraded", "the clock of n2 is 3.0 s behind the others; nodes allow for it while most "
-         "clocks are right, so users notice nothing; only you can set it.",
+        ("degraded", "the clock of n2 is 3.0 s behind the others; nodes compensate while most "
+         "clocks are right, so clients are unaffected, but the clock needs fixing.",
          lambda told: told["clocks"]["n2"].update(s=997.0)),
-        ("degraded", "n2 takes no writes: its disk is full; all keys are readable, clients "
-         "write through the other nodes, and what it misses is kept as hints.",
+        ("degraded", "n2 is rejecting writes: its disk is full; all keys are readable, clients "
+         "write through the other nodes, and missed writes are stored as hints.",
          lambda told: told["status"]["n2"].update(writable=False)),
         ("critical", "no key can be written: the disks of n1 and n2 are full.",
          lambda told: [told["status"][name].update(writable=False) for name in ("n1", "n2")]),
-        ("recovering", "all keys are readable and writable; not all is in place.",
+        ("recovering", "all keys are readable and writable while the ring recovers.",
          lambda told: told["status"]["n2"].update(ready=False)),
-        ("recovering", "all keys are readable and writable; not all is in place.",
+        ("recovering", "all keys are readable and writable while the ring recovers.",
          lambda told: told["status"]["n2"].update(behind={"arcs": 312, "of": 614})),
-        ("recovering", "all keys are readable and writable; not all is in place.",
+        ("recovering", "all keys are readable and writable while the ring recovers.",
          lambda told: told["status"]["n2"].update(counting=7)),
-        ("healthy", "all 3 nodes are up, and no hint waits.",
+        ("healthy", "all 3 nodes are up, with no pending hints.",
          lambda told: told["status"]["n2"].update(version="0.9")),
         ("degraded", "nodes have different settings: r is 2 at n1 and n2, 1 at n3; n3 and the "
-         "others do not listen to each other, and clients that ask n3 may get errors.",
+         "other nodes reject each other's gossip, and clients of n3 may get errors.",
          lambda told: told["status"]["n3"]["settings"].update(r=1)),
-        ("healthy", "all 3 nodes are up, and no hint waits.",
+        ("healthy", "all 3 nodes are up, with no pending hints.",
          lambda told: told["status"]["n3"]["settings"].update(value_bytes_max=8192)),
     ],
 )  # fmt: skip
@@ -265,7 +266,7 @@ def test_nodes_that_are_away_are_named_once() -> None:
         told["status"]["n1"]["peers"][name] = "down"
     judged = verdict(facts(told))
     assert judged.sentence == (
-        "n2 and n3 are down; no key can be written: 1 node is left, and a write needs 2."
+        "n2 and n3 are down; no key can be written: 1 node is left, but a write needs 2."
     )
     assert judged.problems == []
 
@@ -274,7 +275,7 @@ def test_a_ring_that_is_smaller_than_what_a_write_needs_wants_nodes() -> None:
     given = facts(well())
     ring = given.found.ring._replace(w=4)
     judged = verdict(given._replace(found=given.found._replace(ring=ring)))
-    assert judged.sentence == "no key can be written: 3 nodes are left, and a write needs 4."
+    assert judged.sentence == "no key can be written: 3 nodes are left, but a write needs 4."
     assert judged.fix == "add nodes: dynamo cluster join NODE"
 
 
@@ -291,9 +292,9 @@ def test_how_far_a_node_is_that_is_behind() -> None:
     told["status"]["n2"].update(behind={"arcs": 312, "of": 614}, counting=1)
     given = facts(told)
     assert verdict(given).problems == [
-        "n2 may lack writes: 312 of its 614 arcs are yet to be found equal with those of other "
-        "owners",
-        "n2 is still counting its keys, in 1 arc",
+        "n2 may lack writes: 312 of its 614 partitions are not yet confirmed in sync with "
+        "other replicas",
+        "n2 is still counting its keys, in 1 partition",
     ]
     told["status"]["n1"].update(behind={"arcs": 8, "of": 614}, counting=1)
     assert [text[:40] for text in verdict(facts(told)).problems] == [
@@ -312,11 +313,11 @@ def test_a_node_that_was_removed_may_be_down() -> None:
 
 
 def test_too_few_nodes_and_a_split_are_told() -> None:
-    assert "N=4 copies, and there are 3 nodes" in findings(facts(well(), n=4))["copies"][0].what
+    assert "N=4, but the ring has only 3 nodes" in findings(facts(well(), n=4))["copies"][0].what
     told = well()
     for one, other in (("n1", "n3"), ("n2", "n3")):
         told["status"][one]["peers"][other] = told["status"][other]["peers"][one] = "down"
-    assert findings(facts(told))["nodes"][0].what == "the ring is split: n1 n2 | n3"
+    assert findings(facts(told))["nodes"][0].what == "network partition: n1 n2 | n3"
 
 
 def test_of_two_clocks_nobody_can_tell_which_is_right() -> None:
@@ -354,13 +355,13 @@ def test_doctor_is_content_with_a_ring_that_works_and_names_the_node_that_does_n
     told = findings_of_the_ring(capsys, lambda found: not found)
     assert (told["checks"], told["silent"]) == ([check.name for check in CHECKS], [])
     code = main(["doctor"])
-    assert (code == exits.OK) == ("Nothing is wrong" in capsys.readouterr().out)
+    assert (code == exits.OK) == ("No problems found" in capsys.readouterr().out)
     ring.kill("n3")
     try:
         told = findings_of_the_ring(capsys, lambda found: "n3 is down" in str(found))
         assert told["silent"] == ["n3"]
         assert main(["doctor"]) == exits.UNHEALTHY
-        assert "2 of 3 nodes answered" in capsys.readouterr().out
+        assert "2 of 3 nodes responded" in capsys.readouterr().out
     finally:
         ring.start("n3")
     findings_of_the_ring(capsys, lambda found: not found)
@@ -400,7 +401,7 @@ def test_metrics_come_by_the_client_port_too(
     assert main(["metrics", "--json"]) == exits.OK
     assert json.loads(capsys.readouterr().out)["ready"] is True
     assert main(["metrics", "n9"]) == exits.REFUSED
-    assert "there are: n1, n2 and n3" in capsys.readouterr().err
+    assert "members: n1, n2 and n3" in capsys.readouterr().err
     monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
     assert main(["metrics"]) == exits.USAGE
     assert "pip install prometheus-client" in capsys.readouterr().err

@@ -187,7 +187,7 @@ def test_a_node_that_stands_still_in_turns_is_named(count: int) -> None:
         for name in told.keys() - {"n2"}:
             told[name]["links"]["n2"] = stopped_in_turns(rng, 40, 250)
         what = found(told)
-        assert what in ([], ["n2 is slow: its process stands still again and again"])
+        assert what in ([], ["n2 is slow: its process stalls repeatedly"])
         seen += len(what)
     assert seen >= 90
 
@@ -222,15 +222,13 @@ def test_a_far_node_whose_network_became_slow_is_named() -> None:
     told = answers(5)
     for name in ("n1", "n2", "n3", "n4"):
         told[name]["links"]["n5"] = told["n5"]["links"][name] = [280, 80, 30, 0, 0, 280]
-    assert found(told) == [
-        "n5 is slow, whoever asks it: its answers take long, or are lost on the way"
-    ]
+    assert found(told) == ["n5 is slow for all peers: its responses are delayed or lost"]
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize(
     ("link", "word"),
-    [([250, 240, 30, 0, 0, 250], "is slow"), ([1, 1, 30, 6, 0, 1], "loses messages")],
+    [([250, 240, 30, 0, 0, 250], "is slow"), ([1, 1, 30, 6, 0, 1], "is losing messages")],
 )
 def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], word: str) -> None:
     told = answers(count)
@@ -239,7 +237,7 @@ def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], wor
         link = [250, 1, 30, 0, 0, 250] if word == "is slow" else link
         told["n1"]["links"]["n2"] = told["n2"]["links"]["n1"] = link
     what = found(told)
-    beside = ", and other nodes reach both well" if count > 2 else ""
+    beside = ", although other nodes reach both normally" if count > 2 else ""
     assert what == [f"the link between n1 and n2 {word}{beside}"]
 
 
@@ -251,7 +249,7 @@ def test_a_link_on_which_hardly_anything_gets_through_is_named_all_the_time(stat
         told[one]["links"][other][4] = 6
         told[one]["peers"][other] = state
     assert found(told) == [
-        "the link between n1 and n3 loses messages, and other nodes reach both well"
+        "the link between n1 and n3 is losing messages, although other nodes reach both normally"
     ]
 
 
@@ -269,7 +267,7 @@ def test_a_link_that_is_broken_one_way_is_named() -> None:
     told["n3"]["peers"]["n1"] = "down"
     facts = Facts(survey_of(told), Membership({}, {}, []))
     (finding,) = links(facts)
-    assert finding.what.startswith("n1 and n3 do not reach each other")
+    assert finding.what.startswith("n1 and n3 cannot reach each other")
     told["n1"]["links"]["n3"][4] = 0  # n3 has just been started, and has yet to hear of n1
     assert not [*links(facts)]
 
@@ -340,14 +338,14 @@ def test_the_matrix_has_a_cell_for_each_way(show: Show) -> None:
         ["n4", "?", "2", "2", "-", "down"],
         ["n5", "?", "?", "?", "?", "-"],
     ]
-    assert "Round trips of probes in ms, from row to column." in text
+    assert "Probe round-trip times in ms, from row to column." in text
 
 
 def test_three_nodes_need_no_more_than_a_table(show: Show) -> None:
     _, said = show("n1", "n2", "n3")
     assert said("links") == (
         "    n1  n2  n3\nn1   -   2   2\nn2   2   -   2\nn3   2   2   -\n\n"
-        "Round trips of probes in ms, from row to column.\n"
+        "Probe round-trip times in ms, from row to column.\n"
     )
 
 
@@ -361,16 +359,18 @@ def test_fourteen_nodes_fit_and_long_names_are_numbered(show: Show) -> None:
     rows = [line for line in text.splitlines() if "example-14" in line]
     assert all(line.startswith("14 storage-eu") for line in rows)
     assert sum(line.split().count("2") for line in rows) == 13, "in blocks, each column once"
-    assert f"the link between {names[0]} and {names[2]} loses messages" in " ".join(text.split())
+    assert f"the link between {names[0]} and {names[2]} is losing messages" in " ".join(
+        text.split()
+    )
 
 
 def test_one_node_is_shown_both_ways(show: Show) -> None:
     ring, said = show("n1", "n2", "n3")
     ring.odd["n1", "n2"] = [33, 0, 30, 0, 0, 33]
     lines = said("links", "n2").splitlines()
-    assert lines[0] == "n2 and the others"
+    assert lines[0] == "n2 and its peers"
     assert [line.split() for line in lines[2:5]] == [
-        ["NODE", "TO", "IT", "FROM", "IT"],
+        ["NODE", "INBOUND", "OUTBOUND"],
         ["n1", "33", "2"],
         ["n3", "2", "2"],
     ]
@@ -380,7 +380,7 @@ def test_one_node_is_shown_both_ways(show: Show) -> None:
 def test_of_a_large_ring_those_are_shown_that_stand_out(show: Show) -> None:
     ring, said = show(*(f"n{at}" for at in range(1, 41)))
     text = said("links")
-    assert text.startswith("No node stands out; the usual round trip is 2 ms.")
+    assert text.startswith("No node stands out; the median round trip is 2 ms.")
     ring.nodes["n7"].state = "down"
     ring.odd["n3", "n30"] = ring.odd["n30", "n3"] = [90, 0, 30, 0, 0, 90]
     lines = said("links").splitlines()
@@ -412,10 +412,14 @@ def test_scripts_get_every_link_and_the_findings(show: Show) -> None:
 @pytest.mark.parametrize(
     ("knock", "why", "fix"),
     [
-        (REFUSED, "its machine is there, and its process does not run", "start it: dynamo node"),
-        (SILENT, "its machine does not answer", "ping 127.0.0.1"),
-        (OPEN, "its process is there and answers nothing", "look at its log"),
-        (NAMELESS, "its host name does not exist here", "name service"),
+        (
+            REFUSED,
+            "its machine is reachable, but the process is not running",
+            "start it: dynamo node",
+        ),
+        (SILENT, "its machine is unreachable", "ping 127.0.0.1"),
+        (OPEN, "its port is open, but the process", "check its log"),
+        (NAMELESS, "its host name does not resolve from here", "name resolution"),
     ],
 )
 def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
@@ -439,11 +443,13 @@ def test_of_several_that_are_down_each_has_its_reason(show: Show) -> None:
     ring.knocks = {"n4": OPEN, "n5": SILENT}
     told = json.loads(said("status", "--json"))
     assert [text[:30] for text in told["problems"][:2]] == [
-        "n4: its process is there and a",
-        "n5: its machine does not answe",
+        "n4: its port is open, but the ",
+        "n5: its machine is unreachable",
     ]
-    assert told["findings"][0]["fix"].startswith("bring back the machines of n5")
-    assert "end the processes of n4, which hang" in told["findings"][0]["fix"]
+    assert told["findings"][0]["fix"].startswith(
+        "restore the machines or network connections of n5"
+    )
+    assert "kill the hung processes of n4" in told["findings"][0]["fix"]
 
 
 def test_a_node_that_only_this_machine_does_not_reach_is_not_called_dead() -> None:
@@ -452,11 +458,11 @@ def test_a_node_that_only_this_machine_does_not_reach_is_not_called_dead() -> No
     found = survey_of(answers(5))._replace(answers=told, knocks={"n5": SILENT})
     (finding,) = nodes(Facts(found, Membership({}, {}, [])))
     assert finding.told == (
-        "n5 does not answer: it cannot be reached from here, and other nodes reach it"
+        "n5 is not responding: it is unreachable from here, but other nodes can reach it"
     )
     assert "between this machine and 127.0.0.1:5" in finding.fix
     (finding,) = nodes(Facts(found._replace(knocks={"n5": OPEN}), Membership({}, {}, [])))
-    assert finding.why == "other nodes hear it, and it was too slow for this command"
+    assert finding.why == "other nodes can reach it, but this command timed out"
 
 
 @contextmanager
@@ -520,11 +526,13 @@ def test_a_ring_names_what_is_ill_and_is_well_soon_after(
         await_told("", lambda: time.sleep(0.2))
         places = {name: ring._process(name).client for name in ring.nodes}
         Admin().faults({"n1": ["n3"], "n3": ["n1"]}, places, 5)
-        await_told("n1 and n3 do not reach each other, and other nodes", lambda: time.sleep(0.2))
+        await_told(
+            "n1 and n3 cannot reach each other, although other nodes", lambda: time.sleep(0.2)
+        )
         Admin().faults({}, places, 5)
         await_told("", lambda: time.sleep(0.2))
         sick.pause()
-        await_told("its process is there and answers nothing", lambda: time.sleep(0.2))
+        await_told("its port is open, but the process", lambda: time.sleep(0.2))
         sick.resume()
         ring.kill("n2")
-        await_told("its process does not run", lambda: time.sleep(0.2))
+        await_told("the process is not running", lambda: time.sleep(0.2))

@@ -55,7 +55,7 @@ def test_a_ring_whose_files_are_here_is_found_and_may_be_changed(ring, monkeypat
     enter(ring, monkeypatch)
     monkeypatch.setattr(nearby, "PORTS", [])
     _, err = run(capsys, "put", "greeting", "hello")
-    assert "(n1 and n2), as n" in err
+    assert "(n1 and n2), configured in n" in err
     assert f"export DYNAMO_URL={ring.url}\n" in err
     assert run(capsys, "get", "greeting")[0] == "hello\n"
 
@@ -63,7 +63,7 @@ def test_a_ring_whose_files_are_here_is_found_and_may_be_changed(ring, monkeypat
 def test_a_ring_at_the_next_ports_is_read_and_named(ring, capsys):
     out, err = run(capsys, "status")
     assert "2 nodes, 2 up" in out
-    assert "(n1 and n2), the only one at the next ports; n" in err
+    assert "(n1 and n2), the only ring on nearby ports; n" in err
     assert f"export DYNAMO_URL={ring.url}\n" in err
 
 
@@ -75,7 +75,7 @@ def test_a_ring_that_is_only_guessed_is_neither_changed_nor_exported_nor_told_to
     ring, capsys, argv
 ):
     _, err = run(capsys, *argv, code=exits.UNREACHABLE)
-    assert "nothing here says that you mean it" in err
+    assert "cannot safely select it" in err
     assert f"export DYNAMO_URL={ring.url}" in err
 
 
@@ -83,7 +83,7 @@ def test_of_two_rings_the_one_is_meant_whose_files_are_here(ring, monkeypatch, c
     with local(1, durability="memory") as other:
         monkeypatch.setattr(nearby, "PORTS", [*ports_of(other), *ports_of(ring)])
         _, err = run(capsys, "status", code=exits.UNREACHABLE)
-        assert "nothing here says that you mean one of them" in err
+        assert "cannot safely select one of them" in err
         assert f"{other.url} or export DYNAMO_URL={ring.url}" in err
         enter(ring, monkeypatch)
         assert "2 nodes, 2 up" in run(capsys, "status")[0]

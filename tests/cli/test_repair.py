@@ -76,7 +76,7 @@ def test_rot_is_found_by_reading_and_healed(ring: Ring, capsys: Out) -> None:
 def test_an_option_that_would_do_nothing_is_refused(ring: Ring, words: str, capsys: Out) -> None:
     """It was ignored, and whoever slowed repair down that way found out when it was too late."""
     _, error = run_text(capsys, "repair", *words.split(), code=exits.USAGE)
-    assert "would do nothing" in error
+    assert "cannot be used with" in error
 
 
 def test_what_is_refused_does_not_change_the_rate(ring: Ring, capsys: Out) -> None:
@@ -102,9 +102,9 @@ def test_a_key_without_a_good_copy_is_named_and_not_called_absent(
         lost = run_json(capsys, "repair", "--read", code=exits.UNHEALTHY)["lost"]
         assert lost == [{"bucket": "default", "key": "k3"}]
         out, _ = run_text(capsys, "repair", "status", code=exits.UNHEALTHY)
-        assert "1 key without a good copy" in " ".join(out.split())
+        assert "1 key not intact" in " ".join(out.split())
         run_text(capsys, "get", "k3", "--timeout", "500ms", code=exits.UNKNOWN)
-        assert "no good copy" in run_text(capsys, "explain", "k3", code=exits.ABSENT)[0]
+        assert "no intact replica" in run_text(capsys, "explain", "k3", code=exits.ABSENT)[0]
         run_text(capsys, "put", "k3", "anew")
         assert run_text(capsys, "get", "k3")[0] == "anew\n"
         assert run_json(capsys, "repair")["lost"] == []

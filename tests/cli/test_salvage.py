@@ -279,7 +279,7 @@ def test_what_is_no_data_is_said(ring: Path, tmp_path: Path, capfdbinary: Any) -
     assert refused(capfdbinary, tmp_path / "none")[0] == exits.USAGE
     code, words = refused(capfdbinary, tmp_path)
     assert code == exits.USAGE
-    assert "holds no data of a node" in words
+    assert "contains no node data" in words
     code, words = refused(capfdbinary, ring, "--into", tmp_path / "new")
     assert code == exits.REFUSED
     assert "n1, n2 and n3" in words

@@ -432,7 +432,7 @@ def test_an_import_gives_up_on_a_ring_that_stays_away_and_says_where(sim, monkey
         failing_puts(monkeypatch, QuorumUnavailable("too few"), False, 1 << 30)
         monkeypatch.setattr(importing, "PATIENCE_S", 0.0)
         load = load_of(kv)
-        with pytest.raises(Stuck, match="did not take line 5 and 1 more within 0 s: too few"):
+        with pytest.raises(Stuck, match="could not store line 5 and 1 more within 0 s: too few"):
             load.run(iter([(4, b'{"key":"first","value":1}'), (5, b'{"key":"a","value":1}'),
                            (6, b'{"key":"b","value":1}')]))  # fmt: skip
         assert load.next_line == 5
@@ -514,7 +514,7 @@ def test_a_left_over_that_no_export_has_written_is_not_continued(tmp_path):
     with pytest.raises(Refused, match="another export"):
         again.open(False)
     (tmp_path / "out.jsonl.partial.info").write_text(json.dumps(SUBJECT.info()))
-    with pytest.raises(Refused, match="no export has written"):
+    with pytest.raises(Refused, match="invalid line"):
         again.open(False)
 
 
@@ -603,7 +603,7 @@ class TestCommands:
         assert sorted(out.splitlines()) == sorted(
             [*(f"user:{i}" for i in range(500)), "a\\x1b[31m\\n"]
         )
-        assert err == "501 keys, and no more.\n"
+        assert err == "501 keys, scan complete.\n"
 
     def test_scan_continues_with_the_command_that_it_gives(self, capsys):
         out, err = run(capsys, "scan", "user:", "--limit", "20")
@@ -632,7 +632,7 @@ class TestCommands:
         assert {"key": {"b64": "/w=="}, "siblings": [{"b64": "AA=="}]} in told["entries"]
 
     def test_scan_of_an_empty_bucket(self, capsys):
-        assert run(capsys, "scan", "-b", "nobody") == ("", "0 keys, and no more.\n")
+        assert run(capsys, "scan", "-b", "nobody") == ("", "0 keys, scan complete.\n")
 
     @pytest.mark.parametrize("argv", [["--after", "zzz"], ["--limit", "0"]])
     def test_scan_with_impossible_options(self, capsys, argv):
@@ -672,7 +672,7 @@ class TestCommands:
         assert not file.exists()
         monkeypatch.setattr(exporting, "line_of", real)
         _, err = run(capsys, "export", str(file))
-        assert "already; going on" in err
+        assert "; resuming" in err
         whole, _ = run(capsys, "export")
         assert file.read_text() == whole
 
@@ -730,9 +730,9 @@ class TestCommands:
         ring.kill("n1")
         ring.kill("n3")
         _, err = run(capsys, "export", file, "--timeout", "1", code=exits.FAILED)
-        assert err.endswith(f"To write what the others hold: dynamo export {file} --r 1\n")
+        assert err.endswith(f"To export from the available nodes: dynamo export {file} --r 1\n")
         _, err = run(capsys, "export", file, "--r", "1", "--timeout", "1")
-        assert "Without n1 and n3: what only they hold is not in it.\n" in err
+        assert "Skipped n1 and n3: data stored only on these nodes is missing.\n" in err
         assert Path(file).read_text() == whole
         one = f"{ring.url_of('n2')}?r=1"
         told = run_json(capsys, "export", f"{file}2", "--url", one, "--timeout", "1")

@@ -466,11 +466,11 @@ def test_a_dumb_terminal_gets_the_story_in_plain_lines(tmp_path):
 def test_a_url_is_refused_for_the_demo_has_a_ring_of_its_own():
     done = subprocess.run([*DEMO, "--url", "dynamo://a:1"], capture_output=True, text=True)
     assert done.returncode == 2
-    assert "a ring of its own" in done.stderr
+    assert "its own ring" in done.stderr
 
 
 @pytest.mark.parametrize("number", ["0", "-3", "many", "1.5"])
 def test_a_number_of_records_that_is_none_is_refused_with_what_is_allowed(number):
     done = subprocess.run([*DEMO, f"--records={number}"], capture_output=True, text=True)
     assert done.returncode == 2
-    assert "write 1000, or all" in done.stderr
+    assert "a positive number, or all" in done.stderr

@@ -89,7 +89,7 @@ def make_staging(directory: Path, saved: Path) -> None:
         file = folder / node.name / "node.toml"
         restore = [sys.executable, "-m", "dynamo", "restore", str(node), "-c", str(file)]
         done = subprocess.run(restore, cwd=ROOT, check=True, capture_output=True, text=True)
-        assert "of a ring of its own" in done.stdout, done.stdout
+        assert "a separate ring" in done.stdout, done.stdout
 
 
 def endure(storm: run.Storm, ring: Machines, events: list[Event]) -> None:

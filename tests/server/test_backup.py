@@ -94,7 +94,7 @@ def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out
     fill(ring, 5)
     saved = tmp_path / "saved"
     out, err = run_text(capsys, "backup", str(saved))
-    assert "3 nodes written down" in out
+    assert "3 nodes backed up" in out
     assert "Next: dynamo restore" in err
     out, _ = run_text(capsys, "backup", str(saved), code=exits.UNHEALTHY)
     assert "exists already" in out

@@ -323,7 +323,7 @@ def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(
         with pytest.raises(exits.Refused, match=rf"n1 is running \(process {holder.pid}\)"):
             backup._check_stopped(rig.settings)
     backup._check_stopped(rig.settings)  # whoever listens on its port is another one
-    with Shell(False, None, 0.1) as shell, pytest.raises(exits.Refused, match="without one nobody"):
+    with Shell(False, None, 0.1) as shell, pytest.raises(exits.Refused, match="an access key"):
         stopping._check(shell, rig.settings)
 
 

@@ -236,11 +236,11 @@ def test_a_dry_run_says_which_ring_it_would_be_and_changes_nothing(
     untouched = {file: file.stat().st_mtime_ns for file in saved.rglob("*")}
     argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), "--dry-run"]
     out, _ = run_text(staging.capsys, *argv)
-    assert "would be of a ring of its own" in out
+    assert "would belong to a separate ring" in out
     assert sorted(staging.folder.rglob("*")) == before
     argv[3] = str(saved / "ring" / "n1" / "node.toml")
     out, _ = run_text(staging.capsys, *argv)
-    assert "the ring that the backup was made of" in out
+    assert "belongs to the original ring" in out
     assert {file: file.stat().st_mtime_ns for file in saved.rglob("*")} == untouched
 
 
@@ -251,7 +251,9 @@ def test_who_has_the_secret_of_the_old_ring_goes_back_to_it_and_is_told(
     secret = staging.folder / "cluster.secret"
     shutil.copy(saved / "n1" / "cluster.secret", secret)
     argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), "--dry-run"]
-    assert f"at other addresses: {secret} is that ring's" in run_text(staging.capsys, *argv)[0]
+    assert (
+        f"at new addresses, because {secret} is that ring's" in run_text(staging.capsys, *argv)[0]
+    )
     assert run_json(staging.capsys, *argv)["own_ring"] is False
 
 

@@ -125,11 +125,11 @@ def test_a_disk_that_is_not_mounted_is_noticed(tmp_path, capsys):
         ring.start("n2")
         for command, code in (("status", exits.OK), ("doctor", exits.UNHEALTHY)):
             told = words(capsys, command, "--url", ring.url, code=code)
-            assert "n2 began with an empty data directory" in told
+            assert "n2 started with an empty data directory" in told
         assert "the data directory is empty" in (folder / "n2" / "node.log").read_text()
         assert kv.get_many(KEYS).found == dict.fromkeys(KEYS, "real")
         ring.stop("n2")
         shutil.rmtree(folder / "n2" / "data")
         (folder / "unmounted").rename(folder / "n2" / "data")
         ring.start("n2")
-        assert "began with an empty" not in words(capsys, "doctor", "--url", ring.url)
+        assert "started with an empty" not in words(capsys, "doctor", "--url", ring.url)

@@ -1,4 +1,4 @@
-"""Many keys: `dynamo scan`, `import`, `export` and `bucket`.
+"""Commands for many keys: `dynamo scan`, `import`, `export` and `bucket`.
 
-Read `commands` first, then `records`: what a line of an export says.
+Start with `commands`. `records` defines the export format.
 """

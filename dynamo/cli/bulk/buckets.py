@@ -1,4 +1,4 @@
-"""`dynamo bucket`: what all keys of a bucket have in common."""
+"""`dynamo bucket`: view and change bucket properties."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ Properties = Mapping[str, Any]
 
 CONFLICTS = ("siblings", "newest")
 TYPES = ("counter", "set", "register", "flag", "map")
-# As they are typed -> as nodes call them.
+# Option name -> field name in the protocol.
 NAMES = {"conflicts": "conflicts", "type": "type", "r": "r", "w": "w", "ttl": "ttl_ms"}
 ALL = "all"
 
-# In words: what it says, and what holds where nothing was said.
+# Each property's description when it is set, and when it has its default.
 _MEANINGS = {
     "conflicts": (
-        "the last write is shown alone, by the clocks of the nodes",
-        "what was written at the same time stays side by side",
+        "last write wins, by the nodes' clocks",
+        "concurrent writes are kept as siblings",
     ),
-    "type": ("other values are refused", "values may be of any type"),
-    "r": ("copies that must answer a read", "copies that must answer a read: as in the ring"),
-    "w": ("copies that must have a write", "copies that must have a write: as in the ring"),
-    "ttl": ("after a write its value is gone", "values do not expire"),
+    "type": ("values of other types are rejected", "values may be of any type"),
+    "r": ("replicas required for a read", "replicas required for a read: ring default"),
+    "w": ("replicas required for a write", "replicas required for a write: ring default"),
+    "ttl": ("values expire this long after a write", "values do not expire"),
 }
 
 NAME = click.argument("name", type=show.KeyText(), metavar="NAME")
@@ -42,9 +42,9 @@ NAME = click.argument("name", type=show.KeyText(), metavar="NAME")
     """
 )
 def bucket() -> None:
-    """Say how a bucket is served where requests do not say it.
+    """View and change bucket properties.
 
-    Properties are known to the whole ring, and count for every client.
+    Properties apply to every client of the ring and provide defaults for its requests.
     """
 
 
@@ -56,27 +56,29 @@ def bucket() -> None:
     examples="""
     dynamo bucket set sessions --conflicts newest --ttl 30d
     dynamo bucket set hits --type counter
-    dynamo bucket set hits --r 1               the others stay as they are
-    dynamo bucket set hits --default r         as the ring has it, again
+    dynamo bucket set hits --r 1               keep the other properties
+    dynamo bucket set hits --default r         reset r to the ring default
     """,
 )
 @NAME
 @click.option(
     "--conflicts",
     type=click.Choice(CONFLICTS),
-    help="siblings keeps what was written at the same time side by side, until a client has "
-    "decided; newest shows the last write alone, by the clocks of the nodes.",
+    help="How to handle concurrent writes: keep them until a client resolves them (siblings), or "
+    "let the last write win, by the nodes' clocks (newest).",
 )
-@click.option("--type", "kind", type=click.Choice(TYPES), help="Refuse all values but these.")
-@click.option("--r", type=Level(), help="How many copies a read asks.")
-@click.option("--w", type=Level(), help="How many copies a write waits for.")
-@click.option("--ttl", type=DURATION, metavar="TIME", help="Gone after so long: 30s, 24h, 30d.")
+@click.option("--type", "kind", type=click.Choice(TYPES), help="Accept only this CRDT type.")
+@click.option("--r", type=Level(), help="Replicas that must respond to a read.")
+@click.option("--w", type=Level(), help="Replicas that must acknowledge a write.")
+@click.option(
+    "--ttl", type=DURATION, metavar="TIME", help="Expire values after TIME: 30s, 24h, 30d."
+)
 @click.option(
     "--default",
     "defaults",
     type=click.Choice((*NAMES, ALL)),
     multiple=True,
-    help="Set one back, or all. May be given several times.",
+    help="Reset a property, or all of them, to the default. Can be repeated.",
 )
 def set_(
     shell: Shell,
@@ -88,17 +90,16 @@ def set_(
 ) -> None:
     """Change properties of the bucket NAME.
 
-    What is not named stays as it is. They count for requests from now on. Values that are there are
-    not touched: with --ttl they do not expire, and with --type those of other types can be read and
-    deleted.
+    Other properties are unchanged. Changes apply to future requests: --ttl does not expire existing
+    values, and after --type, existing values of other types can still be read and deleted.
     """
     given |= {"type": kind, "ttl_ms": None if ttl is None else round(ttl * 1000)}
     wanted = {field: value for field, value in given.items() if value is not None}
     back = [NAMES[name] for name in (NAMES if ALL in defaults else defaults)]
     if not wanted and not back:
-        raise click.UsageError(f"say which property: --{', --'.join(NAMES)}, or --default")
+        raise click.UsageError(f"specify a property: --{', --'.join(NAMES)}, or --default")
     if both := [name for name in NAMES if NAMES[name] in wanted and NAMES[name] in defaults]:
-        raise click.UsageError(f"--{both[0]} and --default {both[0]} say opposite things")
+        raise click.UsageError(f"--{both[0]} cannot be used with --default {both[0]}")
     at = contact(shell)
     body = {"bucket": _raw(name).hex(), "set": dict.fromkeys(back) | wanted}
     _tell(shell, change(shell, at, "bucket", body))
@@ -122,13 +123,13 @@ def show_(shell: Shell, name: str | bytes) -> None:
 
 @command("list", examples="dynamo bucket list")
 def list_(shell: Shell) -> None:
-    """List the buckets that have properties. All others are served as the ring is."""
+    """List the buckets that have properties. Other buckets use the ring defaults."""
     held = _all(shell)
     if shell.json:
         shell.emit({"buckets": [as_json(one) for one in held]})
         return
     if not held:
-        shell.print("No bucket has properties: all are served as the ring is.")
+        shell.print("No bucket has properties: all use the ring defaults.")
         return
     rows = [(_name(one), *(_value(one, field) for field in NAMES)) for one in held]
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
@@ -165,7 +166,7 @@ def _value(held: Properties, field: str) -> str:
 
 
 def _time(ms: int) -> str:
-    """As it is typed: 30d, 36h, 1500ms."""
+    """Format a duration in option syntax: 30d, 36h, 1500ms."""
     fitting = [unit for unit, s in UNITS_S.items() if unit and not ms % round(s * 1000)]
     unit = max(fitting, key=lambda unit: UNITS_S[unit])
     return f"{ms // round(UNITS_S[unit] * 1000)}{unit}"
@@ -179,7 +180,7 @@ def _meaning(held: Properties, field: str) -> str:
 
 
 def words(held: Properties) -> str:
-    """What is not as the ring has it: "conflicts newest, ttl 30d"; "" for nothing."""
+    """Describe the non-default properties, such as "conflicts newest, ttl 30d"."""
     return ", ".join(
         f"{field} {_value(held, field)}"
         for field in NAMES

@@ -26,7 +26,8 @@ R = click.option(
     "--r",
     type=Level(),
     metavar="N",
-    help="Owners to ask of every key. 1: take what is left where nodes are away.",
+    help="Replicas that must respond for each key. Use 1 to accept partial results while nodes "
+    "are down.",
 )
 
 
@@ -35,16 +36,16 @@ R = click.option(
 
 @command(
     examples="""
-    dynamo scan                        all keys of the bucket, one a line
+    dynamo scan                        all keys in the bucket, one per line
     dynamo scan user: --values         keys that begin with user:, and their values
-    dynamo scan --limit 1000           the first thousand, and how to go on
+    dynamo scan --limit 1000           the first 1,000 keys and a cursor
     dynamo scan --json | jq '.keys | length'
     """
 )
 @click.argument("prefix", type=show.KeyText(), default="", metavar="[PREFIX]")
 @BUCKET
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after N keys.")
-@click.option("--after", metavar="CURSOR", help="Go on where another scan has stopped.")
+@click.option("--after", metavar="CURSOR", help="Resume from the cursor of an earlier scan.")
 @click.option("--values", is_flag=True, help="Print the values, too.")
 @R
 def scan(
@@ -56,11 +57,11 @@ def scan(
     values: bool,
     r: int | str | None,
 ) -> None:
-    """List the keys that begin with PREFIX, in the order of the ring.
+    """List the keys that begin with PREFIX.
 
-    The order has nothing to do with the alphabet. Keys that existed before the scan began are all
-    listed; those written or deleted meanwhile may be. If owners are missing it ends with an error
-    and a cursor; with --r 1 it goes on without them, and names them.
+    Keys are listed in hash order, not alphabetically. Every key that exists throughout the scan is
+    listed; keys written or deleted during it may or may not be. If too few replicas respond, the
+    scan fails and prints a cursor. With --r 1, it continues and reports the missing nodes.
     """
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
@@ -77,25 +78,28 @@ def scan(
         if listing.count or isinstance(error, ScanUnavailable):
             _end_scan(shell, listing, walk, prefix, kv.name, bucket, r)
         if isinstance(error, ScanUnavailable):
-            # Its own speaks of Python. The command to go on was just given.
-            error.hint = "With --r 1 it goes on without them"
+            # The default hint describes the Python API. The resume command was just printed.
+            error.hint = "Use --r 1 to continue without the unavailable nodes"
         raise
     _end_scan(shell, listing, walk, prefix, kv.name, bucket, r)
 
 
 def _level(shell: Shell, r: int | str | None) -> int | str | None:
-    """The r of a scan: of the command, or a URL that is content with one owner."""
+    """Return the scan's consistency level: --r, or 1 if the URL sets r=1."""
     return 1 if r is None and shell.options().r == 1 else r
 
 
 def _without(missing: Iterable[str], lost: int = 0) -> str:
-    """What is not in it, of a scan that took what was left; "" if nothing."""
+    """Describe what a partial scan may have missed; "" if it was complete."""
     if not (names := sorted(missing, key=show.rank)):
         return ""
     several = len(names) > 1
-    text = f"Without {show.listed(names)}: what only {'they hold' if several else 'it holds'} "
-    nobody = f", and all of {show.plural(lost, 'arc')} that no other node has" if lost else ""
-    return f"{text}is not in it{nobody}."
+    text = (
+        f"Skipped {show.listed(names)}: data stored only on "
+        f"{'these nodes' if several else 'this node'} "
+    )
+    nobody = f", including {show.plural(lost, 'partition')} with no other replica" if lost else ""
+    return f"{text}is missing{nobody}."
 
 
 class _Listing:
@@ -157,20 +161,20 @@ def _end_scan(
     if text := _without(walk.missing):
         shell.say(text)
     if complete:
-        shell.say(f"{show.plural(listing.count, 'key')}, and no more.")
+        shell.say(f"{show.plural(listing.count, 'key')}, scan complete.")
     else:
         words = ["dynamo scan", *([show.shell_word(show.key_arg(prefix))] if prefix else [])]
         words += [f"--bucket {show.shell_word(bucket)}"] if bucket is not None else []
         words += [f"--r {r}"] if r is not None else []
         _command(
             shell,
-            f"{show.plural(listing.count, 'key')}, and there may be more. To go on:",
+            f"{show.plural(listing.count, 'key')}, and there may be more. To continue:",
             f"{' '.join(words)} --after {walk.cursor}",
         )
 
 
 def _command(shell: Shell, text: str, line: str) -> None:
-    """Talk that ends with a command, unbroken, so that it can be copied."""
+    """Print a message and a command to stderr, leaving the command unwrapped for copying."""
     shell.say(text)
     if not shell.json:
         print(f"  {line}", file=sys.stderr, flush=True)
@@ -184,18 +188,20 @@ def _command(shell: Shell, text: str, line: str) -> None:
     dynamo export shop.jsonl                 everything, all buckets
     dynamo export users.jsonl --bucket shop --prefix user:
     dynamo export | gzip > shop.jsonl.gz
-    dynamo export rest.jsonl --r 1           what is left where nodes are lost
+    dynamo export rest.jsonl --r 1           partial export after node loss
     """
 )
 @click.argument("file", default=STDIO, metavar="[FILE]")
-@click.option("-b", "--bucket", metavar="NAME", help="Only this bucket. Default: all of them.")
+@click.option(
+    "-b", "--bucket", metavar="NAME", help="Export only this bucket. Default: all buckets."
+)
 @click.option(
     "--prefix",
     type=show.KeyText(),
     metavar="KEY",
-    help="Only keys that begin so, of --bucket or else the URL's bucket.",
+    help="Export only keys with this prefix, from --bucket or the URL's bucket.",
 )
-@click.option("--restart", is_flag=True, help="Begin anew where FILE.partial is left over.")
+@click.option("--restart", is_flag=True, help="Discard FILE.partial and start over.")
 @R
 def export(
     shell: Shell,
@@ -205,12 +211,12 @@ def export(
     restart: bool,
     r: int | str | None,
 ) -> int:
-    """Write every key as a line of JSON: bucket, key, siblings, context.
+    """Export every key as a line of JSON with its bucket, siblings and context.
 
-    Without FILE, or with -, to stdout. FILE appears when it is whole; until then it is
-    FILE.partial, and the same command goes on where that ends. Nothing is lost: values that JSON
-    cannot say are wrapped ({"b64": ...} for bytes, {"raw": ...} for the rest). Properties of
-    buckets are not exported.
+    Writes to stdout if FILE is omitted or is -. Otherwise, writes FILE.partial and renames it when
+    complete; run the same command to resume an interrupted export. Values that JSON cannot
+    represent are wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
+    Bucket properties are not exported.
     """
     from dynamo.cli.bulk.exporting import Counts, Subject, Target
     from dynamo.client.api.raw import Raw
@@ -227,24 +233,26 @@ def export(
     what_is_left = "" if rest else f"{' '.join(words)} --r 1"
     if file == STDIO:
         if restart:
-            raise click.UsageError("--restart is for a FILE; stdout always begins anew")
+            raise click.UsageError(
+                "--restart requires a FILE; an export to stdout always starts over"
+            )
         walk = _pour(shell, match, None, sys.stdout.buffer.write, counts, r, what_is_left)
         sys.stdout.buffer.flush()
         _end_export(shell, counts, "", walk)
         return exits.OK
     if Path(file).is_dir():
-        raise click.UsageError(f"{show.escaped(file)} is a directory: name a file")
+        raise click.UsageError(f"{show.escaped(file)} is a directory: specify a file")
     target = Target(Path(file), subject, counts)
     position = target.open(restart)
     if counts.kept:
-        shell.say(f"{target.partial} has {show.plural(counts.kept, 'key')} already; going on.")
+        shell.say(f"{target.partial} already has {show.plural(counts.kept, 'key')}; resuming.")
     try:
         walk = _pour(shell, match, position, target.write, counts, r, what_is_left)
     except BaseException as error:
         target.close()
         shell.say(
-            f"{show.plural(counts.keys, 'key')} so far, in {target.partial}. "
-            "The same command goes on there."
+            f"{show.plural(counts.keys, 'key')} so far, in {target.partial}. Run the same command "
+            "to resume."
         )
         if isinstance(error, KeyboardInterrupt):
             return exits.INTERRUPTED
@@ -252,12 +260,14 @@ def export(
     target.finish()
     _end_export(shell, counts, file, walk)
     if rest and counts.kept:
-        shell.say("An earlier run wrote some of it, and may have gone on without other nodes.")
+        shell.say(
+            "Part of this file comes from an earlier run, which may have skipped other nodes."
+        )
     return exits.OK
 
 
 def _match(shell: Shell, bucket: str | None, prefix: str | bytes | None) -> bytes:
-    """What the full keys of an export begin with."""
+    """Return the full-key prefix that selects the keys to export."""
     from dynamo.client.options import bucket_name
     from dynamo.core.cluster.ring import full_key
 
@@ -277,16 +287,16 @@ def _pour(
     r: int | str | None,
     what_is_left: str,
 ) -> Walk:
-    """Write all lines. `what_is_left`: the command that does without nodes that are away."""
+    """Write all lines. `what_is_left` is the command to suggest for a partial export."""
     from dynamo.cli.bulk.exporting import STALL_S, pour
     from dynamo.client.api.raw import Raw
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
     def waits(error: DynamoError) -> None:
         error.hint = None
-        shell.say(f"{error}. Waiting up to {STALL_S:g} s for that to change.")
+        shell.say(f"{error}. Retrying for up to {STALL_S:g} s.")
         if what_is_left and isinstance(error, ScanUnavailable):
-            _command(shell, "To write what the others hold, without waiting:", what_is_left)
+            _command(shell, "To export from the available nodes without waiting:", what_is_left)
 
     raw = Raw(shell.client(timeout=shell.timeout or 5.0, tries=6))
     walk = raw.walk(match, position, r)
@@ -299,7 +309,9 @@ def _pour(
         try:
             pour(raw, walk, write, counts, told, waits)
         except ScanUnavailable as error:
-            error.hint = f"To write what the others hold: {what_is_left}" if what_is_left else None
+            error.hint = (
+                f"To export from the available nodes: {what_is_left}" if what_is_left else None
+            )
             raise
     return walk
 
@@ -336,36 +348,41 @@ def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
 @command(
     "import",
     examples="""
-    dynamo import shop.jsonl                 what `dynamo export` has written
+    dynamo import shop.jsonl                 a file from `dynamo export`
     zcat shop.jsonl.gz | dynamo import -
     echo '{"key": "user:1", "value": {"name": "Ada"}}' | dynamo import -
     """,
 )
 @click.argument("file", metavar="FILE")
-@click.option("-b", "--bucket", metavar="NAME", help="Of lines that name none. Default: the URL's.")
+@click.option(
+    "-b",
+    "--bucket",
+    metavar="NAME",
+    help="Bucket for lines that do not specify one. Default: the URL's bucket.",
+)
 @click.option(
     "--from-line",
     type=click.IntRange(min=1),
     default=1,
     metavar="N",
-    help="Leave out the lines before this one.",
+    help="Start at line N, skipping earlier lines.",
 )
 def import_(shell: Shell, file: str, bucket: str | None, from_line: int) -> int:
-    """Store the keys of FILE (- for stdin): lines of `dynamo export`, or {"key", "value"}.
+    """Import JSON lines from FILE, or from stdin if FILE is -.
 
-    Lines whose values are in the ring already are left alone, so an import that was interrupted is
-    simply run again. In the cluster that they were exported from, lines replace what they had seen
-    and nothing newer; elsewhere their values are put beside whatever is there. In a bucket where
-    the last write holds, keys that have a value are left alone.
+    Accepts `dynamo export` output and objects with "key" and "value" fields. Values that are
+    already stored are not written again, so an interrupted import can safely be rerun.
 
-    Exit code 1 if any line could not be taken; it says which, and why.
+    In the cluster it was exported from, a line replaces only the values that its context covers. In
+    another cluster, its values become siblings of any existing values. In a last-write-wins bucket,
+    existing keys are left unchanged. If any line is skipped, reports why and exits with 1.
     """
     from dynamo.cli.bulk.importing import CALL_S, CALL_TRIES, Load, Stuck, numbered
     from dynamo.client.api.raw import Raw
     from dynamo.client.options import bucket_name
 
     name = shell.options().bucket if bucket is None else bucket_name("--bucket", bucket)
-    shell.ring()  # one that is not there at all is not waited for
+    shell.ring()  # fail early if the ring is unreachable
     with _source(file) as (source, total):
         raw = Raw(shell.client(timeout=shell.timeout or CALL_S, tries=CALL_TRIES))
         left = None if total is None else max(total - from_line + 1, 0)
@@ -393,7 +410,7 @@ def _source(file: str) -> Iterator[tuple[IO[bytes], int | None]]:
 
     if file == STDIO:
         if sys.stdin.isatty():
-            raise Refused("nothing is piped into stdin: name a FILE, or pipe lines into -")
+            raise Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
         yield sys.stdin.buffer, None
         return
     with Path(file).open("rb") as opened:
@@ -420,16 +437,18 @@ def _end_import(shell: Shell, load: Load, file: str, stopped: str) -> None:
         return
     skipped = sum(load.skips.counts.values())
     counted = f"{show.plural(load.lines, 'line')}{' read' if stopped else ''}"
-    became = f"{written:,} written, {there:,} there already"
+    became = f"{written:,} written, {there:,} already present"
     shell.say(f"{counted}: {became}{f', {skipped:,} skipped' if skipped else ''}.")
     for reason, lines in load.skips.reasons.items():
         count = load.skips.counts[reason]
         named = ", ".join(f"{line:,}" for line in lines) + (", ..." if count > len(lines) else "")
         shell.say(f"  {reason}: {count:,} (line {named})")
     if load.home is False:
-        shell.say("They are of another cluster: values were put beside whatever was there.")
+        shell.say(
+            "The lines come from another cluster, so any existing values were kept as siblings."
+        )
     if stopped:
         again = f"dynamo import {show.shell_word(file)} --from-line {load.next_line or 1}"
         stop = "" if stopped.endswith((".", "?", "!")) else "."
-        text = f"{stopped}{stop} Lines that are done are left alone when it goes on:"
+        text = f"{stopped}{stop} To resume without rewriting imported lines:"
         _command(shell, text, again)

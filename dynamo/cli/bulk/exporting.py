@@ -1,11 +1,9 @@
-"""`dynamo export`: every key as a line, in the order of the ring, into a file that is whole or not.
+"""`dynamo export`: write all keys in ring order, atomically and resumably.
 
-    FILE.partial        lines so far; becomes FILE when the last one is on the disk
-    FILE.partial.info   which ring and which keys it is of
-
-The order of the lines is the order of the ring, so the last whole line of FILE.partial says where
-to go on, and an export that was killed loses at most the line it was writing. A ring that is short
-of owners for a while is waited for; the export goes on where it was.
+Lines go to FILE.partial, which is renamed to FILE once synced. FILE.partial.info records the ring
+and key selection. Because the lines are ordered, the last complete line is the resume position, and
+a killed export loses at most the line being written. If too few replicas respond, the export
+retries for a limited time.
 """
 
 from __future__ import annotations
@@ -27,13 +25,13 @@ from dynamo.client.errors import DynamoError
 from dynamo.core.cluster.ring import storage_key
 from dynamo.storage.synced import sync
 
-STALL_S = 30.0  # how long a ring may be short of owners before the export gives up
+STALL_S = 30.0  # how long to retry while too few replicas respond
 PAUSE_S = 0.2
 CHUNK_BYTES = 1 << 20
 
 
 class Counts:
-    """What has gone out. `kept`: keys that an earlier run had written."""
+    """Export totals. `kept` counts the keys written by an earlier run."""
 
     __slots__ = ("bytes", "kept", "keys", "siblings")
 
@@ -42,13 +40,13 @@ class Counts:
 
 
 class Subject(NamedTuple):
-    """Which keys of which ring: what two runs must have in common to share a file."""
+    """The ring and key selection, which must match for a run to resume a file."""
 
     cluster: str
-    tag: str  # of the ring: two may have the same name
+    tag: str  # distinguishes rings with the same name
     partitions: int
     match: bytes
-    rest: bool = False  # what is left where nodes are away, and so perhaps not all
+    rest: bool = False  # whether partial results are accepted
 
     def info(self) -> dict[str, Any]:
         return ({"rest": True} if self.rest else {}) | {
@@ -78,7 +76,7 @@ class Target:
         self._file: IO[bytes] | None = None
 
     def open(self, restart: bool) -> Position | None:
-        """Take up what an earlier run has left, if anything; the position to continue after."""
+        """Open the partial file and return the position to resume after, if any."""
         position = None
         if restart or not self.partial.exists():
             self.partial.unlink(missing_ok=True)
@@ -90,7 +88,7 @@ class Target:
         return position
 
     def _check(self) -> None:
-        """A file of other keys would end with a gap that nobody could see."""
+        """Refuse to resume a different export, which would leave an undetectable gap."""
         try:
             found = json.loads(self._info.read_text("utf-8"))
         except (OSError, ValueError):
@@ -104,13 +102,12 @@ class Target:
             return
         if found == whole | {"rest": True}:
             raise Refused(
-                f"{self.partial} was written with --r 1, so keys may be missing from it. Go on "
-                "with --r 1, or begin anew with --restart"
+                f"{self.partial} was written with --r 1, so keys may be missing from it. Resume "
+                "with --r 1, or start over with --restart"
             )
         raise Refused(
-            f"{self.partial} is of another export than this one (another ring, --bucket or "
-            "--prefix), and this one cannot go on from there. Name another FILE, or begin anew "
-            "with --restart"
+            f"cannot resume: {self.partial} belongs to another export (a different ring, --bucket "
+            "or --prefix). Choose another FILE, or start over with --restart"
         )
 
     def _take_up(self) -> Position | None:
@@ -138,16 +135,14 @@ class Target:
         return skey[0] << 8 | skey[1], skey
 
     def _damaged(self) -> Refused:
-        return Refused(
-            f"{self.partial} has a line that no export has written. Begin anew with --restart"
-        )
+        return Refused(f"{self.partial} contains an invalid line. Start over with --restart")
 
     def write(self, lines: bytes) -> None:
         assert self._file is not None, "opened before it is written"
         self._file.write(lines)
 
     def finish(self) -> None:
-        """All is there: on the disk first, then under its name."""
+        """Sync the completed file, then rename it."""
         assert self._file is not None, "opened before it is finished"
         self._file.flush()
         os.fsync(self._file.fileno())
@@ -157,7 +152,7 @@ class Target:
         sync(self.path.parent)
 
     def close(self) -> None:
-        """Leave it as it is, for another run."""
+        """Close the partial file so that a later run can resume it."""
         if self._file is not None:
             self._file.close()
 
@@ -170,9 +165,9 @@ def pour(
     told: Callable[[int], None],
     waits: Callable[[DynamoError], None] = lambda error: None,
 ) -> None:
-    """Write the line of every key of the walk.
+    """Write a line for every key in the walk.
 
-    `told` hears how many keys, share by share; `waits` why nothing comes, once each time.
+    Calls `told` with the size of each batch, and `waits` with the first error of each stall.
     """
     while not walk.complete:
         found = _fetch(raw, walk, waits)
@@ -190,7 +185,7 @@ def pour(
 
 
 def _fetch(raw: Raw, walk: Walk, waits: Callable[[DynamoError], None]) -> list[Found]:
-    """The next keys; a ring that is short of owners gets `STALL_S` to find them."""
+    """Fetch the next keys, retrying temporary errors for up to `STALL_S`."""
     give_up_s = time.monotonic() + STALL_S
     waiting = False
     while True:

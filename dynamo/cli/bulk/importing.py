@@ -1,23 +1,17 @@
-"""`dynamo import`: lines into the ring, so that running it again finishes what was begun.
+"""`dynamo import`: load JSON lines idempotently.
 
-Every line is compared with what the ring holds before anything is written: siblings that are there
-are not written again. What is missing is put
+Each line is compared with the stored key, and only missing siblings are written:
 
-    over the line's context     in the cluster that the line came from: what the line has seen is
-                                replaced by its siblings, and what was written since stays
-    beside what is there        elsewhere (blind), for there the context means nothing
-    over what was just read     for {"key", "value"}, as `dynamo put` would; if the ring holds
-                                several values nobody has decided between, the line is skipped
-    nothing                     where the last write holds, and the key has a value: that is later
+- In the source cluster, the put uses the line's context, so later writes survive.
+- In another cluster, that context is invalid, so the put is blind.
+- A {"key", "value"} line replaces the value just read. It is skipped if the key has siblings.
+- In a last-write-wins bucket, an existing key is left unchanged. Any put there replaces all values,
+  so an old export would overwrite newer data.
 
-In a bucket of the last kind every put replaces all there is, whatever it has seen, so an import of
-yesterday's lines would set today's values back.
-
-Why compare: a put that ends with "unknown" may have happened, or may yet. Its own retries carry its
-id, by which nodes recognise it; but a call that has ended is over, and calling again makes a new
-put with a new id. Where the first one did happen, the two would stand beside each other as
-siblings that nobody wrote. So a line is given a long deadline first, within which all tries are
-one put, and only when that is over it is looked up, and put again if it is not there.
+The comparison is needed because a put with an unknown outcome may have been applied. Retries within
+one call share a put id and are deduplicated, but a new call has a new id and could create a
+duplicate sibling. Each line therefore gets one call with a long deadline. Only after that fails is
+the key read again, and rewritten if the value is missing.
 """
 
 from __future__ import annotations
@@ -46,8 +40,8 @@ from dynamo.core.cluster.ring import split_key
 BATCH_LINES = 20_000
 BATCH_BYTES = 32 << 20
 LINE_BYTES_MAX = 1 << 30
-TOLD_LINES = 500  # are done before it is told
-LINES_NAMED = 5  # of those skipped for one reason
+TOLD_LINES = 500  # lines between progress updates
+LINES_NAMED = 5  # line numbers reported per skip reason
 PATIENCE_S = 30.0  # for the lines of one batch, from their first failure
 PAUSE_S = 0.25
 # One call of the client: so long that a node may die and its successor take over within it.
@@ -65,15 +59,15 @@ _REASONS: tuple[tuple[type[Exception], str], ...] = (
 
 
 class Skipped(Exception):
-    """A line that cannot be taken, though the ring is well."""
+    """A line cannot be imported, and retrying would not help."""
 
 
 class Stuck(DynamoError):
-    """The ring did not take lines for as long as is waited for it."""
+    """The ring did not accept some lines before the retry deadline."""
 
 
 class Skips:
-    """Lines that were not taken, by reason: how many, and the first ones."""
+    """The count and first line numbers of skipped lines, by reason."""
 
     def __init__(self) -> None:
         self.reasons: dict[str, list[int]] = {}
@@ -93,10 +87,10 @@ class Skips:
 
 
 class Load:
-    """One import: what has become of the lines so far."""
+    """The state and results of one import."""
 
     def __init__(self, raw: Raw, bucket: bytes, told: Callable[[int], None]) -> None:
-        """`bucket`: of lines that name none. `told` hears how many lines are done, and when."""
+        """`bucket` is the default bucket. `told` is called with counts of completed lines."""
         self._raw = raw
         self._bucket = bucket
         self._told = told
@@ -110,11 +104,11 @@ class Load:
 
     @property
     def next_line(self) -> int | None:
-        """The first line of which it is not known that it is there, in the batch under way."""
+        """The first line of the current batch that is not confirmed as stored."""
         return min(self._left, default=None)
 
     def run(self, lines: Iterator[tuple[int, bytes]]) -> None:
-        """Take in all lines, given with their numbers. Raises Stuck."""
+        """Import numbered lines. Raises Stuck."""
         for batch in _batches(lines):
             self.lines += len(batch)
             for number, line in batch:
@@ -185,8 +179,8 @@ class Load:
     def _stuck(self, failed: dict[int, Exception]) -> Stuck:
         number, error = next(iter(failed.items()))
         return Stuck(
-            f"the ring did not take line {number:,} and {len(failed) - 1:,} more within "
-            f"{PATIENCE_S:g} s: {error}",
+            f"could not store line {number:,} and {len(failed) - 1:,} more within {PATIENCE_S:g} "
+            f"s: {error}",
             maybe_applied=any(getattr(e, "maybe_applied", False) for e in failed.values()),
         )
 
@@ -274,7 +268,7 @@ def numbered(file: IO[bytes], first: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _lines(file: IO[bytes]) -> Iterator[bytes]:
-    """Lines, the rest of a monstrous one passed over."""
+    """Yield lines, truncating any that exceed the size limit."""
     while line := file.readline(LINE_BYTES_MAX + 1):
         yield line
         while len(line) > LINE_BYTES_MAX and not line.endswith(b"\n"):
@@ -282,7 +276,7 @@ def _lines(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def count_lines(file: IO[bytes]) -> int:
-    """How many lines a seekable file has, which then stands at its beginning again."""
+    """Count the lines of a seekable file and rewind it."""
     chunks: Iterable[bytes] = iter(lambda: file.read(1 << 20), b"")
     count = sum(chunk.count(b"\n") for chunk in chunks)
     file.seek(0)

@@ -1,20 +1,17 @@
-"""One key as one line of JSON, for `dynamo export` and `dynamo import`; nothing is lost between.
+"""The lossless JSON-lines format of `dynamo export` and `dynamo import`.
 
     {"bucket": "shop", "key": "cart:7", "siblings": [["tea"], ["tea", "milk"]], "context": "AQ..."}
 
-A sibling stands as plain JSON if exactly its bytes come out again when it is stored from there.
-What does not come through is wrapped:
+A sibling is plain JSON if importing it reproduces its exact bytes. Otherwise it is wrapped:
 
-    {"b64": "..."}    bytes
-    {"raw": "..."}    the stored payload, codec tag included: datetime, Decimal, tuple, NaN, what
-                      another codec wrote, and dicts that look like one of these two wrappers
+- {"b64": "..."} holds bytes. It is also used for keys and buckets that are not UTF-8.
+- {"raw": "..."} holds the stored payload with its codec tag. It is used for datetime, Decimal,
+  tuple, NaN, other codecs, and dicts that look like one of these wrappers.
 
-A key or bucket that is no UTF-8 is {"b64": "..."}, too. For hands and scripts there is a short
-form, {"key": "cart:7", "value": ["tea"]}, which says nothing of siblings and contexts.
+Import also accepts a short form without siblings or context: {"key": "cart:7", "value": ["tea"]}.
 
-Where a value expires, the line has "expires_ms": for each sibling the wall clock of that in ms
-since 1970, 0 for never. What has expired by the time of the import is left out. When a value was
-written is not in a line.
+If a value expires, "expires_ms" lists each sibling's expiry in Unix milliseconds, or 0 for never.
+Import skips expired values. Write timestamps are not exported.
 """
 
 from __future__ import annotations
@@ -40,7 +37,7 @@ _coder = Coder()
 
 
 class BadLine(ValueError):
-    """A line that is no record. `reason` is short and the same for all lines of its kind."""
+    """An invalid line. `reason` is a short, stable label used as a key in JSON output."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -48,7 +45,7 @@ class BadLine(ValueError):
 
 
 class Record(NamedTuple):
-    """What a line says. `plain`: the short form, a value and nothing about others."""
+    """A parsed line. `plain` marks the short form, which has one value and no context."""
 
     full: bytes
     payloads: list[bytes]
@@ -123,7 +120,7 @@ def _sibling(payload: bytes) -> bytes:
 
 
 def record_of(line: bytes, bucket: bytes) -> Record:
-    """What a line says; `bucket` is for lines that name none. Raises BadLine."""
+    """Parse a line, with `bucket` as the default bucket. Raises BadLine."""
     try:
         said = _decode_line(line)
     except msgspec.ValidationError as error:

@@ -1,4 +1,4 @@
-"""Changing the ring: `dynamo cluster`, `tasks`, `transfers`, and `gossip` beside them.
+"""Commands for membership changes: `dynamo cluster`, `tasks`, `transfers` and `gossip`.
 
-Read `cluster` first: it stages, shows the plan, and commits.
+Start with `cluster`, which stages, plans and commits changes.
 """

@@ -1,6 +1,6 @@
-"""`dynamo cluster`: changes of the ring, staged one by one, looked at as one plan, then committed.
+"""`dynamo cluster`: stage membership changes, review them as one plan, and commit it.
 
-Nothing but `commit` changes anything, and it commits the plan that was looked at or none.
+Only `commit` changes ownership, and it fails if the plan differs from the one reviewed.
 """
 
 from __future__ import annotations
@@ -28,50 +28,57 @@ from dynamo.cli.nodes.config import init as init_of_config
 
 WEIGHT = click.IntRange(1, 1 << 20)
 NODE = click.argument("node", metavar="NODE")
-FORCE = click.option("--force", is_flag=True, help="Give up what only its copies may hold.")
+FORCE = click.option(
+    "--force",
+    is_flag=True,
+    help="Remove the node even if too few replicas remain. Acknowledged writes may be lost "
+    "permanently.",
+)
 DISCARD = click.option(
-    "--discard", is_flag=True, help="Should it come back, its rows are not wanted."
+    "--discard", is_flag=True, help="Ignore the removed node's data if it ever comes back."
 )
 PLAN_DIGITS_MIN = 4
 
 
 @group(
     examples="""
-    dynamo cluster join n4             stage: n4 shall own its share
-    dynamo cluster leave n2            stage: n2 hands everything over and goes
-    dynamo cluster plan                what that would move, and what it risks
-    dynamo cluster commit              do it
+    dynamo cluster join n4             stage adding n4
+    dynamo cluster leave n2            stage decommissioning n2
+    dynamo cluster plan                review the transfers and risks
+    dynamo cluster commit              apply the plan
     """
 )
 def cluster() -> None:
-    """Grow, shrink and repair the ring: stage changes, look at the plan, commit it."""
+    """Add, remove and replace nodes: stage changes, review the plan, then commit it."""
 
 
 # --- stage ----------------------------------------------------------------------------------------
 
 
 @command(
-    short_help="Stage: a node gets its share of the ring",
+    short_help="Stage adding a node to the ring",
     examples="""
     dynamo cluster join n4
     dynamo cluster join n4 --weight 2    a machine twice as large
     """,
 )
 @NODE
-@click.option("--weight", type=WEIGHT, help="Its share, relative to others. Default: 1.")
+@click.option(
+    "--weight", type=WEIGHT, help="The node's share of data, relative to other nodes. Default: 1."
+)
 @DRY_RUN
 def join(shell: Shell, node: str, weight: int | None, dry_run: bool) -> None:
-    """Stage that NODE, which runs and knows the ring, shall own its share of it.
+    """Stage adding NODE to the ring.
 
-    It runs and knows the ring once it was started with the file of a joiner (`dynamo config init
-    --join`) or with `dynamo node start --join`. A node that was started just now is waited for.
+    First start the node with a file from `dynamo config init --join`, or with `dynamo node start
+    --join`. If it has only just started, the command waits for the ring to discover it.
     """
     at = await_heard(shell, "" if dry_run else node)
     _stage(shell, at, {"verb": "join", "node": node, "weight": weight}, dry_run)
 
 
 @command(
-    short_help="Stage: a node that is up hands all over, and goes",
+    short_help="Stage decommissioning a running node",
     examples="""
     dynamo cluster leave n2
     dynamo cluster leave n2 --dry-run
@@ -80,18 +87,18 @@ def join(shell: Shell, node: str, weight: int | None, dry_run: bool) -> None:
 @NODE
 @DRY_RUN
 def leave(shell: Shell, node: str, dry_run: bool) -> None:
-    """Stage that NODE, which is up, hands all it owns over to the others and leaves.
+    """Stage decommissioning NODE, which hands off its data and leaves the ring.
 
-    For a node that is down and will not come back there is `remove` or `replace`.
+    The node must be up. If it is permanently down, use `remove` or `replace`.
     """
     _stage(shell, contact(shell), {"verb": "leave", "node": node}, dry_run)
 
 
 @command(
-    short_help="Stage: a node that is down for good is given up",
+    short_help="Stage removing a node that is permanently down",
     examples="""
-    dynamo cluster remove n4             its copies are made anew from those of others
-    dynamo cluster remove n4 --force     even where too few copies are left to be sure of all
+    dynamo cluster remove n4             rebuild its replicas from the other nodes
+    dynamo cluster remove n4 --force     even if acknowledged writes may be lost
     """,
 )
 @NODE
@@ -100,10 +107,10 @@ def leave(shell: Shell, node: str, dry_run: bool) -> None:
 @DRY_RUN
 @YES
 def remove(shell: Shell, node: str, force: bool, discard: bool, dry_run: bool, yes: bool) -> None:
-    """Stage that NODE, which is down for good, is no member any more.
+    """Stage removing NODE, which is permanently down.
 
-    The others make new copies from those that are left. Its name can never come back to this ring.
-    For a node that is up there is `leave`.
+    Its replicas are rebuilt from the remaining ones. Its name can never be reused in this ring. For
+    a node that is up, use `leave`.
     """
     at = contact(shell)
     _preview(shell, at, node, force, discard, yes or dry_run)
@@ -112,15 +119,15 @@ def remove(shell: Shell, node: str, force: bool, discard: bool, dry_run: bool, y
 
 
 @command(
-    short_help="Stage: a newcomer takes the place of a node",
+    short_help="Stage replacing a node with a new one",
     examples="""
-    dynamo cluster replace n2 n6         n6 takes over what n2 owns
+    dynamo cluster replace n2 n6         n6 takes over the partitions of n2
     dynamo cluster replace n2 --by n6    the same
     """,
 )
 @NODE
 @click.argument("newcomer", metavar="[NEWCOMER]", default="")
-@click.option("--by", metavar="NEWCOMER", default="", help="The node that takes its place.")
+@click.option("--by", metavar="NEWCOMER", default="", help="The replacement node.")
 @FORCE
 @DISCARD
 @DRY_RUN
@@ -135,12 +142,15 @@ def replace(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    """Stage that NEWCOMER takes the place of NODE: only these two change what they own.
+    """Stage replacing NODE with NEWCOMER. No other node's ownership changes.
 
-    NODE may be up, then it hands over; or down for good, then others do.
+    If NODE is up, it hands off its data. If it is permanently down, the data is copied from the
+    other replicas.
     """
     if bool(newcomer) == bool(by):
-        raise click.UsageError(f"by which node? dynamo cluster replace {node} NEWCOMER")
+        raise click.UsageError(
+            f"specify exactly one replacement: dynamo cluster replace {node} NEWCOMER"
+        )
     at = await_heard(shell, "" if dry_run else newcomer or by)
     body = {"verb": "replace", "node": node, "by": newcomer or by}
     if force or discard:
@@ -149,7 +159,7 @@ def replace(
 
 
 @command(
-    short_help="Stage: another share for a node",
+    short_help="Stage changing a node's share of the data",
     examples="""
     dynamo cluster reweight n3 2         twice the share of a node of weight 1
     """,
@@ -158,19 +168,19 @@ def replace(
 @click.argument("weight", type=WEIGHT)
 @DRY_RUN
 def reweight(shell: Shell, node: str, weight: int, dry_run: bool) -> None:
-    """Stage another share for NODE, relative to the weights of the others."""
+    """Stage a new WEIGHT for NODE, which sets its share of data relative to other nodes."""
     _stage(shell, contact(shell), {"verb": "reweight", "node": node, "weight": weight}, dry_run)
 
 
 def _preview(shell: Shell, at: Contact, node: str, force: bool, discard: bool, yes: bool) -> None:
-    """Show what goes with a node, and ask for its name."""
+    """Show the effect of removing a node, and ask the user to confirm its name."""
     from dynamo.cli.change.removing import preview
 
     _check_name(at, node)
     if at.members[node]["state"] == "up":
         return  # the node that is asked refuses that, and says what to do instead
     preview(shell, node, force, discard)
-    confirm(shell, node, yes, f"{node} goes for good, once that is committed")
+    confirm(shell, node, yes, f"{node} will be removed permanently when this is committed")
 
 
 def _stage(shell: Shell, at: Contact, body: Mapping[str, Any], dry_run: bool) -> None:
@@ -192,24 +202,25 @@ def _check_name(at: Contact, node: str) -> None:
     if node not in at.members:
         close = get_close_matches(node, at.members, 1)
         guess = f"did you mean {close[0]}?" if close else f"known: {', '.join(at.members)}"
-        raise exits.Refused(f"the ring knows no node {node!r}; {guess}")
+        raise exits.Refused(f"unknown node {node!r}; {guess}")
 
 
 # --- plan, commit, clear --------------------------------------------------------------------------
 
 
 @command(
-    short_help="Show what the staged changes would move and risk",
+    short_help="Show the transfers and risks of the staged changes",
     examples="""
     dynamo cluster plan
     dynamo cluster plan --json | jq .bytes
     """,
 )
 def plan(shell: Shell) -> None:
-    """Show what the staged changes would move, and what could go wrong meanwhile.
+    """Show the transfers and risks of the staged changes, without applying them.
 
-    Who owns how much now and then, bytes, time at the transfer limit, which failures would cost a
-    quorum until it is done, and which rules it breaks. Nothing is changed.
+    The plan lists ownership before and after, the bytes to move, the time at the transfer rate
+    limit, the failures that would break a quorum during the change, and any violated placement
+    rules.
     """
     from dynamo.cli.change import planview
 
@@ -228,37 +239,38 @@ def plan(shell: Shell) -> None:
     planview.draw(shell, made)
     shell.say(
         f"\nNothing has changed yet. Apply: dynamo cluster commit {made['plan']}\n"
-        "                         Forget: dynamo cluster clear"
+        "                         Clear: dynamo cluster clear"
     )
 
 
 @command(
-    short_help="Apply what is staged",
+    short_help="Apply the staged changes",
     examples="""
-    dynamo cluster commit 3f9a21c40b77d015    the plan that was looked at, and no other
-    dynamo cluster commit                     shows the plan, and asks
-    dynamo cluster commit --yes --wait        for scripts: whatever is staged, to its end
+    dynamo cluster commit 3f9a21c40b77d015    commit exactly this plan
+    dynamo cluster commit                     show the plan and ask to confirm
+    dynamo cluster commit --yes --wait        commit without asking, then wait
     """,
 )
 @click.argument("plan", metavar="[PLAN]", default="")
-@click.option("--wait", is_flag=True, help="Follow the task to its end.")
+@click.option("--wait", is_flag=True, help="Wait for the task to finish.")
 @DRY_RUN
 @YES
 def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int | None:
-    """Apply the staged changes. They become a task, which goes on by itself.
+    """Apply the staged changes as a background task.
 
-    PLAN is the id that `plan` prints, or its first digits: if the ring has moved since, nothing is
-    done. What may lose data shows that first, and asks for the names of the nodes.
+    PLAN is the id printed by `plan`, or a prefix of it. If the ring has changed since that plan,
+    nothing is applied. A plan that may lose data is shown first and must be confirmed by typing the
+    node names.
     """
     from dynamo.cli.change import planview
 
     if plan and len(plan) < PLAN_DIGITS_MIN:
-        raise click.UsageError(f"{plan!r} is too short: write {PLAN_DIGITS_MIN} digits or more")
+        raise click.UsageError(f"{plan!r} is too short: give at least {PLAN_DIGITS_MIN} digits")
     at = contact(shell)
     made = change(shell, at, "plan", {})
     if not made["plan"].startswith(plan):
         raise exits.Refused(
-            f"the ring, or what is staged, has changed since plan {plan}: nothing is done",
+            f"the ring or the staged changes have changed since plan {plan}: nothing was committed",
             then="dynamo cluster plan",
         )
     if not shell.json and (dry_run or not yes) and (dry_run or not plan or made.get("loss")):
@@ -274,13 +286,13 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
 
 
 def _confirm_plan(shell: Shell, made: Mapping[str, Any], given: str, yes: bool) -> None:
-    """What may lose data asks for names, a plan that was not named for a yes."""
+    """Confirm a lossy plan by node names, and a plan given without an id by "yes"."""
     if made.get("loss"):
         gone = [change["node"] for change in made["staged"] if change.get("force")]
         gone = gone or [change["node"] for change in made["staged"]]
-        confirm(shell, " ".join(gone), yes, "This may lose data that was acknowledged")
+        confirm(shell, " ".join(gone), yes, "This may lose acknowledged writes")
     elif not given:
-        confirm(shell, "yes", yes, "What you see above is carried out")
+        confirm(shell, "yes", yes, "The plan above will be applied")
 
 
 def _committed(shell: Shell, told: Mapping[str, Any], wait: bool) -> int | None:
@@ -290,23 +302,25 @@ def _committed(shell: Shell, told: Mapping[str, Any], wait: bool) -> int | None:
     if wait:
         shell.say(f"Committed as task {task}.")
         return follow(shell, task)
-    text = f"Committed as task {task}: {show.plural(told['arcs'], 'arc')} will change owners, "
-    text += f"{show.plural(told['moves'], 'replica')} will travel."
+    text = (
+        f"Committed as task {task}: {show.plural(told['arcs'], 'partition')} will change owners, "
+    )
+    text += f"{show.plural(told['moves'], 'replica')} will move."
     shell.tell(told, text, f"dynamo tasks {task} --wait, or dynamo transfers")
     return None
 
 
 @command(
-    short_help="Forget what is staged",
+    short_help="Discard the staged changes",
     examples="""
     dynamo cluster clear
-    dynamo cluster clear n4              only what is staged for n4
+    dynamo cluster clear n4              only the change staged for n4
     """,
 )
 @click.argument("node", metavar="[NODE]", default="")
 @DRY_RUN
 def clear(shell: Shell, node: str, dry_run: bool) -> None:
-    """Forget what is staged. What is committed goes on: see `dynamo tasks --abort`."""
+    """Discard the staged changes. To stop a committed change, use `dynamo tasks --abort`."""
     at = contact(shell)
     going = [change for change in at.staged if not node or change["node"] == node]
     if not going:
@@ -315,10 +329,10 @@ def clear(shell: Shell, node: str, dry_run: bool) -> None:
         return
     gone = show.listed(words(change) for change in going)
     if dry_run:
-        shell.tell({"would_forget": going}, f"Would forget: {gone}.", "")
+        shell.tell({"would_forget": going}, f"Would clear: {gone}.", "")
         return
     left = change(shell, at, "clear", {"node": node} if node else {}).get("staged", [])
-    shell.tell({"forgotten": going, "staged": left}, f"Forgotten: {gone}.", "")
+    shell.tell({"forgotten": going, "staged": left}, f"Cleared: {gone}.", "")
 
 
 # --- init -----------------------------------------------------------------------------------------
@@ -328,8 +342,8 @@ init = HelpFirst(
     callback=init_of_config.callback,
     params=init_of_config.params,
     context_settings=init_of_config.context_settings,
-    short_help="Write the files of a first ring, or of nodes that join",
-    help=f"{init_of_config.help}\n\nThe same as `dynamo config init`: there is one way to begin.",
+    short_help="Create configuration files for a new ring or joining nodes",
+    help=f"{init_of_config.help}\n\nThis is an alias of `dynamo config init`.",
     examples="""
     dynamo cluster init ring --nodes 3   ring/n1.toml, ring/n2.toml, ring/n3.toml
     dynamo cluster init                  one node: ./dynamo.toml

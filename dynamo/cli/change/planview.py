@@ -1,4 +1,4 @@
-"""A plan on one screen: who owns how much before and after, what travels, and what it risks."""
+"""Render a plan: ownership before and after, transfers, and risks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FATES = {
 
 
 def draw(shell: Shell, plan: Mapping[str, Any]) -> None:
-    """Everything about a plan but what to type next."""
+    """Print a plan."""
     print_staged(shell, plan["staged"])
     shell.print()
     shell.print(_node_table(plan))
@@ -35,7 +35,7 @@ def draw(shell: Shell, plan: Mapping[str, Any]) -> None:
 
 
 def _notes(plan: Mapping[str, Any]) -> Iterator[tuple[tuple[str, str], str]]:
-    """(mark and its style, sentence) of all that a plan has to say."""
+    """Yield the styled label and text of each risk, warning and violation."""
     found = [
         ((mark, style), str(sentence))
         for kind, mark, style in KINDS
@@ -45,7 +45,7 @@ def _notes(plan: Mapping[str, Any]) -> Iterator[tuple[tuple[str, str], str]]:
     if plan.get("loss"):
         yield ("LOSS", "bold red"), str(plan["loss"])
     elif not found:
-        yield ("ok", "green"), "The failure of any one node meanwhile costs no quorum."
+        yield ("ok", "green"), "No single node failure during the change would break a quorum."
 
 
 def _node_table(plan: Mapping[str, Any]) -> Any:
@@ -90,22 +90,20 @@ def _change(now: int, after: int, partitions: int) -> Any:
 def _moves(plan: Mapping[str, Any]) -> str:
     moves, arcs = plan["moves"], plan["arcs"]
     if not arcs:
-        return (
-            "No replica moves: this changes who belongs to the ring, and nothing of who owns what."
-        )
+        return "No replica moves: membership changes, but partition ownership does not."
     total = max(1, sum(node["replicas_after"] for node in plan["nodes"]))
     text = (
         f"Moves {moves:,} of {total:,} replicas ({100 * moves / total:.0f} %), in {arcs:,} of "
-        f"{plan['partitions']:,} arcs"
+        f"{plan['partitions']:,} partitions"
     )
     if not moves:
-        return f"{text}: only the order of owners changes, or copies are dropped."
+        return f"{text}: replicas are only reordered or dropped."
     if not plan["bytes"]:
-        return f"{text}; there is nothing in them yet."
+        return f"{text}; they contain no data yet."
     limit = plan.get("limit_bytes_per_s")
-    at = f" of {show.size(limit)}/s a node" if limit else " of each node"
+    at = f" of {show.size(limit)}/s per node" if limit else " of each node"
     took = f"about {show.span(plan['seconds'])}" if plan["seconds"] >= 1 else "less than 1 s"
     return (
-        f"{text}: about {show.size(plan['bytes'])}, {took} of copying at the limit{at}; the steps "
-        "of each arc come on top."
+        f"{text}: about {show.size(plan['bytes'])}, {took} of copying at the limit{at}, plus "
+        "coordination time for each partition."
     )

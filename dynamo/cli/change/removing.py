@@ -1,4 +1,4 @@
-"""What goes with a node that is to be removed, before anybody confirms it."""
+"""Preview the effect of removing a node before the user confirms it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dynamo.cli.common.survey import STATE_STYLES, Survey, survey
 
 
 def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
-    """State, shares, hints and bare arcs of the node; nothing with --json."""
+    """Print the node's state, ownership, hints and remaining replicas; silent with --json."""
     if shell.json:
         return
     found = survey(shell)
@@ -23,36 +23,31 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
             (node, "bold"),
             "  ",
             (state.upper() + since if state == "down" else state, STATE_STYLES[state]),
-            f"   first owner of {100 * primary:.1f} % of the keys, holds a copy of "
-            f"{100 * replica:.1f} %",
+            f"   primary for {100 * primary:.1f} % of the keys, replica for {100 * replica:.1f} %",
         )
     )
     shell.print(show.text(f"  {_copies(found, node)}"))
     if waiting := found.hints_for().get(node):
         shell.print(
-            f"  {show.plural(waiting, 'hint waits', 'hints wait')} for it, and will go to the new "
-            "owners instead."
+            f"  {show.plural(waiting, 'hint')} pending for it will go to the new replicas instead."
         )
     if force:
-        shell.print("  With --force nobody waits for it: what only its copies hold is given up.")
+        shell.print("  With --force, any data stored only on this node is abandoned.")
     if discard:
-        shell.print("  With --discard, what it holds is not taken in should it ever come back.")
+        shell.print("  With --discard, its data is ignored if it ever comes back.")
     shell.print()
 
 
 def _copies(found: Survey, node: str) -> str:
-    """How many copies are left of what it holds."""
+    """Describe how many live replicas of the node's partitions remain."""
     up = [name for name in found.states() if name not in found.away and name != node]
     held = [owners for owners in found.ring.owners if node in owners]
     if not held:
-        return "It owns nothing."
+        return "It owns no partitions."
     left = [sum(name in up for name in owners) for owners in held]
     bare = left.count(0)
     if bare:
         part = 100 * bare / len(found.ring.owners)
-        return f"Of {part:.1f} % of the keys no other copy is on a node that is up."
+        return f"{part:.1f} % of the keys have no other live replica."
     least = min(left)
-    return (
-        f"Of all it holds there {'is' if least == 1 else 'are'} at least "
-        f"{show.plural(least, 'other copy', 'other copies')} on nodes that are up."
-    )
+    return f"Each of its partitions has at least {show.plural(least, 'other live replica')}."

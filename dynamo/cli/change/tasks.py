@@ -1,4 +1,4 @@
-"""`dynamo tasks`: committed changes of the ring, how far they are, and what they wait for."""
+"""`dynamo tasks`: monitor, abort and resume committed ring changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dynamo.cli.common.changing import DRY_RUN, Contact, change, contact
 from dynamo.cli.common.shared import Shell, command
 
 POLL_S = 0.25
-# So long may the ring be silent while a task is watched: its nodes may be restarted meanwhile.
+# How long to tolerate no response while following a task, since nodes may be restarting.
 SILENCE_S = 30.0
 BUSY_S = 10.0
 RUNNING = "running"
@@ -24,27 +24,28 @@ Task = dict[str, Any]
 
 @command(
     examples="""
-    dynamo tasks                       what is under way, and what was
-    dynamo tasks c3-9f21               one of them, and what it waits for
-    dynamo tasks --wait                follow the one that runs to its end
-    dynamo tasks c3-9f21 --abort       arcs that have not moved stay where they are
+    dynamo tasks                       list current and past tasks
+    dynamo tasks c3-9f21               show one task and what blocks it
+    dynamo tasks --wait                wait for the running task
+    dynamo tasks c3-9f21 --abort       roll a task back
     """
 )
 @click.argument("task", metavar="[ID]", default="")
-@click.option("--wait", is_flag=True, help="Follow it to its end; Ctrl-C leaves it running.")
-@click.option("--abort", is_flag=True, help="Go back as far as that is possible.")
-@click.option("--resume", is_flag=True, help="Go on with one that was aborted.")
+@click.option("--wait", is_flag=True, help="Wait for the task to finish. Ctrl-C leaves it running.")
+@click.option("--abort", is_flag=True, help="Roll the task back as far as possible.")
+@click.option("--resume", is_flag=True, help="Resume an aborted task.")
 @DRY_RUN
 def tasks(
     shell: Shell, task: str, wait: bool, abort: bool, resume: bool, dry_run: bool
 ) -> int | None:
-    """Show the changes that were committed, how far they are, and what they wait for.
+    """Show committed ring changes, their progress, and what blocks them.
 
-    ID may be shortened, and left out for the one that runs. With --wait the exit code is 0 once the
-    task is done, 9 if it was aborted or superseded, 7 after --timeout.
+    ID can be a prefix. It defaults to the running task, or the last aborted one with --resume. With
+    --wait, exits with 0 when the task is done, 9 if it was aborted or superseded, and 7 after
+    --timeout.
     """
     if abort and resume:
-        raise click.UsageError("--abort and --resume are opposites: choose one")
+        raise click.UsageError("--abort cannot be used with --resume")
     at = _patiently(shell) if wait else contact(shell)
     known = listed(shell, at)
     if not (task or wait or abort or resume):
@@ -66,8 +67,7 @@ def tasks(
 
 
 def _patiently(shell: Shell) -> Contact:
-    """Like `contact`, for who is going to wait anyway: a ring that has just been told to change is
-    busy, and on a slow machine may be silent for seconds."""
+    """Retry `contact`, because a ring can be unresponsive for seconds after a commit."""
     until = time.monotonic() + min(BUSY_S, shell.timeout or BUSY_S)
     while True:
         try:
@@ -79,7 +79,7 @@ def _patiently(shell: Shell) -> Contact:
 
 
 def listed(shell: Shell, at: Contact) -> list[Task]:
-    """All tasks that the ring remembers, as one node knows them, and what only others know."""
+    """Return the contact's tasks, adding the blockers that other nodes report."""
     up = {name for name, member in at.members.items() if member["state"] == "up"}
     nodes = {name: address for name, address in shell.nodes().items() if name in up}
     answers = shell.admin.status(nodes | {at.name: at.address}, "tasks", shell.ask_s)
@@ -103,16 +103,16 @@ def chosen(known: list[Task], word: str, state: str) -> Task | None:
         return (exact or fitting)[0]
     if fitting:
         ids = show.listed([task["task"] for task in fitting])
-        raise click.UsageError(f"{word} fits {ids}: write more of it")
+        raise click.UsageError(f"{word} matches {ids}: give a longer prefix")
     ids = show.listed([task["task"] for task in known]) if known else "none"
-    raise click.UsageError(f"there is no task {word!r}; there are: {ids}")
+    raise click.UsageError(f"there is no task {word!r}; known tasks: {ids}")
 
 
 def _nothing_to_do(shell: Shell, resume: bool) -> int:
     if shell.json:
         shell.emit({"task": None})
     else:
-        what = "No task was aborted" if resume else "Nothing is under way"
+        what = "No task was aborted" if resume else "No task is running"
         shell.print(f"{what}. All tasks: dynamo tasks")
     return exits.OK
 
@@ -126,7 +126,7 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
         shell.emit({"tasks": known})
         return
     if not known:
-        shell.print("No change was ever committed to this ring, or all are forgotten.")
+        shell.print("No ring changes are on record.")
         shell.say("\nNext: dynamo cluster join NODE, or dynamo status")
         return
     rows = [
@@ -143,11 +143,11 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
         )
         for task in known
     ]
-    shell.print(show.table(("TASK", "STATE", "STARTED", ">ARCS DONE", "CHANGES"), rows))
+    shell.print(show.table(("TASK", "STATE", "STARTED", ">PARTITIONS DONE", "CHANGES"), rows))
     for task in known:
         whys = task.get("waiting", ())[:3] if task["state"] == RUNNING else ()
         if whys:
-            shell.print(show.notes(((f"{task['task']} waits", "yellow"), why) for why in whys))
+            shell.print(show.notes(((f"{task['task']} waiting", "yellow"), why) for why in whys))
     running = [task["task"] for task in known if task["state"] == RUNNING]
     if running:
         shell.say(f"\nNext: dynamo tasks {running[0]} --wait, or dynamo transfers")
@@ -172,9 +172,9 @@ def _show_one(shell: Shell, task: Task) -> None:
     )
     for sentence in task["changes"]:
         shell.print(f"  {show.escaped(sentence)}")
-    shell.print(f"\nArcs with the owners they shall have: {done_text(task)}")
+    shell.print(f"\nPartitions done: {done_text(task)}")
     if task.get("waiting"):
-        shell.print(show.notes((("waits", "yellow"), str(why)) for why in task["waiting"]))
+        shell.print(show.notes((("waiting", "yellow"), str(why)) for why in task["waiting"]))
     if state == RUNNING:
         shell.say(f"\nNext: dynamo tasks {task['task']} --wait, or --abort; dynamo transfers")
     elif state == "aborted":
@@ -185,7 +185,7 @@ def _show_one(shell: Shell, task: Task) -> None:
 
 
 def _turn(shell: Shell, at: Contact, task: Task, verb: str, dry_run: bool, wait: bool) -> str:
-    """Abort or resume; the task that does it, which is a new one."""
+    """Abort or resume a task, and return the id of the new task that does so."""
     name, changes = task["task"], "; ".join(task["changes"])
     if dry_run:
         if shell.json:
@@ -210,25 +210,25 @@ def _turn(shell: Shell, at: Contact, task: Task, verb: str, dry_run: bool, wait:
 
 def _effect(task: Task, verb: str) -> str:
     if verb == "resume":
-        return "What it wanted is planned anew, and goes on."
+        return "Its changes are replanned and continue."
     left = task["arcs"] - task["arcs_done"]
-    stays = f"{show.plural(left, 'arc')} not yet moved {'stays' if left == 1 else 'stay'}"
-    return f"The owners of before are wanted again: {stays}, {task['arcs_done']:,} go back."
+    stays = f"{show.plural(left, 'partition')} not yet moved {'stays' if left == 1 else 'stay'}"
+    return f"The previous ownership is restored: {stays}, {task['arcs_done']:,} will move back."
 
 
 # --- following ------------------------------------------------------------------------------------
 
 
 def follow(shell: Shell, name: str) -> int:
-    """Show the progress of a task until it has ended; the exit code.
+    """Show a task's progress until it ends, and return the exit code.
 
-    Ctrl-C ends the watching and not the task.
+    Ctrl-C detaches without stopping the task.
     """
     try:
         ended = _await(shell, name)
     except KeyboardInterrupt:
         shell.say(
-            f"Detached; the change goes on without you.\n"
+            f"Detached; the change continues in the background.\n"
             f"Watch again: dynamo tasks {name} --wait\nStop it:     dynamo tasks {name} --abort"
         )
         return exits.INTERRUPTED
@@ -237,13 +237,13 @@ def follow(shell: Shell, name: str) -> int:
     if ended["state"] != "done":
         why = next(iter(ended.get("waiting", ())), "")
         raise exits.TaskEnded(
-            f"{name} was {ended['state']} with {done_text(ended)} arcs in place",
+            f"{name} was {ended['state']} with {done_text(ended)} partitions in place",
             hint=f"{why[:1].upper()}{why[1:]}" if why else "All tasks: dynamo tasks",
         )
     if not shell.json:
         took = show.span(time.time() - ended["started_wall_ms"] / 1000)
-        arcs = f"{show.plural(ended['arcs'], 'arc')} in place"
-        arcs = arcs if ended["arcs"] else "No arc had to move for it"
+        arcs = f"{show.plural(ended['arcs'], 'partition')} in place"
+        arcs = arcs if ended["arcs"] else "No partition had to move"
         shell.print(
             show.text(("DONE", "bold green"), f": {'; '.join(ended['changes'])}. ")
             + show.text(f"{arcs}, {took} after the commit.")
@@ -253,24 +253,24 @@ def follow(shell: Shell, name: str) -> int:
 
 
 def _after(changes: list[str]) -> str:
-    """What to type when a change has come to its end: whoever left still runs."""
+    """Suggest the next command. A node that has left the ring still has to be stopped."""
     leaves = [text.removesuffix(" leaves") for text in changes if text.endswith(" leaves")]
     left = [text.removesuffix(", which").split()[-1] for text in leaves]
     if not left:
         return "dynamo status"
     holds = "it holds" if len(left) == 1 else "they hold"
-    return f"dynamo node stop -c FILE for {show.listed(left)}: {holds} nothing any more"
+    return f"dynamo node stop -c FILE for {show.listed(left)}: {holds} no data"
 
 
 def _await(shell: Shell, name: str) -> Task:
     deadline = time.monotonic() + shell.timeout if shell.timeout else float("inf")
     heard = time.monotonic()
-    shell.timeout = None  # it was for the whole; each question has its own
+    shell.timeout = None  # --timeout covers the whole wait; each query uses the default
     task = _latest(shell, name)
     while task is None and time.monotonic() < min(deadline, heard + SILENCE_S):
         time.sleep(POLL_S)  # the node that was asked to change the ring may still be at it
         task = _latest(shell, name)
-    with shell.progress(task["arcs"] if task else None, f"{name}: arcs in place") as bar:
+    with shell.progress(task["arcs"] if task else None, f"{name}: partitions in place") as bar:
         said = ""
         while True:
             now = time.monotonic()
@@ -282,10 +282,12 @@ def _await(shell: Shell, name: str) -> Task:
                     return task
                 said = _say_why(shell, bar, name, task, said)
             elif now - heard > SILENCE_S:
-                raise exits.Unfinished(f"no node has told of {name} for {show.span(now - heard)}")
+                raise exits.Unfinished(
+                    f"no node has reported on {name} for {show.span(now - heard)}"
+                )
             if now >= deadline:
                 raise exits.Unfinished(
-                    f"{name} has not ended in time and goes on",
+                    f"{name} did not finish in time and is still running",
                     hint=f"Watch it: dynamo tasks {name} --wait",
                 )
             time.sleep(max(0.0, min(POLL_S, deadline - now)))
@@ -293,17 +295,17 @@ def _await(shell: Shell, name: str) -> Task:
 
 
 def _say_why(shell: Shell, bar: Any, name: str, task: Task, said: str) -> str:
-    """Tell what it waits for, whenever that is something else; the sentence."""
+    """Print the task's first blocker if it has changed, and return it."""
     why = next(iter(task.get("waiting", ())), "")
     if why != said:
-        bar.rename(f"{name}: waits" if why else f"{name}: arcs in place")
+        bar.rename(f"{name}: waiting" if why else f"{name}: partitions in place")
         if why:
-            shell.say(f"{name} waits: {show.escaped(why)}")
+            shell.say(f"{name} is waiting: {show.escaped(why)}")
     return why
 
 
 def _latest(shell: Shell, name: str) -> Task | None:
-    """The task as the ring has it now; None while nobody can tell."""
+    """Fetch the task, or return None if no node can report on it."""
     try:
         known = listed(shell, contact(shell))
     except (ConnectionError, exits.Unhealthy, exits.Refused):

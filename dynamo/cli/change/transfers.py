@@ -1,4 +1,4 @@
-"""`dynamo transfers` and `dynamo gossip`: what moves between nodes, and who knows what."""
+"""`dynamo transfers` and `dynamo gossip`: partition transfers and ring state propagation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
     """
 )
 def transfers(shell: Shell) -> None:
-    """Show the arcs that are on their way from owner to owner, how far, and why one waits."""
+    """Show partition transfers, their progress, and what blocks them."""
     found = survey(shell)
     answers = ask_those(shell, found, "transfers")
     known = membership(shell, found)
@@ -36,7 +36,7 @@ def transfers(shell: Shell) -> None:
         return
     rows = list(_transfer_rows(answers))
     if rows:
-        columns = ("WHAT", ">ARC", "FROM → TO", "PHASE", ">ROWS", ">COPIED", ">FOR")
+        columns = ("ACTION", ">PARTITION", "FROM → TO", "PHASE", ">ROWS", ">COPIED", ">ELAPSED")
         shell.print(show.table(columns, rows[:ROWS_MAX]))
         if len(rows) > ROWS_MAX:
             shell.print(f"and {len(rows) - ROWS_MAX:,} more: see --json")
@@ -67,14 +67,14 @@ def _transfer_rows(answers: Answers) -> Iterator[tuple[Any, ...]]:
 
 
 def _phase(item: dict[str, Any]) -> str:
-    """How far an arc is; "–" for one whose move has not begun: what it has is of the last one."""
+    """Name a transfer's phase. A proposed move shows "–", as its phase is the previous move's."""
     if item["what"] == "propose":
         return "–"
     return PHASES[item["phase"]] if 0 <= item["phase"] < len(PHASES) else str(item["phase"])
 
 
 def _waits(answers: Answers) -> list[tuple[tuple[str, str], str]]:
-    """Why something waits, each reason once, with its first arcs and the next try."""
+    """List each blocker once, with its first partitions and the next retry."""
     arcs: dict[tuple[str, str], list[int]] = {}
     again_ms: dict[tuple[str, str], int] = {}
     for name, answer in answers.items():
@@ -88,10 +88,10 @@ def _waits(answers: Answers) -> list[tuple[tuple[str, str], str]]:
         named = [f"{arc:,}" for arc in which[:ARCS_MAX]]
         if len(which) > ARCS_MAX:
             named.append(f"{len(which) - ARCS_MAX:,} more")
-        text = f"{name}, arc{'s' if len(which) > 1 else ''} {show.listed(named)}: {why}"
+        text = f"{name}, partition{'s' if len(which) > 1 else ''} {show.listed(named)}: {why}"
         if again_ms[name, why]:
-            text += f"; tries again in {show.span(again_ms[name, why] / 1000)}"
-        found.append((("waits", "yellow"), text))
+            text += f"; retrying in {show.span(again_ms[name, why] / 1000)}"
+        found.append((("waiting", "yellow"), text))
     return found
 
 
@@ -101,7 +101,7 @@ def _rates(answers: Answers) -> Iterator[str]:
         if not rate:
             continue
         of = f" of at most {show.size(int(limit))}/s" if limit else ""
-        yield f"{show.escaped(name)} takes in {show.size(int(rate))}/s{of}."
+        yield f"{show.escaped(name)} is receiving {show.size(int(rate))}/s{of}."
 
 
 def _transfer_summary(found: Survey, known: Membership, some: bool) -> str:
@@ -109,9 +109,9 @@ def _transfer_summary(found: Survey, known: Membership, some: bool) -> str:
     if text:
         text = f"{text}."
     elif not some:
-        text = "Nothing moves: every arc is with the owners it shall have."
+        text = "No transfers: every partition is on its target replicas."
     if found.silent:
-        text += f" Not asked: {show.listed(found.silent)}, which did not answer."
+        text += f" No response from {show.listed(found.silent)}."
     return text
 
 
@@ -125,9 +125,9 @@ def _transfer_summary(found: Survey, known: Membership, some: bool) -> str:
     """
 )
 def gossip(shell: Shell) -> None:
-    """Show what each node knows of the ring, whether that is the same, and with whom it talked.
+    """Show whether the nodes agree on the ring state, and their recent gossip exchanges.
 
-    VIEW is a hash of all it knows: equal views, equal rings.
+    VIEW is a hash of a node's ring state. Nodes with the same hash agree.
     """
     found = survey(shell)
     answers = ask_those(shell, found, "gossip")
@@ -138,12 +138,12 @@ def gossip(shell: Shell) -> None:
         return
     sides = known.sides()
     rows = list(_gossip_rows(found, answers, sides))
-    columns = ("NODE", "STATE", "VIEW", ">ROUNDS", ">TAKEN", ">REFUSED", "LAST TALKS")
-    shell.print(show.table(columns, rows, spare=("TAKEN",)))
+    columns = ("NODE", "STATE", "VIEW", ">ROUNDS", ">ACCEPTED", ">REFUSED", "LAST EXCHANGES")
+    shell.print(show.table(columns, rows, spare=("ACCEPTED",)))
     shell.print()
     shell.print(show.text(*_gossip_summary(found, answers, sides)))
     if len(sides) > 1:
-        shell.say("\nNext: dynamo gossip once more in a second or two, or dynamo status")
+        shell.say("\nNext: dynamo gossip again in a second or two, or dynamo status")
 
 
 def _gossip_rows(
@@ -170,7 +170,7 @@ def _gossip_rows(
 
 
 def _talks(peers: dict[str, dict[str, Any]]) -> Any:
-    """The latest first: n2 0.4 s, n5 1.2 s; those that knew otherwise in yellow."""
+    """List exchanges, latest first. Peers whose state differed are yellow."""
     most = PEERS_MAX if show.columns() >= WIDE else PEERS_MIN
     latest = sorted(peers.items(), key=lambda peer: (peer[1]["ago_ms"], show.rank(peer[0])))[:most]
     parts: list[str | tuple[str, str]] = []
@@ -186,16 +186,21 @@ def _gossip_summary(
     count = sum(map(len, sides))
     if len(sides) > 1:
         text = f": there are {len(sides)} views of the ring: {show.split(sides)}."
-        return [("NOT YET EQUAL", "bold yellow"), text]
+        return [("NOT CONVERGED", "bold yellow"), text]
     if not count:
-        return ["No node tells what it knows of the ring."]
-    who = "The node knows" if count == 1 else f"All {count} nodes that answered know"
+        return ["No node reported its ring state."]
+    who = (
+        "The only responding node has a single view of"
+        if count == 1
+        else f"All {count} responding nodes agree on"
+    )
     refused = sum(answer.get("items_refused", 0) for answer in answers.values())
-    text = f": {who[0].lower()}{who[1:]} the same of the ring."
+    text = f": {who[0].lower()}{who[1:]} the ring."
     if refused:
         text += (
-            f" Refused since they started: {show.plural(refused, 'item')}, malformed or foreign."
+            f" Refused since startup: {show.plural(refused, 'item')}, malformed or from another "
+            "ring."
         )
     if found.silent:
-        text += f" Not asked: {show.listed(found.silent)}, which did not answer."
-    return [("EQUAL", "bold green"), text]
+        text += f" No response from {show.listed(found.silent)}."
+    return [("CONVERGED", "bold green"), text]

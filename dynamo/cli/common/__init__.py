@@ -1,5 +1,5 @@
-"""What all commands use: options, exit codes, tables, and answers of all nodes.
+"""Code shared by all commands: options, exit codes, output and node queries.
 
-Read `shared` first (what every command gets), then `show` (how things reach a terminal) and
-`survey` (how all nodes are asked).
+Start with `shared` (the command decorator and `Shell`), then `show` (formatting) and `survey`
+(collecting the status of every node).
 """

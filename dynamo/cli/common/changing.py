@@ -1,11 +1,9 @@
-"""Changes of the ring, between a person and one node: who is asked, what a refusal becomes.
+"""Send administrative changes to a node, and handle refusals and confirmation.
 
-All that one command wants, and what the next command wants of it, goes to the same node: the first
-by name that answers, serves and reaches most of the ring. What it was told reaches the others by
-gossip, a moment later. (`plan` right after `join` would else find nothing staged, now and then.)
-
-A node that is cut off takes the others for dead, and might advise to remove them, which holds for
-ever.
+Successive commands use the same node: the first by name that responds, serves requests and reaches
+a majority. Changes spread by gossip, so a `plan` sent to another node right after `join` might find
+nothing staged. An isolated node is avoided because it considers the others down and might advise
+removing them, which is irreversible.
 """
 
 from __future__ import annotations
@@ -24,17 +22,17 @@ from dynamo.cli.common.survey import FIRST_ROUND_S
 if TYPE_CHECKING:
     from dynamo.server.config import Address
 
-# A plan for a large ring takes its node this long at most.
+# The time limit for planning a change to a large ring.
 CHANGE_S = 10.0
-# A node that was started a moment ago is waited for this long, and looked for this often.
+# The timeout and polling interval for discovering a newly started node.
 HEARD_S, LOOK_S = 5.0, 0.2
 
-DRY_RUN = click.option("--dry-run", is_flag=True, help="Say what would be done, and do nothing.")
-YES = click.option("--yes", is_flag=True, help="Do not ask: for scripts.")
+DRY_RUN = click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
+YES = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
 class Contact(NamedTuple):
-    """The node that is asked, and what it says of the members."""
+    """The node that receives a change, and its view of the membership."""
 
     name: str
     address: Address
@@ -46,7 +44,7 @@ class Contact(NamedTuple):
 
     @property
     def reached(self) -> int:
-        """How many members it calls up, itself included."""
+        """The number of members that the node considers up, including itself."""
         return sum(
             member["state"] == "up" and member["status"] in ("in", "leaving")
             for member in self.view["members"]
@@ -58,9 +56,9 @@ class Contact(NamedTuple):
 
 
 def contact(shell: Shell) -> Contact:
-    """The first member by name that answers, serves and reaches most others; else any that serves.
+    """Choose the first serving member that reaches a majority, or else any serving member.
 
-    Everybody is asked twice, the second time with more patience.
+    Tries twice, the second time with a longer timeout.
     """
     nodes = shell.nodes()
     answers: dict[str, dict[str, Any]] = {}
@@ -78,36 +76,38 @@ def contact(shell: Shell) -> Contact:
         if view.get("closed"):
             raise exits.Refused(view["closed"])
     if answers:
-        raise exits.Unhealthy("the nodes answer, but not about members: are they older than this?")
-    raise exits.Unhealthy(f"{show.listed(nodes)} did not answer in {show.span(shell.ask_s)}")
+        raise exits.Unhealthy(
+            "no node returned membership details; the nodes may be running an older version"
+        )
+    raise exits.Unhealthy(f"{show.listed(nodes)} did not respond within {show.span(shell.ask_s)}")
 
 
 def await_heard(shell: Shell, name: str) -> Contact:
-    """Like `contact`, and wait for a newcomer that the ring has not heard of yet; "" for nobody.
+    """Like `contact`, but wait until the ring has discovered the node `name`, unless it is "".
 
-    `node start &` and `join` are typed one after the other, or stand so in a script, and a process
-    takes longer to start than a command to ask.
+    Scripts often run `join` right after `node start &`, before the node has finished starting.
     """
     at = contact(shell)
     if not name or name in at.members:
         return at
-    shell.say(f"Waiting to hear of {show.escaped(name)}.")
+    shell.say(f"Waiting for the ring to discover {show.escaped(name)}.")
     patience = HEARD_S if shell.timeout is None else min(shell.timeout, HEARD_S)
     until = time.monotonic() + patience
     while name not in at.members and time.monotonic() < until:
         time.sleep(LOOK_S)
         at = contact(shell)
-    return at  # still nothing: the node that is asked says so, and what to do
+    return at  # if the node is still unknown, the contact reports the error
 
 
 def change(shell: Shell, at: Contact, verb: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    """Ask for a change; what the node made of it. Raises Refused with the node's own words."""
+    """Request a change and return the reply. Raises Refused with the node's error message."""
     seconds = shell.timeout or CHANGE_S
     answer = shell.admin.change(at.address, verb, body, seconds)
     if answer is None:
         error = exits.Unfinished(
-            f"{at.name} was asked and is silent in {show.span(seconds)}: it may have done it",
-            hint="See what it knows: dynamo cluster plan, or dynamo tasks",
+            f"{at.name} did not respond within {show.span(seconds)}: the change may have been "
+            "applied",
+            hint="Check with dynamo cluster plan or dynamo tasks",
         )
         error.maybe_applied = True
         raise error
@@ -118,25 +118,26 @@ def change(shell: Shell, at: Contact, verb: str, body: Mapping[str, Any]) -> dic
 
 
 def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
-    """Go on only if a person types `word`, or has said --yes."""
+    """Require the user to type `word`, unless --yes was given."""
     if yes:
         return
     if shell.json or not sys.stdin.isatty():
         raise exits.Refused(
-            f"{what}: that has to be confirmed, and nobody is there to type it", hint="Add --yes"
+            f"{what}: confirmation is required, but the command is not running interactively",
+            hint="Add --yes",
         )
     sys.stdout.flush()
-    print(f"{what}. To go on, type {show.escaped(word)}: ", end="", file=sys.stderr, flush=True)
+    print(f"{what}. To continue, type {show.escaped(word)}: ", end="", file=sys.stderr, flush=True)
     typed = sys.stdin.readline()
     if typed.strip() != word:
-        raise exits.Refused("that was something else: nothing is changed")
+        raise exits.Refused("the confirmation did not match: nothing was changed")
 
 
-# --- changes in words ---------------------------------------------------------------------------
+# --- formatting -----------------------------------------------------------------------------------
 
 
 def words(staged: Mapping[str, Any]) -> str:
-    """One change: join n4 · replace n2 by n6 · remove n4, giving its copies up."""
+    """Describe a staged change, such as "join n4" or "replace n2 by n6"."""
     verb, node = staged["verb"], staged["node"]
     weight = staged.get("weight") or 1
     text = f"{verb} {node}"
@@ -147,14 +148,14 @@ def words(staged: Mapping[str, Any]) -> str:
     elif verb == "join" and weight != 1:
         text += f" with weight {weight}"
     if staged.get("force"):
-        text += ", giving its copies up"
+        text += ", abandoning its replicas"
     if staged.get("discard"):
-        text += ", its rows unwanted"
+        text += ", discarding its data"
     return text
 
 
 def print_staged(shell: Shell, staged: Iterable[Mapping[str, Any]]) -> None:
-    """All that waits for a commit, one change per line."""
+    """Print the staged changes, one per line."""
     changes = [words(x) for x in sorted(staged, key=lambda x: show.rank(x["node"]))]
     if not changes:
         shell.print("Nothing is staged.")

@@ -1,6 +1,6 @@
 """Exit codes: one meaning each, so that a script can act on the number alone.
 
-0 done · 1 failed, and nothing was done · 2 what was typed cannot work · 3 no node reachable
+0 success · 1 failed, and nothing was done · 2 invalid usage · 3 no node reachable
 4 the key has no value · 5 the ring is not healthy · 6 several concurrent values
 7 outcome unknown: a write may have been applied · 8 refused by a safety check
 9 a task was aborted or superseded · 130 interrupted
@@ -35,9 +35,9 @@ INTERRUPTED = 130
 
 
 class Refused(DynamoError):
-    """A safety check said no. The text says what would have gone wrong, and how to insist.
+    """A safety check rejected the operation. The message explains why and any override.
 
-    `then`: the command that does what was probably meant, "" if there is none.
+    `then` is a suggested command, or "".
     """
 
     def __init__(self, message: str, *, then: str = "", hint: str | None = None) -> None:
@@ -46,7 +46,7 @@ class Refused(DynamoError):
 
 
 class TaskEnded(DynamoError):
-    """A task that was waited for has ended, and not by being done."""
+    """A task was aborted or superseded while the command was waiting for it."""
 
 
 class Unhealthy(DynamoError):
@@ -54,12 +54,12 @@ class Unhealthy(DynamoError):
 
 
 class Unfinished(DynamoError, TimeoutError):
-    """Something was begun, and had not ended when the time was over."""
+    """An operation started but did not finish before the timeout."""
 
     timeout = True
 
 
-# The first that fits decides, so subclasses stand before what they inherit from.
+# The first match wins, so subclasses come before their base classes.
 _KINDS: tuple[tuple[type[BaseException], int], ...] = (
     (KeyboardInterrupt, INTERRUPTED),
     (Refused, REFUSED),

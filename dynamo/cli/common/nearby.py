@@ -1,9 +1,9 @@
-"""Which ring a command means that was told none, when nobody answers at the default address.
+"""Discover a local ring when no URL was given and the default address does not respond.
 
-Its files tell, where they lie in the working directory or one below: whoever answers at one of
-their addresses, and has the secret beside them, is of that ring, and may be told to change things.
-Without files the next ports are asked, where `dynamo config init` puts further nodes. What answers
-there may be anybody's, so it is only read, and named. Nothing beyond loopback is ever asked.
+Configuration files in the working directory or its immediate subdirectories identify a ring by
+address and cluster secret. A ring found that way may be modified. Otherwise, the next ports that
+`dynamo config init` would assign are probed. A ring found by port alone may be unrelated, so only
+read-only commands use it, and they print its name. Only loopback addresses are contacted.
 """
 
 from __future__ import annotations
@@ -30,16 +30,30 @@ DEFAULT = f"{HOST}:{PORT}"
 PORTS = range(PORT + 1, PORT + 10)
 FILES_MAX = 100
 ANSWER_S = 0.5
-# What a ring is asked that was only guessed. The others change it, or leave something behind that
-# would be taken for another ring's, as an export does.
+# Commands allowed on a ring found by port alone. Other commands modify the ring or, like export,
+# produce a file that could be mistaken for another ring's.
 READING = (
-    "get", "siblings", "explain", "scan", "status", "health", "doctor", "ring", "hints", "gossip",
-    "transfers", "metrics", "version", "bucket show", "bucket list", "keys list",
-)  # fmt: skip
+    "get",
+    "siblings",
+    "explain",
+    "scan",
+    "status",
+    "health",
+    "doctor",
+    "ring",
+    "hints",
+    "gossip",
+    "transfers",
+    "metrics",
+    "version",
+    "bucket show",
+    "bucket list",
+    "keys list",
+)
 
 
 class Near(NamedTuple):
-    """A ring that answers here. `node`: who did, at `place`; `url`: all of it."""
+    """A local ring. `node` responded at the address `place`; `url` lists its local members."""
 
     cluster: str
     nodes: list[str]
@@ -52,7 +66,7 @@ class Near(NamedTuple):
 
 
 def is_free(port: int, host: str = HOST) -> bool:
-    """Whether nobody listens at a port of this machine. Whoever does is not disturbed."""
+    """Whether a local port is unused. Does not connect to it."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -63,9 +77,9 @@ def is_free(port: int, host: str = HOST) -> bool:
 
 
 def find(admin: Admin, key: str, command: str) -> tuple[Near, str] | None:
-    """The ring that `command` means, and how that is known; None if no ring answers.
+    """Return the ring for `command` and how it was found, or None if no ring responds.
 
-    `key`: the file of the caller's key. Raises ConnectionFailed if it is not certain enough.
+    `key` is the caller's access key file. Raises ConnectionFailed if the choice is uncertain.
     """
     from dynamo.server.config import Address
 
@@ -73,20 +87,20 @@ def find(admin: Admin, key: str, command: str) -> tuple[Near, str] | None:
     guesses = {f"{HOST}:{port}": Address(HOST, port) for port in PORTS}
     near = _answering(admin, key, {at: place for at, (place, _, _) in files.items()} | guesses)
     tags = {tag: file for _, tag, file in files.values()}
-    sure = [(ring, f"as {tags[tag]} says") for tag, ring in near.items() if tag in tags]
+    sure = [(ring, f"configured in {tags[tag]}") for tag, ring in near.items() if tag in tags]
     if len(sure) == 1:
         return sure[0]
     rings = [ring for ring, _ in sure] or list(near.values())
     if not rings:
         return None
     if len(rings) == 1 and command in READING:
-        return rings[0], "the only one at the next ports"
+        return rings[0], "the only ring on nearby ports"
     raise ConnectionFailed(
-        f"no node reachable at {DEFAULT}. At other ports of this machine there is "
-        f"{show.listed(map(str, rings))}, and nothing here says that you mean "
-        f"{'it' if len(rings) == 1 else 'one of them'}",
-        {DEFAULT: "nobody listens"},
-        hint=f"If you do: {' or '.join(f'export DYNAMO_URL={ring.url}' for ring in rings)}",
+        f"no node reachable at {DEFAULT}. Found {show.listed(map(str, rings))} on other local "
+        f"ports, but cannot safely select {'it' if len(rings) == 1 else 'one of them'} "
+        "automatically",
+        {DEFAULT: "no process is listening"},
+        hint=f"To select a ring: {' or '.join(f'export DYNAMO_URL={ring.url}' for ring in rings)}",
     )
 
 

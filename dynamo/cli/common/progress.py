@@ -1,4 +1,4 @@
-"""Progress of long work on stderr: a bar on a terminal, a line now and then in a pipe."""
+"""Progress reporting on stderr: a bar on a terminal, or periodic lines in a pipe."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LINE_EVERY_S = 2.0
 
 
 class Progress:
-    """Counts in silence; the base of the two that show something."""
+    """A silent progress counter, and the base class of the visible ones."""
 
     def __init__(self, total: int | None, what: str) -> None:
         self.total = total
@@ -30,11 +30,11 @@ class Progress:
         """Take the bar away, where there is one."""
 
     def advance(self, n: int = 1) -> None:
-        """`n` more are done."""
+        """Record `n` more completed items."""
         self.done += n
 
     def rename(self, what: str) -> None:
-        """Say from now on that this is what goes on."""
+        """Change the label."""
         self.what = what
 
 
@@ -108,7 +108,7 @@ class _Bar(Progress):
 
 
 def progress(total: int | None, what: str, silent: bool = False) -> Progress:
-    """Whatever suits the place that stderr goes to."""
+    """Return a progress reporter suitable for stderr."""
     from dynamo.cli.common import show
 
     if silent:

@@ -1,12 +1,10 @@
-"""What every command gets: its options, a way to the ring, and a place for its output.
+"""The command decorator, common options, and `Shell`, which provides connections and output.
 
-    @command(examples="dynamo hints    who owes what to whom")
-    def hints(shell: Shell) -> int | None:
-        ...
+    @command(examples="dynamo hints    show pending hints")
+    def hints(shell: Shell) -> int | None: ...
 
-`shell` comes first, then the command's own parameters by name. What the function returns is the
-exit code, None for 0. Data goes to stdout, talk to stderr; with --json stdout carries one object
-and nothing else.
+A command receives `shell`, then its own parameters by name, and returns the exit code (None means
+0). Data goes to stdout and messages to stderr. With --json, stdout carries exactly one object.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ if TYPE_CHECKING:
     from dynamo.server.admin import Admin
     from dynamo.server.config import Address
 
-# How long a question to the nodes may take where --timeout does not say.
+# The default timeout for node queries.
 ASK_S = 2.0
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
 class Ring(NamedTuple):
-    """The ring as one of its nodes knows it. `owners[arc]`: the preference list of an arc."""
+    """One node's view of the ring. `owners[arc]` is a partition's preference list."""
 
     cluster: str
     version: int
@@ -55,7 +53,7 @@ class Ring(NamedTuple):
 
 
 class Shell:
-    """One run of one command."""
+    """The options, connections and output streams of one command invocation."""
 
     def __init__(self, as_json: bool, url: str | None, timeout: float | None) -> None:
         self.json = as_json
@@ -80,19 +78,19 @@ class Shell:
     # --- output -------------------------------------------------------------------------------
 
     def emit(self, obj: object) -> None:
-        """The one JSON object of this command."""
+        """Print the command's JSON result."""
         sys.stdout.write(json.dumps(obj, ensure_ascii=False) + "\n")
         sys.stdout.flush()
 
     def print(self, what: object = "") -> None:
-        """Data for people, on stdout: a text as it is, anything else as rich renders it."""
+        """Print a string or a rich renderable to stdout."""
         if isinstance(what, str):
             sys.stdout.write(what + "\n")
         else:
             show.draw(what)
 
     def tell(self, told: Mapping[str, Any], text: str, then: str) -> None:
-        """What a command did, and which one may come next."""
+        """Print a result as JSON, or as text followed by a suggested next command."""
         if self.json:
             self.emit(told)
             return
@@ -101,7 +99,7 @@ class Shell:
             self.say(f"\nNext: {then}")
 
     def say(self, what: object) -> None:
-        """Talk, on stderr; nothing with --json."""
+        """Print a message to stderr, unless --json was given."""
         if self.json:
             return
         sys.stdout.flush()
@@ -111,15 +109,12 @@ class Shell:
             show.draw(what, stderr=True)
 
     def fail(self, error: Exception, more: dict[str, Any]) -> None:
-        """With --json: an error as an object on stderr, with what else a script may want."""
+        """With --json, print an error object with additional fields to stderr."""
         if self.json:
             print(json.dumps(error_json(error) | more, ensure_ascii=False), file=sys.stderr)
 
     def progress(self, total: int | None, what: str) -> Progress:
-        """Of long work: a bar on a terminal, a line now and then elsewhere, nothing with --json.
-
-        A context manager with `advance(n)`. `total` None: it is not known.
-        """
+        """Return a progress context manager, silent with --json. `total` is None if unknown."""
         from dynamo.cli.common.progress import progress
 
         return progress(total, what, silent=self.json)
@@ -127,7 +122,7 @@ class Shell:
     # --- the ring -----------------------------------------------------------------------------
 
     def options(self, **options: Any) -> Options:
-        """Where the ring is, and with what options it is used; checked."""
+        """Resolve and validate the connection options."""
         from dynamo.client.options import resolve
 
         return resolve(self.url, os.environ, options)
@@ -147,7 +142,7 @@ class Shell:
 
     @property
     def admin(self) -> Admin:
-        """For questions to nodes, one by one."""
+        """The client for administrative requests to individual nodes."""
         if self._admin is None:
             from dynamo.client.drivers.wires import read_key
             from dynamo.server.admin import Admin
@@ -157,13 +152,13 @@ class Shell:
 
     @property
     def ask_s(self) -> float:
-        """How long to wait for the answers of nodes."""
+        """The timeout for node queries, in seconds."""
         return self.timeout if self.timeout is not None else ASK_S
 
     def ring(self) -> Ring:
-        """Members and owners, from the first node of the URL that answers.
+        """Fetch the ring from the first seed that responds.
 
-        Asked anew each time, since nodes may be replaced while a command waits.
+        The result is not cached, because nodes may be replaced while a command waits.
         """
         from dynamo.client.calls.converged import unpack_owners
         from dynamo.server.config import Address
@@ -194,9 +189,9 @@ class Shell:
         return found
 
     def _locate(self, silent: bool = False) -> bool:
-        """Where no ring was named, and nobody is at the default address: see `cli.nearby`.
+        """Look for a local ring if no URL was given (see `nearby`); return whether one was found.
 
-        `silent`: somebody listens there, and did not answer. Whether another place was found.
+        `silent` means that the default port is open but did not respond.
         """
         if self.url is not None or os.environ.get("DYNAMO_URL"):
             return False
@@ -211,21 +206,23 @@ class Shell:
         ring, why = found
         self.url = ring.url
         self.say(
-            f"Nobody answers at {nearby.DEFAULT}. This is {ring}, {why}; {ring.node} answers at "
-            f"{ring.place}.\nTo ask all of it from now on: export DYNAMO_URL={ring.url}"
+            f"No response from {nearby.DEFAULT}. Using {ring}, {why}; {ring.node} responded at "
+            f"{ring.place}.\n"
+            f"To select this ring: export DYNAMO_URL={ring.url}"
         )
         return True
 
     def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
-        """What to raise when none of these answered."""
+        """Build the error to raise when none of these nodes responded."""
         from dynamo.client.errors import ConnectionFailed
 
-        silent = f"no answer in {self.ask_s:g} s"
+        silent = f"no response within {self.ask_s:g} s"
         return ConnectionFailed(
             f"no node reachable at {', '.join(names)} ({silent})",
             dict.fromkeys(names, silent),
-            hint="Is a node running there? Start one with `dynamo node start`, or name "
-            "another with --url or DYNAMO_URL. If its ring has keys, DYNAMO_KEY names yours",
+            hint="Start a node with `dynamo node start`, or specify another address with --url "
+            "or DYNAMO_URL. If the ring requires authentication, set DYNAMO_KEY to your access "
+            "key file",
         )
 
     def nodes(self) -> dict[str, Address]:
@@ -238,7 +235,7 @@ class Shell:
 
 
 def error_json(error: Exception) -> dict[str, Any]:
-    """What stderr carries with --json when a command fails."""
+    """Return the object that a failed command prints to stderr with --json."""
     then = getattr(error, "then", "")
     return {
         "error": type(error).__name__,
@@ -248,7 +245,7 @@ def error_json(error: Exception) -> dict[str, Any]:
 
 
 def sentence(error: Exception) -> str:
-    """What went wrong, for people."""
+    """Return a readable message for an error."""
     if isinstance(error, click.ClickException):
         text = error.format_message()
         first, _, rest = text.partition(" ")
@@ -273,7 +270,11 @@ class Duration(show.ParamType):
             return value
         found = re.fullmatch(r"(\d+(?:\.\d+)?|\.\d+)([a-z]*)", str(value))
         if not found or found[2] not in UNITS_S or float(found[1]) <= 0:
-            self.fail(f"{value!r} is no duration above 0: write 2, 500ms, 2s or 1m", param, ctx)
+            self.fail(
+                f"{value!r} is not a positive duration: use a value such as 2, 500ms, 2s or 1m",
+                param,
+                ctx,
+            )
         return float(found[1]) * UNITS_S[found[2]]
 
 
@@ -292,12 +293,16 @@ class Level(show.ParamType):
         if word in ("one", "quorum", "all"):
             return word
         if not (word.isascii() and word.isdigit()) or int(word) < 1:
-            self.fail(f"{word!r} is no level: write a count from 1, quorum or all", param, ctx)
+            self.fail(
+                f"{word!r} is not a consistency level: use a positive number, quorum or all",
+                param,
+                ctx,
+            )
         return int(word)
 
 
 class HelpFirst(click.Command):
-    """A command whose help begins with examples: most people need nothing else."""
+    """A command whose help begins with examples."""
 
     def __init__(self, *args: Any, examples: str = "", **more: Any) -> None:
         super().__init__(*args, **more)
@@ -312,11 +317,12 @@ class HelpFirst(click.Command):
         super().format_help(ctx, formatter)
 
     def get_short_help_str(self, limit: int = 45) -> str:
-        return super().get_short_help_str(limit).rstrip(".")
+        """Return the whole first sentence. The command list wraps it instead of truncating it."""
+        return super().get_short_help_str(sys.maxsize).rstrip(".")
 
 
 class Verbs(HelpFirst, click.Group):
-    """A command that has commands of its own, and answers a misspelt one with its like."""
+    """A command group that suggests corrections for misspelled subcommands."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -329,19 +335,19 @@ class Verbs(HelpFirst, click.Group):
 
 def _unknown(ctx: click.Context, word: str, known: list[str]) -> str:
     if word.startswith("-"):
-        return f"options stand behind the command: {ctx.command_path} COMMAND {word}"
+        return f"options must follow the command: {ctx.command_path} COMMAND {word}"
     close = get_close_matches(word, known, 2, 0.5)
-    guess = f"did you mean {' or '.join(close)}?" if close else f"there are: {', '.join(known)}"
+    guess = f"did you mean {' or '.join(close)}?" if close else f"available: {', '.join(known)}"
     return f"there is no command '{ctx.command_path} {word}'; {guess}"
 
 
 _COMMON = (
-    click.Option(["--json", "as_json"], is_flag=True, help="One JSON object on stdout."),
+    click.Option(["--json", "as_json"], is_flag=True, help="Print the result as JSON."),
     click.Option(
         ["--url"],
         metavar="URL",
-        help="The ring, dynamo://host:port,host:port/bucket. Default: DYNAMO_URL, else "
-        "dynamo://127.0.0.1:7001, else the ring of this machine.",
+        help="Ring to connect to: dynamo://host:port,host:port/bucket. Default: DYNAMO_URL, then "
+        "dynamo://127.0.0.1:7001, then a ring discovered on this machine.",
     ),
     click.Option(
         ["--timeout"], type=DURATION, metavar="TIME", help="How long to wait: 2, 500ms, 2s or 1m."
@@ -354,9 +360,9 @@ Function = Callable[..., Any]
 def command(
     name: str | None = None, *, examples: str = "", ring: bool = True, **attributes: Any
 ) -> Callable[[Function], click.Command]:
-    """A command of dynamo: `function(shell, **parameters)`, with the options that all have.
+    """Turn `function(shell, **parameters)` into a command with the common options.
 
-    `ring`: whether it talks to one, and so takes --url and --timeout.
+    If `ring` is true, the command also accepts --url and --timeout.
     """
 
     def decorate(function: Function) -> click.Command:
@@ -386,7 +392,7 @@ def command(
 def group(
     name: str | None = None, *, examples: str = "", **attributes: Any
 ) -> Callable[[Function], click.Group]:
-    """A command that has commands of its own, such as `node`; alone, it prints its help."""
+    """Define a command group, such as `node`. Without a subcommand, it prints its help."""
 
     def decorate(function: Function) -> click.Group:
         @functools.wraps(function)
@@ -407,4 +413,6 @@ def group(
 # --- keys -------------------------------------------------------------------------------------
 
 KEY = click.argument("key", type=show.KeyText(), metavar="KEY")
-BUCKET = click.option("-b", "--bucket", metavar="NAME", help="The bucket. Default: the URL's.")
+BUCKET = click.option(
+    "-b", "--bucket", metavar="NAME", help="Bucket to use. Default: the URL's bucket."
+)

@@ -1,11 +1,10 @@
-"""How keys, values and tables reach a terminal or a JSON object.
+"""Format keys, values and tables for terminals and JSON.
 
-A key or a value may hold any bytes, and a terminal obeys some of them: a value that was written by
-somebody else must not clear the screen, retitle the window or hide the line above. So control
-characters are shown escaped, everywhere, and raw only in JSON, where JSON escapes them.
+Stored data may contain terminal control sequences that clear the screen, retitle the window or hide
+text. Control characters are therefore always escaped; JSON output uses JSON's own escaping.
 
-Keys on the command line are text. A key that is no UTF-8 is written b64:AAH/ (base64 of its bytes),
-and is shown in that way too; a text key that itself begins with "b64:" is written text:b64:...
+A key that is not UTF-8 is entered and displayed in base64, as b64:AAH/. A text key that itself
+begins with "b64:" is written text:b64:...
 """
 
 from __future__ import annotations
@@ -52,12 +51,12 @@ _ESCAPES |= {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
 
 
 def escaped(text: str) -> str:
-    """`text` on one line, with nothing in it that a terminal would obey."""
+    """Escape line breaks and terminal control characters."""
     return text.translate(_ESCAPES)
 
 
 def escaped_lines(text: str) -> str:
-    """The same, line by line."""
+    """Escape terminal control characters but keep line breaks."""
     return "\n".join(map(escaped, text.splitlines()))
 
 
@@ -65,7 +64,7 @@ def escaped_lines(text: str) -> str:
 
 
 class KeyText(ParamType):
-    """A key as typed: text, or b64:... for one that is no text."""
+    """A key argument: text, or b64:... for a binary key."""
 
     name = "key"
 
@@ -81,7 +80,7 @@ class KeyText(ParamType):
 
 
 def parse_key(text: str) -> str | bytes:
-    """The key that was typed. Raises ValueError for a b64: that is no base64."""
+    """Parse a key argument. Raises ValueError if b64: is followed by invalid base64."""
     if text.startswith(TEXT):
         return text.removeprefix(TEXT)
     if not text.startswith(BASE64):
@@ -90,8 +89,8 @@ def parse_key(text: str) -> str | bytes:
         return base64.b64decode(text.removeprefix(BASE64), validate=True)
     except binascii.Error:
         raise ValueError(
-            f"{escaped(text)} is not base64 after b64:; a key that is really this text is "
-            f"written text:{escaped(text)}"
+            f"{escaped(text)} is not base64 after b64:; to use it as a literal key, write "
+            f"text:{escaped(text)}"
         ) from None
 
 
@@ -106,12 +105,12 @@ def key_arg(key: str | bytes) -> str:
 
 
 def key_text(key: str | bytes) -> str:
-    """A key for people."""
+    """Format a key for display."""
     return escaped(key_arg(key))
 
 
 def key_json(key: str | bytes) -> Any:
-    """A key in JSON: text, or {"b64": ...} for one that is no text."""
+    """Convert a key for JSON: text, or {"b64": ...} for a binary key."""
     if isinstance(key, bytes):
         try:
             return key.decode()
@@ -135,7 +134,7 @@ def shell_word(text: str) -> str:
 
 
 def value_json(value: Any) -> Any:
-    """A value as JSON has it; what JSON cannot say becomes {"b64": ...} or text."""
+    """Convert a value for JSON. Unsupported types become {"b64": ...} or text."""
     if value is None or isinstance(value, bool | int | str):
         return value
     if isinstance(value, float):
@@ -156,7 +155,7 @@ def value_json(value: Any) -> Any:
 
 
 def value_text(value: Any, limit: int = VALUE_CHARS_MAX) -> str:
-    """A value for people, on one line: text as it is, bytes as b'...', the rest as JSON."""
+    """Format a value on one line: text unchanged, bytes as b'...', other types as JSON."""
     import json
 
     if isinstance(value, str):
@@ -290,7 +289,7 @@ def text(*parts: str | tuple[str, str]) -> Text:
 
 
 def notes(rows: Iterable[tuple[tuple[str, str], str]]) -> Table:
-    """Marks with their styles, and sentences that wrap beside them."""
+    """Build a grid of styled labels, each followed by wrapped text."""
     from rich.table import Table
 
     made = Table.grid(padding=(0, 2, 0, 0))
@@ -302,9 +301,9 @@ def notes(rows: Iterable[tuple[tuple[str, str], str]]) -> Table:
 def table(
     columns: Sequence[str], rows: Iterable[Sequence[Any]], spare: Sequence[str] = ()
 ) -> Table:
-    """A table without lines. A column named ">NAME" is right-aligned; cells are text or Text.
+    """Build a borderless table. A column named ">NAME" is right-aligned; cells are str or Text.
 
-    `spare`: columns that a terminal does without where it is too narrow, the first one first.
+    `spare` lists the columns to drop, in order, if the terminal is too narrow.
     """
     from dynamo.cli.common import tables
 

@@ -1,11 +1,8 @@
-"""What the members say of themselves and of each other, all asked at once, some of them down.
+"""Collect the status of all members concurrently, tolerating nodes that are down.
 
-A node's state is what most of those that answer say of it, because that is what the ring acts on:
-a node that answers here and that the others cannot reach gets no replicas. Who answers nobody is
-asked with little patience, so that a command does not wait seconds for what is known to be down.
-
-What a question changes: nothing (riak#754: polling the status of vnodes kept them from handing
-off).
+A node's state is the majority view of the responding nodes, because that determines whether it
+receives replicated writes, even if this command can reach it. Nodes reported down get only a short
+timeout. Queries have no side effects (in riak#754, polling vnode status prevented handoff).
 """
 
 from __future__ import annotations
@@ -22,22 +19,22 @@ from dynamo.core.version import FIRST_VERSION
 if TYPE_CHECKING:
     from dynamo.server.config import Address
 
-# How long everybody is waited for; beyond it, only those whom nobody calls down.
+# The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
 STATES = ("up", "suspect", "down")
 
-# What is said of a node that lacks its data, and what to do.
-BEGAN_EMPTY = "began with an empty data directory, and the ring knows it as a node with data"
+# The finding and fix for a node whose data is missing.
+BEGAN_EMPTY = "started with an empty data directory, but is known to have stored data"
 UNMOUNTED = (
-    "if its disk is merely not mounted, stop it, mount the disk and start it again; the other "
-    "nodes refill it otherwise"
+    "if its disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
+    "other nodes will restore its data"
 )
 
 Answers = dict[str, dict[str, Any]]
 
 
 class Twin(NamedTuple):
-    """A second process under the name of a member. `alone`: keys that only it took writes for."""
+    """A duplicate process using a member's name. `alone` counts keys with writes only it has."""
 
     name: str
     member: str  # the address of the one that the ring works with
@@ -47,23 +44,23 @@ class Twin(NamedTuple):
     @property
     def what(self) -> str:
         return (
-            f"{self.name} runs twice: the ring works with the one at {self.member}, and the one at "
-            f"{self.address} serves nobody"
+            f"{self.name} is running twice: the ring uses the process at {self.member}, and the "
+            f"duplicate at {self.address} is not serving requests"
         )
 
     @property
     def fix(self) -> str:
-        """What to do, and what to mind of its data."""
+        """How to stop the duplicate without losing data."""
         stop = f"stop the one at {self.address}"
         if self.alone is None:
-            return f"{stop}, and look at its directory before you delete it"
+            return f"{stop}, and check its data directory before you delete it"
         if not self.alone:
-            return f"{stop}; it has taken no write alone"
+            return f"{stop}; it has no unreplicated writes"
         writes = show.plural(self.alone, "key has a write", "keys have writes")
         fetch = (
             f"dynamo aside --url dynamo://{self.address} > taken.jsonl, dynamo import taken.jsonl"
         )
-        return f"{writes} that only it took: {fetch}; then {stop}"
+        return f"{writes} stored only on the duplicate: {fetch}; then {stop}"
 
 
 class Survey(NamedTuple):
@@ -71,17 +68,17 @@ class Survey(NamedTuple):
 
     ring: Ring
     answers: Answers
-    # What processes say that run beside a member under its name, by their address.
+    # The status of duplicate processes, by address.
     others: Answers = {}  # noqa: RUF012
     # How far the wall clock of each is ahead of this machine's, in s, within `asking_s`.
     clocks: dict[str, float] = {}  # noqa: RUF012
     asking_s: float = 0.0
-    # What became of a connection to those that did not answer (see `server/knocking`).
+    # TCP probe results for nodes that did not respond (see `server/knocking`).
     knocks: dict[str, str] = {}  # noqa: RUF012
 
     @property
     def away(self) -> list[str]:
-        """Members that cannot take their part: down, or silent a moment ago."""
+        """Members that are down or did not respond."""
         return [
             name
             for name, state in self.states().items()
@@ -94,7 +91,7 @@ class Survey(NamedTuple):
         return [name for name in self.ring.nodes if name not in self.answers]
 
     def state(self, name: str) -> str:
-        """up, suspect or down, as most of those that answer have it."""
+        """Return the majority view of a node: up, suspect or down."""
         votes = Counter(
             answer["peers"][name] for answer in self.answers.values() if name in answer["peers"]
         )
@@ -106,12 +103,12 @@ class Survey(NamedTuple):
         return "suspect" if said == "up" and not answered else said
 
     def heard(self, name: str) -> bool:
-        """Whether most of those that answered have heard of a node lately."""
+        """Whether most responding nodes consider this node up."""
         votes = [answer["peers"].get(name) for peer, answer in self.answers.items() if peer != name]
         return 2 * votes.count("up") > len(votes)
 
     def silent_s(self, name: str) -> float | None:
-        """Since when no member has heard of it, in seconds; None if one has it up."""
+        """Seconds since any member heard from the node; None if one considers it up."""
         seen = [answer for peer, answer in self.answers.items() if peer != name]
         if not seen or not all(name in answer.get("silent_ms", ()) for answer in seen):
             return None
@@ -121,27 +118,26 @@ class Survey(NamedTuple):
         return {name: self.state(name) for name in self.ring.nodes}
 
     def hints_for(self) -> dict[str, int]:
-        """home -> hints that wait for it, on all nodes that answered."""
+        """Count the pending hints on responding nodes, by target replica."""
         waiting: Counter[str] = Counter()
         for answer in self.answers.values():
             waiting.update({home: count for home, count in answer["hints"].items() if count})
         return {home: waiting[home] for home in sorted(waiting, key=show.rank)}
 
     def deleted(self) -> tuple[int, int, dict[str, str]]:
-        """Deleted and expired keys that are still held, since when (wall clock, ms), and who keeps
-        them from being forgotten: node -> why."""
+        """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""
         said = [answer["deleted"] for answer in self.answers.values() if answer.get("deleted")]
         since_ms = min((each["since_wall_ms"] for each in said if each["keys"]), default=0)
         kept = {name: why for each in said for name, why in each["kept_by"].items()}
         return sum(each["keys"] for each in said), since_ms, dict(sorted(kept.items()))
 
     def version(self, name: str) -> str | None:
-        """What a node runs; None if it did not answer."""
+        """Return a node's version, or None if it did not respond."""
         answer = self.answers.get(name)
         return None if answer is None else str(answer.get("version", FIRST_VERSION))
 
     def versions(self) -> dict[str, list[str]]:
-        """What runs -> on which of the nodes that answered; builds only where they differ."""
+        """Group responding nodes by version, and by build where builds differ."""
         groups: dict[str, dict[str, list[str]]] = {}
         for name, answer in self.answers.items():
             builds = groups.setdefault(str(self.version(name)), {})
@@ -153,26 +149,29 @@ class Survey(NamedTuple):
         }
 
     def twins(self) -> list[Twin]:
-        """Processes that run beside a member under its name, and serve nobody."""
+        """Return the duplicate processes that use a member's name."""
         said = [(answer["node"], address) for address, answer in self.others.items()]
         for answer in self.answers.values():
             told = (answer.get("duplicates") or {}).items()
             said += [(name, address) for name, addresses in told for address in addresses]
         return [
-            Twin(name, str(self.ring.nodes.get(name, "?")), address,
-                 self.others.get(address, {}).get("taken_alone"))
+            Twin(
+                name,
+                str(self.ring.nodes.get(name, "?")),
+                address,
+                self.others.get(address, {}).get("taken_alone"),
+            )
             for name, address in sorted({*said})
-        ]  # fmt: skip
+        ]
 
     @property
     def began_empty(self) -> list[str]:
-        """Nodes that lack the data that the ring knows them by."""
+        """Nodes that started with an unexpectedly empty data directory."""
         return [name for name, answer in self.answers.items() if answer.get("began_empty")]
 
     @property
     def set_aside(self) -> dict[str, tuple[int, str]]:
-        """Node -> how many keys it keeps for people, and its address. Of removed nodes that are
-        back the members tell."""
+        """Each node's count of keys held for review, and its address. Includes removed nodes."""
         found = {}
         for name, answer in self.answers.items():
             if keys := answer.get("set_aside"):
@@ -183,14 +182,14 @@ class Survey(NamedTuple):
 
     @property
     def full(self) -> list[str]:
-        """Nodes that take no writes, as their disks are full."""
+        """Nodes that reject writes because their disks are full."""
         return [name for name, answer in self.answers.items() if not answer.get("writable", True)]
 
     def sides(self) -> list[list[str]]:
-        """Those that answered, in groups that see each other; one group unless the ring is split.
+        """Group responding nodes by connectivity. Several groups indicate a network partition.
 
-        Split are two that call each other down. One that has just started is down to others, while
-        it waits to hear of them.
+        Two nodes are disconnected only if each considers the other down, because the views differ
+        briefly after a node starts.
         """
         left = list(self.answers)
         groups = []
@@ -210,7 +209,7 @@ class Survey(NamedTuple):
         views = (self.answers[one]["peers"].get(other), self.answers[other]["peers"].get(one))
         return any(view != "down" for view in views)
 
-    # --- what that means for keys ---------------------------------------------------------------
+    # --- availability -----------------------------------------------------------------------------
 
     @property
     def r(self) -> int:
@@ -221,7 +220,7 @@ class Survey(NamedTuple):
         return self.ring.w or _quorum(self.ring)
 
     def arcs_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
-        """Arcs with fewer than `needed` owners there, `without` counted as away."""
+        """Partitions with fewer than `needed` live replicas, treating `without` as down."""
         gone = {*self.away, *without}
         return [
             arc
@@ -230,7 +229,7 @@ class Survey(NamedTuple):
         ]
 
     def shares(self) -> dict[str, tuple[float, float]]:
-        """name -> the part of all keys of which it is the first owner, and one of the owners."""
+        """Each node's fraction of all keys as the primary, and as any replica."""
         first = Counter(owners[0] for owners in self.ring.owners)
         any_ = Counter(name for owners in self.ring.owners for name in owners)
         total = len(self.ring.owners)
@@ -262,7 +261,7 @@ def survey(shell: Shell) -> Survey:
 
 
 def _with_answers(shell: Shell, found: Survey, nodes: dict[str, Address], wait_s: float) -> Survey:
-    """What these nodes answer, too, and how their clocks stand."""
+    """Add the status and clock offsets of these nodes to a survey."""
     asked_s, began_s = time.time(), time.monotonic()
     answers = shell.admin.status(nodes, "status", wait_s)
     clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in answers.items() if x.get("wall_ms")}
@@ -274,9 +273,9 @@ def _with_answers(shell: Shell, found: Survey, nodes: dict[str, Address], wait_s
 
 
 def _beside(shell: Shell, found: Survey) -> Survey:
-    """Ask whoever runs under the name of a member, and take none of them for the member.
+    """Query duplicate processes and separate them from the real members.
 
-    One that is asked for the ring names itself as the member; it knows where the real one is.
+    A duplicate lists itself in the ring, but its status gives the real member's address.
     """
     from dynamo.server.config import Address
 
@@ -305,48 +304,48 @@ def _beside(shell: Shell, found: Survey) -> Survey:
 
 
 def ask_those(shell: Shell, found: Survey, what: str) -> Answers:
-    """Ask a further question of the members that answered the first."""
+    """Send another query to the members that responded to the survey."""
     nodes = {name: found.ring.nodes[name] for name in found.answers}
     answers = shell.admin.status(nodes, what, shell.ask_s)
     return {name: answers[name] for name in nodes if name in answers}
 
 
 def runs(found: Survey) -> str:
-    """Who runs which version, in words."""
+    """Describe which nodes run which version."""
     versions = found.versions()
     if len(versions) == 1 and len(found.answers) > 1:
-        return f"all {len(found.answers)} nodes that answer run {next(iter(versions))}"
+        return f"all {len(found.answers)} responding nodes run {next(iter(versions))}"
     told = [
         f"{show.listed(names)} {'runs' if len(names) == 1 else 'run'} {version}"
         for version, names in versions.items()
     ]
-    return "; ".join(told) or "no node answers"
+    return "; ".join(told) or "no node responded"
 
 
-# --- words that several commands share ------------------------------------------------------------
+# --- shared messages ------------------------------------------------------------------------------
 
 STATE_STYLES = {"up": "green", "suspect": "yellow", "down": "bold red"}
 ARCS_SHOWN = 5
-ACCEPT = "bring them back from a backup, or dynamo repair accept"
+ACCEPT = "restore them from a backup, or run dynamo repair accept"
 
 
 def kept_aside(name: str, keys: int) -> str:
-    """That a node has values which it cannot bring home by itself."""
+    """Describe the keys that a node holds for operator review."""
     return f"{name} has set aside {show.plural(keys, 'key')} that may have been deleted"
 
 
 def gone_keys(answer: dict[str, Any]) -> dict[str, Any] | None:
-    """What a node's disk has lost and no other node has, until people accept that."""
+    """Return a node's permanent data loss, unless an operator has accepted it."""
     gone: dict[str, Any] | None = (answer.get("gaps") or {}).get("gone")
     return gone if gone and gone["arcs"] else None
 
 
 def keys_lost(gap: dict[str, Any]) -> str:
-    """12 keys of arcs 3, 5 and 9"""
+    """Describe a loss, such as "12 keys in partitions 3, 5 and 9"."""
     keys = show.plural(gap["keys"], "key") if gap["keys"] else "some keys"
     if gap["keys"] and not gap["counted"]:
         keys = f"at least {keys}"
     shown = [*map(str, gap["arcs"][:ARCS_SHOWN])]
     if more := len(gap["arcs"]) - len(shown):
         shown.append(f"{more:,} more")
-    return f"{keys} of {'arc' if len(shown) == 1 else 'arcs'} {show.listed(shown)}"
+    return f"{keys} in {'partition' if len(shown) == 1 else 'partitions'} {show.listed(shown)}"

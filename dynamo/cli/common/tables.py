@@ -1,8 +1,7 @@
-"""Tables that fit a terminal: no name, address or number is cut where words can be moved instead.
+"""Fit tables to the terminal without splitting names, addresses or numbers where possible.
 
-Each column gets what its longest cell needs. Where that is too much, lists are broken between their
-items and texts between words, the widest column first. Where that is not enough either, columns
-that can be spared are left out; only then, words are cut.
+Each column starts as wide as its longest cell. If the table is too wide, lists and text are
+wrapped, widest column first. Next, optional columns are dropped. Words are split as a last resort.
 """
 
 from __future__ import annotations

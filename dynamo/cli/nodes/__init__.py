@@ -1,5 +1,5 @@
-"""Nodes, their files and their data.
+"""Commands for node processes, configuration and data.
 
-`dynamo node`, `config`, `keys`, `backup`, `restore`, `salvage`, `aside` and `metrics`. Read `node`
-first.
+These are `dynamo node`, `config`, `keys`, `backup`, `restore`, `salvage`, `aside` and `metrics`.
+Start with `node`.
 """

@@ -1,7 +1,7 @@
-"""`dynamo aside`: what nodes keep for people, as lines that `dynamo import` takes.
+"""`dynamo aside`: export, restore or purge keys that nodes hold for operator review.
 
-Several nodes may keep something of one key. Their rows come in one order, that of the ring, so they
-are put together as they come: a page of each node is all that is in memory.
+Several nodes may hold the same key. Rows arrive in ring order and are merged as a stream, with only
+one page per node in memory.
 """
 
 from __future__ import annotations
@@ -24,35 +24,37 @@ from dynamo.server.config import Address
 
 
 class Holder(NamedTuple):
-    """A process that keeps something."""
+    """A process that holds keys for review."""
 
     name: str
     address: Address
-    decides: bool  # whether it can offer and forget; one that lost its name only tells
+    decides: bool  # whether it supports --offer and --forget; a duplicate can only export
 
 
 @command(
     examples="""
-    dynamo aside > kept.jsonl          what it is, a line per key
-    dynamo import kept.jsonl           put it beside what is there
-    dynamo aside --offer               or have its nodes give it to the ring, as it was written
-    dynamo aside --forget              or erase it
+    dynamo aside > kept.jsonl          export the keys, one per line
+    dynamo import kept.jsonl           import them as siblings
+    dynamo aside --offer               or restore them with their original versions
+    dynamo aside --forget              or purge them
     dynamo aside --url dynamo://10.0.0.9:7001 > taken.jsonl
     """
 )
-@click.option("--offer", is_flag=True, help="Give all of it to the ring, and keep it no longer.")
-@click.option("--forget", is_flag=True, help="Erase all of it, for good.")
-@click.option("--node", metavar="NODE", default="", help="Only what this node keeps.")
+@click.option("--offer", is_flag=True, help="Return the held keys to the ring.")
+@click.option("--forget", is_flag=True, help="Purge the held keys permanently.")
+@click.option("--node", metavar="NODE", default="", help="Act only on keys held by NODE.")
 def aside(shell: Shell, offer: bool, forget: bool, node: str) -> int:
-    """Print what nodes have kept for you, as nobody else can say what becomes of it.
+    """Export, restore or purge keys that nodes have set aside for operator review.
 
-    A node that was away while deleted keys were erased, and was removed or has an old disk, may
-    hold values of which nobody can tell whether they were deleted. And of two processes with the
-    name of one node one has given up, and keeps what only it has taken (`dynamo status` names
-    both). Each key is one line of JSON, for `dynamo import`. Exit code 4 if there is nothing.
+    A node that missed a tombstone purge, because it was removed or has an old disk, sets aside
+    values that may have been deleted. A duplicate process that has given up its node name also
+    keeps the writes that only it accepted. `dynamo status` reports both cases.
+
+    By default, prints each key as a line of JSON for `dynamo import`. Exits with 4 if there are no
+    such keys.
     """
     if offer and forget:
-        raise click.UsageError("--offer and --forget exclude each other")
+        raise click.UsageError("--offer cannot be used with --forget")
     found = survey(shell)
     holders = [one for one in _holders(shell, found) if node in ("", one.name)]
     if offer or forget:
@@ -61,7 +63,7 @@ def aside(shell: Shell, offer: bool, forget: bool, node: str) -> int:
 
 
 def _holders(shell: Shell, found: Survey) -> list[Holder]:
-    """Whoever keeps something, a process included that was asked by its own address."""
+    """Find the processes that hold keys for review, including those named in the URL."""
     holders = {
         address: Holder(name, _at(address), True) for name, (_, address) in found.set_aside.items()
     }
@@ -97,9 +99,9 @@ def _print(shell: Shell, holders: list[Holder], partitions: int) -> int:
             sys.stdout.buffer.write(line_of(full, list(ends_ms), b"", list(ends_ms.values())))
     sys.stdout.buffer.flush()
     if not keys and not deletes:
-        shell.say("Nothing is kept aside there.")
+        shell.say("No keys are set aside.")
         return exits.ABSENT
-    also = f"; {show.plural(deletes, 'key')} was deleted there, too" if deletes else ""
+    also = f"; skipped the tombstones of {show.plural(deletes, 'key')}" if deletes else ""
     shell.say(f"{show.plural(keys, 'key')}{also}.")
     return exits.OK
 
@@ -111,7 +113,7 @@ def _rows(shell: Shell, holder: Holder, partitions: int) -> Iterator[tuple[bytes
         asked = shell.admin.status({name: holder.address}, f"aside {after}", shell.ask_s)
         answer = asked.get(name)
         if answer is None or "rows" not in answer:
-            raise exits.Refused(f"{name} did not answer in {shell.ask_s:g} s: try again")
+            raise exits.Refused(f"{name} did not respond within {shell.ask_s:g} s: try again")
         for row in answer["rows"]:
             yield storage_key(bytes.fromhex(row["key"]), partitions), row
         after = answer["next"]
@@ -122,13 +124,13 @@ def _rows(shell: Shell, holder: Holder, partitions: int) -> Iterator[tuple[bytes
 
 
 def _decide(shell: Shell, holders: list[Holder], what: str) -> int:
-    """Have each of them offer or forget all that it keeps, and say how much that was."""
+    """Tell each holder to offer or purge its keys, and report the counts."""
     done: dict[str, int] = {}
     for holder in holders:
         if not holder.decides:
             shell.say(
-                f"{holder.name} at {holder.address} has given up its name, and can only tell: "
-                f"dynamo aside --url dynamo://{holder.address} > taken.jsonl"
+                f"{holder.name} at {holder.address} is a duplicate process and can only export "
+                f"its keys: dynamo aside --url dynamo://{holder.address} > taken.jsonl"
             )
             continue
         more = True
@@ -139,9 +141,9 @@ def _decide(shell: Shell, holders: list[Holder], what: str) -> int:
     if shell.json:
         shell.emit({"done": what, "keys": done})
     elif done:
-        how = "is on its way to the ring" if what == "offer" else "is erased"
+        how = "queued for handoff to the ring" if what == "offer" else "purged"
         for name, keys in done.items():
-            shell.print(f"What {name} kept of {show.plural(keys, 'key')} {how}.")
+            shell.print(f"{name}: {show.plural(keys, 'key')} {how}.")
     else:
-        shell.say("Nothing is kept aside there.")
+        shell.say("No keys are set aside.")
     return exits.OK if done else exits.ABSENT

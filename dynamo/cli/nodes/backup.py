@@ -1,4 +1,4 @@
-"""`dynamo backup` and `dynamo restore`: all that the nodes hold, written down and brought back."""
+"""`dynamo backup` and `dynamo restore`: snapshot and restore node data."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from dynamo.cli.nodes.node import CONFIG
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
 
-# How long one node may take where --timeout does not say.
+# The default timeout per node.
 NODE_S = 600.0
 
 Note = dict[str, Any]
 
 OWN_RING = (
-    "It is of a ring of its own now, which cannot reach the one that the backup was made of.",
-    "It would be of a ring of its own, which cannot reach the one that the backup was made of.",
+    "The node now belongs to a separate ring, which cannot connect to the original ring.",
+    "The node would belong to a separate ring, which cannot connect to the original ring.",
 )  # the second one for a dry run
 
 
@@ -34,26 +34,28 @@ OWN_RING = (
     """
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
-@click.option("--node", metavar="NODE", help="This one alone.")
+@click.option("--node", metavar="NODE", help="Back up only this node.")
 def backup(shell: Shell, directory: Path, node: str | None) -> int:
-    """Have every node write down all it holds, in DIR/NODE on its own machine.
+    """Back up every node to DIR/NODE on that node's own machine.
 
-    One node after the other, while the ring is in use. Each backup is one moment of its node, with
-    siblings, deletes, hints and the ring. Together they hold every write that was acknowledged
-    before the command began. Exit code 5 if a node is missing. The secret of the ring is in there,
-    too: keep them as safe as the nodes.
+    Nodes are backed up one at a time while the ring stays online. Each backup is a consistent
+    snapshot of one node, including siblings, tombstones, hints and ring state. Together they
+    contain every write acknowledged before the command started. Exits with 5 if a node could not be
+    backed up.
+
+    Backups contain the cluster secret, so protect them as you do the nodes.
     """
     found = survey(shell)
     nodes = found.ring.nodes
     if node is not None and node not in nodes:
-        raise exits.Refused(f"there is no member {node!r}; there are: {show.listed(nodes)}")
+        raise exits.Refused(f"there is no member {node!r}; members: {show.listed(nodes)}")
     wanted = [node] if node is not None else list(nodes)
     into = directory.absolute()
     notes: list[Note] = []
     missing: dict[str, str] = {}
     with shell.progress(len(wanted), "nodes") as progress:
         for name in wanted:
-            why = "no answer"
+            why = "no response"
             if name in found.answers:
                 wait_s = shell.timeout or NODE_S
                 note, why = shell.admin.backup(nodes[name], str(into), wait_s)
@@ -71,24 +73,29 @@ def _tell(shell: Shell, into: Path, notes: list[Note], missing: dict[str, str]) 
         return
     if notes:
         rows = [
-            (note["node"], f"{note['keys']:,}", show.size(note["bytes"]),
-             show.span(note["took_ms"] / 1000), note["path"])
+            (
+                note["node"],
+                f"{note['keys']:,}",
+                show.size(note["bytes"]),
+                show.span(note["took_ms"] / 1000),
+                note["path"],
+            )
             for note in notes
-        ]  # fmt: skip
+        ]
         shell.print(show.table(("NODE", ">KEYS", ">SIZE", ">TOOK", "WRITTEN TO"), rows))
         shell.print()
     if missing:
         whys = [((name, "yellow"), why) for name, why in missing.items()]
         shell.print(show.notes(whys))
         rest = (
-            ": what only these nodes hold is not in this backup. Mend what is said of each, then "
-            "run it again with --node."
+            ": data stored only on these nodes is missing from the backup. Fix the errors above, "
+            "then rerun the command with --node."
         )
-        shell.print(show.text(("NOT WHOLE", "bold yellow"), rest))
+        shell.print(show.text(("INCOMPLETE", "bold yellow"), rest))
         return
     count = show.plural(len(notes), "node")
-    shell.print(f"{count} written down. Each file lies on the machine of its node.")
-    shell.say(f"\nNext: dynamo restore {into}/NODE -c FILE, should it ever be needed")
+    shell.print(f"{count} backed up. Each backup is on its node's machine.")
+    shell.say(f"\nTo restore a node: dynamo restore {into}/NODE -c FILE")
 
 
 @command(
@@ -99,16 +106,16 @@ def _tell(shell: Shell, into: Path, notes: list[Note], missing: dict[str, str]) 
 )
 @click.argument("backup", metavar="BACKUP", type=click.Path(path_type=Path))
 @CONFIG
-@click.option("--dry-run", is_flag=True, help="Say what would be done, and do nothing.")
+@click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
 def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
-    """Make the data directory of a node that does not run from its backup.
+    """Restore the data directory of a stopped node from its backup.
 
-    Start the node afterwards. In a ring that runs it takes in what the others have written since,
-    and they what only the backup had. A ring that is gone is brought back by restoring every node.
-    A data directory that is there already is kept beside the new one.
+    Start the node afterwards. In a running ring, anti-entropy brings it up to date and replicates
+    any data that only the backup had. To recover a lost ring, restore every node. An existing data
+    directory is kept next to the new one.
 
-    For the files of another ring, as one to try things out, restore every node, too, before any of
-    them starts. That is a ring of its own then, and neither can reach the other.
+    To clone a ring, for example for staging, restore every node using the new ring's configuration
+    files before you start any of them. The clone and the original cannot connect to each other.
     """
     from dynamo.server import backup as backups
 
@@ -141,13 +148,14 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
         shell.print(OWN_RING[dry_run])
     elif backups.has_moved(backup, settings):
         shell.print(
-            f"It goes back to the ring that the backup was made of, at other addresses: {secret} "
-            "is that ring's. For a ring of its own remove that file first, and restore all nodes."
+            f"The node rejoins the original ring at new addresses, because {secret} is that "
+            "ring's secret. To create a separate ring, remove that file first and restore all "
+            "nodes."
         )
     elif dry_run:
-        shell.print("It belongs to the ring that the backup was made of.")
+        shell.print("The node belongs to the original ring.")
     if aside:
-        shell.print(f"What was there before is in {aside}.")
+        shell.print(f"The previous data directory was moved to {aside}.")
     if not dry_run:
         shell.say(f"\nNext: dynamo node start -c {config}")
     return exits.OK
@@ -156,11 +164,10 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
 def _check_stopped(settings: Settings) -> None:
     from dynamo.cli.nodes.stopping import process_of
 
-    # The kernel is asked, not the node: one with keys answers nobody who has none.
+    # Check for the process, because a secured node ignores unauthenticated queries.
     pid = process_of(settings)
     if pid is not None:
         raise exits.Refused(
-            f"{settings.name} is running (process {pid}), and a node cannot have its data replaced "
-            "under it",
+            f"{settings.name} is running (process {pid}): stop it before restoring its data",
             then="dynamo node stop",
         )

@@ -1,4 +1,4 @@
-"""`dynamo config`: what a node's file amounts to, whether it can work, and a first one to start."""
+"""`dynamo config`: create, validate and show node configuration files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LOOPBACK = "127.0.0.1"
     """
 )
 def config() -> None:
-    """Write, check and show the configuration of nodes."""
+    """Create, check and show node configuration files."""
 
 
 # --- show -----------------------------------------------------------------------------------------
@@ -50,9 +50,10 @@ class Setting(NamedTuple):
 )
 @CONFIG
 def show_(shell: Shell, config: Path) -> None:
-    """Show every setting of a node, and where it comes from: default, file or environment.
+    """Show a node's settings and their sources.
 
-    The secret itself is never shown.
+    Each setting comes from its default, the configuration file or the environment. The cluster
+    secret is never shown.
     """
     from dynamo.server.config import load
 
@@ -75,7 +76,7 @@ def show_(shell: Shell, config: Path) -> None:
     shell.print(show.table(("SETTING", "VALUE", "FROM"), rows))
     shell.print()
     if not members:
-        shell.print("No members listed: it joins the ring of its seeds.")
+        shell.print("No members listed: this node joins a ring through its seeds.")
         return
     columns = ("MEMBER", "CLIENT", "PEER", "ZONE", ">WEIGHT")
     shell.print(
@@ -87,7 +88,7 @@ _SOURCE_STYLES = {"default": "dim", "file": "green", "environment": "yellow"}
 
 
 def _settings(path: Path, settings: Settings) -> Iterator[Setting]:
-    """What `load` found valid, once more with its sources."""
+    """Yield each setting of a validated file with its source."""
     from dynamo.server.config import ClusterSection, NodeSection, TuningSection
 
     raw = tomllib.loads(path.read_text("utf-8"))
@@ -134,15 +135,22 @@ def _shown(item: Setting) -> str:
 @command(
     examples="""
     dynamo config check
-    dynamo config check ring/*.toml    each, and whether they are of one ring
+    dynamo config check ring/*.toml    also check that the files agree
     """
 )
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE]...")
-@click.option("-c", "--config", type=click.Path(path_type=Path), metavar="FILE", help="One more.")
+@click.option(
+    "-c",
+    "--config",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Configuration file to check, in addition to any FILE arguments.",
+)
 def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
-    """Check files as a node would at its start, without starting or writing anything.
+    """Validate configuration files without starting a node.
 
-    Several files are also compared: the nodes of a ring must agree on members, name and secret.
+    Runs the startup checks and writes nothing. Several files are also compared: nodes of one ring
+    must agree on the members, cluster name, secret, n, r, w and partitions.
     """
     from dynamo.server.config import ConfigError, load
 
@@ -174,14 +182,14 @@ def _print_checked(
     shell: Shell, path: Path, settings: Settings | None, error: Exception | None
 ) -> None:
     if settings is None:
-        shell.print(show.text(("wrong", "bold red"), f"  {path}: {error}"))
+        shell.print(show.text(("error", "bold red"), f"  {path}: {error}"))
         return
     node = f"{settings.name}, one of {show.plural(len(settings.members), 'member')}"
     if len(settings.members) == 1:
-        node = f"{settings.name}, alone"
-    secret = "" if settings.cluster.secret else "; its secret is made at the first start"
+        node = f"{settings.name}, the only member"
+    secret = "" if settings.cluster.secret else "; the secret is generated on first start"
     if not settings.members:
-        node = f"{settings.name}, to join a ring at {show.listed(settings.seeds)}, one"
+        node = f"{settings.name}, with seeds {show.listed(settings.seeds)}, a joining node"
         secret = "" if settings.cluster.secret else "; it cannot start without the ring's secret"
     shell.print(
         show.text(
@@ -193,7 +201,7 @@ def _print_checked(
 
 
 def _differences(good: dict[Path, Settings]) -> Iterator[str]:
-    """What keeps the nodes of these files from being one ring."""
+    """Describe the differences that prevent these nodes from forming one ring."""
     if len(good) < 2:
         return
     (first, one), *others = good.items()
@@ -211,9 +219,9 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
             ("secret", one.cluster.secret, other.cluster.secret),
         ):
             if here != there:
-                yield f"{what} of {path} and of {first}: nodes of one ring must agree on it"
+                yield f"{path} and {first} disagree on {what}, which must match across a ring"
         if other.name in names:
-            yield f"{path} and {names[other.name]} are both of node {other.name}"
+            yield f"{path} and {names[other.name]} both configure node {other.name}"
         if other.data_dir in places:
             yield f"{path} and {places[other.data_dir]} share the directory {other.data_dir}"
         names[other.name], places[other.data_dir] = path, path
@@ -227,7 +235,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init                 one node: ./dynamo.toml
     dynamo config init ring --nodes 3  ring/n1.toml, ring/n2.toml, ring/n3.toml
     dynamo config init --nodes 5 --name shop --client-port 8001 --peer-port 8101
-    dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   on three machines, with keys
+    dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   three machines, secured
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
     """
 )
@@ -236,39 +244,47 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     "--join",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Nodes that join the ring of the node with this file, beside which theirs go.",
+    help="Configure new nodes for the ring of this existing configuration file. DIR defaults to "
+    "the directory of FILE.",
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, MADE_MAX), help="How many. Default: 1, or one per host."
+    "--nodes",
+    type=click.IntRange(1, MADE_MAX),
+    help="Number of nodes. Default: 1, or one per host.",
 )
 @click.option(
     "--hosts",
     metavar="IP,IP",
-    help="The IPv4 addresses of their machines. Beyond loopback nodes always get keys.",
+    help="IPv4 address of each node. Any non-loopback address turns on authentication.",
 )
-@click.option("--secure", is_flag=True, help="Make keys: encryption, and no strangers.")
-@click.option("--name", default="dynamo", show_default=True, help="What the ring is called.")
+@click.option(
+    "--secure", is_flag=True, help="Generate access keys for authentication and encryption."
+)
+@click.option("--name", default="dynamo", show_default=True, help="Cluster name.")
 @click.option(
     "--durability",
     type=click.Choice(["fsync", "interval", "memory"]),
     default="fsync",
     show_default=True,
-    help="When a write counts as stored: on disk, within a second, or never.",
+    help="When writes reach the disk: before they are acknowledged (fsync), within a second "
+    "(interval), or never (memory).",
 )
 @click.option(
-    "--zone", default="", help="With --join: replicas go to different zones where they can."
+    "--zone",
+    default="",
+    help="Zone of the new nodes; requires --join. Replicas are spread across zones where possible.",
 )
 @click.option(
     "--client-port",
     type=click.IntRange(1, 65_435),
-    help="The first one. Default: 7001, or the next one of the ring.",
+    help="First client port. Default: 7001, or the ring's next port with --join.",
 )
 @click.option(
     "--peer-port",
     type=click.IntRange(1, 65_435),
-    help="The first one. Default: 7101, or the next one of the ring.",
+    help="First peer port. Default: 7101, or the ring's next port with --join.",
 )
-@click.option("--force", is_flag=True, help="Overwrite files that exist.")
+@click.option("--force", is_flag=True, help="Overwrite existing files.")
 def init(
     shell: Shell,
     directory: Path | None,
@@ -280,11 +296,11 @@ def init(
     nodes: int | None,
     **wanted: Any,
 ) -> None:
-    """Write the files of a new ring, ready for `dynamo node start`.
+    """Create configuration files for a new ring or for joining nodes.
 
-    With one node the file is dynamo.toml, which `node start` takes by default. With --join the
-    files are of further nodes for a ring that exists. Nothing is overwritten without --force,
-    nothing is started, and data goes beside the files.
+    A single node gets dynamo.toml, which `dynamo node start` reads by default. Use --join to add
+    nodes to an existing ring. Data directories are placed next to the files. The command starts no
+    nodes and overwrites nothing without --force.
     """
     from dynamo.cli.nodes.firstfiles import write, write_joiners
 
@@ -292,13 +308,16 @@ def init(
     if join is None:
         if zone:
             raise click.UsageError(
-                '--zone goes with --join; for founders write zone = "a" under their names in '
-                "[[members]], in every file, before they start"
+                '--zone requires --join. For initial members, add zone = "a" to their '
+                "[[members]] entries in every configuration file before the first start"
             )
         write(shell, directory or Path("."), force, places, secure, **wanted)
     else:
         if secure:
-            raise click.UsageError("--secure founds a ring; who joins one has keys if it has")
+            raise click.UsageError(
+                "--secure cannot be used with --join: a joining node inherits the ring's "
+                "security settings"
+            )
         del wanted["name"]
         write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
 
@@ -309,7 +328,9 @@ def _places(hosts: str | None, nodes: int | None) -> list[str]:
         return [LOOPBACK] * (nodes or 1)
     named = [host.strip() for host in hosts.split(",")]
     if nodes not in (None, len(named)):
-        raise click.UsageError(f"--nodes {nodes} with {len(named)} hosts: leave --nodes out")
+        raise click.UsageError(
+            f"--nodes {nodes} does not match the {len(named)} hosts: omit --nodes"
+        )
     return named
 
 

@@ -1,4 +1,4 @@
-"""`dynamo node drain`: before a stop, a node takes no more requests and delivers what it owes."""
+"""`dynamo node drain`: stop accepting client requests and deliver hints before a shutdown."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ WAIT_S, POLL_S, SAY_EVERY_S = 60.0, 0.1, 3.0
 
 
 def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
-    """Drain one node and wait until it owes nothing; the exit code."""
+    """Drain a node, wait for its hints to be delivered, and return the exit code."""
     found = survey(shell)
     if node not in found.ring.nodes:
         known = show.listed(found.ring.nodes)
-        raise exits.Refused(f"there is no member {node!r}; there are: {known}")
+        raise exits.Refused(f"there is no member {node!r}; members: {known}")
     if node not in found.answers:
         raise exits.Refused(
-            f"{node} does not answer, so it can hand nothing over", then="dynamo status"
+            f"{node} is not responding, so it cannot be drained", then="dynamo status"
         )
     owed = sum(found.answers[node]["hints"].values())
     if dry_run:
-        what = "take requests again" if off else f"refuse requests and deliver {_hints(owed)}"
+        what = "accept requests again" if off else f"refuse requests and deliver {_hints(owed)}"
         shell.tell({"node": node, "would_drain": not off}, f"{node} would {what}.", "")
         return exits.OK
     at = Contact(node, found.ring.nodes[node], {})
     change(shell, at, "drain", {"node": node, **({"off": True} if off else {})})
     if off:
-        shell.tell({"node": node, "draining": False}, f"{node} takes requests again.", "")
+        shell.tell({"node": node, "draining": False}, f"{node} is accepting requests again.", "")
         return exits.OK
-    shell.say(f"{node} takes no more requests; clients go to the others.")
+    shell.say(f"{node} has stopped accepting requests; clients will use the other nodes.")
     left = _await(shell, found, node)
     stuck = {home: count for home, count in left.items() if count}
-    text = f"{node} is drained: it takes no requests and owes nothing."
+    text = f"{node} is drained: it accepts no requests and has no pending hints."
     if stuck:
         text = (
-            f"{node} takes no requests. {_hints(sum(stuck.values()))} for {show.listed(stuck)} "
-            "stay on its disk until those are back."
+            f"{node} accepts no requests. {_hints(sum(stuck.values()))} for {show.listed(stuck)} "
+            "will stay on its disk until delivery is possible."
         )
     told = {"node": node, "draining": True, "hints": sum(stuck.values())}
     shell.tell(
@@ -49,11 +49,11 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
 
 
 def _hints(count: int) -> str:
-    return show.plural(count, "hint") if count else "no hint"
+    return show.plural(count, "hint") if count else "no hints"
 
 
 def _await(shell: Shell, found: Survey, node: str) -> dict[str, int]:
-    """Wait until the node owes hints only to nodes that are down; what it owes then."""
+    """Wait until all remaining hints are for nodes that are down, and return their counts."""
     began = said = time.monotonic()
     address = {node: found.ring.nodes[node]}
     while True:
@@ -67,8 +67,9 @@ def _await(shell: Shell, found: Survey, node: str) -> dict[str, int]:
                 return hints
         if now - began > (shell.timeout or WAIT_S):
             raise exits.Unfinished(
-                f"{node} takes no requests, and after {show.span(now - began)} still owes hints",
-                hint="It goes on delivering: see dynamo hints",
+                f"{node} accepts no requests, but still has pending hints after "
+                f"{show.span(now - began)}",
+                hint="Delivery continues in the background: see dynamo hints",
             )
         if now - said > SAY_EVERY_S and answer is not None:
             said = now

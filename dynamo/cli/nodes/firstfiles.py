@@ -1,4 +1,4 @@
-"""The files that `dynamo config init` writes: a ring on this machine, or nodes to join one."""
+"""Generate the configuration files of `dynamo config init`, for a new ring or joining nodes."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 
 SEEDS = 5
 ADMIN_FILE = f"{FIRST_ADMIN}.key"
-_SECRET_TO_BE = "made by the first node that starts, and the same for all"
+_SECRET_TO_BE = "shared by all nodes; generated on first start"
 Place = dict[str, str]  # name, client and peer of a node
 
 _HEAD = """\
 # Node {name} {what} the ring {cluster!r}; written by `dynamo config init`.
-# Every key can be overridden from the environment: DYNAMO_NODE_DURABILITY=interval, ...
-# All settings, with the values in force: dynamo config show -c {file}
+# Environment variables override any setting: DYNAMO_NODE_DURABILITY=interval, ...
+# To list the effective settings: dynamo config show -c {file}
 
 [node]
 name = "{name}"
-data_dir = "{name}"  # beside this file
+data_dir = "{name}"  # relative to this file
 client = "{client}"
 peer = "{peer}"
-# metrics = "127.0.0.1:9101"  # /healthz and /metrics over HTTP; each node needs a port of its own
-# When a write counts as stored. fsync: on disk; interval: on disk within a second; memory: at once.
+# metrics = "127.0.0.1:9101"  # /healthz and /metrics over HTTP; each node needs its own port
+# When writes reach the disk. fsync: before the response; interval: within a second; memory: never.
 durability = "{durability}"
 {key}{zone}
 [cluster]
@@ -50,19 +50,19 @@ name = "{cluster}"
 """
 _FOUNDER = """\
 secret_file = "cluster.secret"  # {secret}
-{admin}n = {n}  # copies of every key
-r = 0  # answers that a read waits for; 0 is a quorum
-w = 0  # copies that a write waits for; 0 is a quorum
+{admin}n = {n}  # replication factor
+r = 0  # replicas that must respond to a read; 0 means a quorum
+w = 0  # replicas that must acknowledge a write; 0 means a quorum
 
-# The nodes that found the ring, the same list in every file. Later ones join it while it runs:
+# The initial members. Use the same list in every file. To add nodes to the running ring:
 # dynamo config init --join {file}
-# A line zone = "a" under a name says where that node stands: copies go to different zones.
+# Add zone = "a" to a member to set its zone. Replicas are spread across zones.
 {members}"""
 _JOINER = """\
-secret_file = {secret}  # the ring's own: without it no other node understands this one
-# Peer addresses of nodes that are asked for the ring; one that answers is enough.
+secret_file = {secret}  # the ring's shared secret, required to connect to other nodes
+# Peer addresses used to discover the ring. One reachable seed is enough.
 seeds = {seeds}
-# These must be the ring's own.
+# These settings must match the rest of the ring.
 n = {n}
 r = {r}
 w = {w}
@@ -87,7 +87,7 @@ def write(
     client_port: int | None,
     peer_port: int | None,
 ) -> None:
-    """Write the files of a new ring, check them as a node would, and say how to go on."""
+    """Write and validate the configuration of a new ring, then print the next steps."""
     nodes = len(hosts)
     members = _members(hosts, 1, client_port or DEFAULT_PORT, peer_port or DEFAULT_PEER_PORT)
     files = {
@@ -112,8 +112,10 @@ def write(
             durability=durability,
             zone="",
             key=key_line(member["name"]) if keys else "",
-            secret="the same for all nodes" if keys else _SECRET_TO_BE,
-            admin=f'admin_key = "{keys.admin}"  # {ADMIN_FILE} may give others\n' if keys else "",
+            secret="shared by all nodes" if keys else _SECRET_TO_BE,
+            admin=f'admin_key = "{keys.admin}"  # {ADMIN_FILE} can issue other access keys\n'
+            if keys
+            else "",
             n=COPIES,  # also where there are fewer nodes: it is fixed, and the ring may grow
             members=listed,
         )
@@ -124,11 +126,11 @@ def write(
 
 
 def _members(hosts: list[str], number: int, client_port: int, peer_port: int) -> list[Place]:
-    """Names from `number` on; on one host each node has the next ports."""
+    """Number nodes from `number`, assigning consecutive ports on each host."""
     if any(abs(client_port - peer_port) < hosts.count(host) for host in hosts):
         raise click.UsageError(
-            f"{len(hosts)} client ports from {client_port} on and {len(hosts)} peer ports from "
-            f"{peer_port} on overlap: choose them further apart"
+            f"{len(hosts)} client ports starting at {client_port} overlap {len(hosts)} peer ports "
+            f"starting at {peer_port}: choose ports further apart"
         )
     return [
         {
@@ -158,7 +160,7 @@ def write_joiners(
     peer_port: int | None,
     zone: str,
 ) -> None:
-    """Write files of nodes that join the ring of the node whose file is `join`."""
+    """Write configuration files for nodes that join the ring configured in `join`."""
     from dynamo.server.config import load
 
     known = load(join, {}, make=False)
@@ -175,11 +177,11 @@ def write_joiners(
     for file, member in files.items():
         text = (_HEAD + _JOINER).format(
             **member,
-            what="that joins",
+            what="joining",
             file=file.name,
             cluster=known.cluster.name,
             durability=durability,
-            zone=f"zone = {json.dumps(zone)}  # replicas go to different ones where they can\n",
+            zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n",
             key=key_line(member["name"]) if known.key else "",
             **_of_ring(known, join, directory),
         )
@@ -221,7 +223,7 @@ def _port(address: object) -> str:
 
 
 def _of_ring(known: Settings, join: Path, directory: Path) -> dict[str, Any]:
-    """What the file of a joiner takes over from that of another node."""
+    """Return the settings that a joining node inherits from an existing node."""
     raw = tomllib.loads(join.read_text("utf-8"))
     secret = join.parent / raw.get("cluster", {}).get("secret_file", "cluster.secret")
     pairs = [f"{key} = {value}" for key, value in raw.get("tuning", {}).items()]
@@ -260,13 +262,13 @@ def _refuse_existing(files: list[Path], force: bool) -> None:
     if there and not force:
         verb = "exists" if len(there) == 1 else "exist"
         raise exits.Refused(
-            f"{show.listed(there)} {verb} already, and may be what a node with data starts from",
+            f"{show.listed(there)} already {verb} and may belong to a node with data",
             hint="Choose another directory, or overwrite with --force",
         )
 
 
 def _check(directory: Path, files: list[Path], made: list[Path]) -> None:
-    """A name that cannot be one, for example, is found here and not at the first start."""
+    """Validate the generated files, and remove them if they are invalid."""
     from dynamo.server.config import ConfigError, load
 
     try:
@@ -295,7 +297,7 @@ def _tell(shell: Shell, directory: Path, files: dict[Path, Place], keys: bool) -
         return
     shell.print(f"Wrote {show.listed(str(file) for file in files)}.")
     if keys:
-        shell.print(f"Keys: {directory / ADMIN_FILE} may do everything, so it stays with you.")
+        shell.print(f"{directory / ADMIN_FILE} grants full access to the ring: keep it private.")
     shell.print("\nNext:")
     for line in commands:
         shell.print(f"  {line}")
@@ -325,7 +327,7 @@ def _warn_of_ports(shell: Shell, members: list[Place]) -> None:
     if taken:
         several = len(taken) > 1
         shell.say(
-            f"\nIn use at the moment: port{'s' if several else ''} "
-            f"{show.listed(map(str, taken))}. Another ring? Then choose others with --client-port "
-            "and --peer-port."
+            "\n"
+            f"Already in use: port{'s' if several else ''} {show.listed(map(str, taken))}. If "
+            "another ring is running, choose different ports with --client-port and --peer-port."
         )

@@ -1,4 +1,4 @@
-"""The key files that `dynamo config init` writes beside the files of nodes with keys."""
+"""Generate the access keys and cluster secret for `dynamo config init`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SECRET = "cluster.secret"
 
 
 class Keys(NamedTuple):
-    """Public keys by node, that of the first admin, and the files that were not there before."""
+    """The nodes' public keys, the admin public key, and the newly created files."""
 
     nodes: dict[str, str]
     admin: str
@@ -29,9 +29,9 @@ class Keys(NamedTuple):
 
 
 def found_keys(directory: Path, names: list[str]) -> Keys:
-    """The secret of a new ring, a key for each node, and one that may do everything.
+    """Generate a cluster secret, a key for each node and an admin key.
 
-    What is there already is kept: the files of nodes may be written anew, with --force.
+    Existing keys are kept, so configuration files can be regenerated with --force.
     """
     secret = directory / SECRET
     made = [] if secret.exists() else [secret]
@@ -42,7 +42,7 @@ def found_keys(directory: Path, names: list[str]) -> Keys:
 
 
 def join_keys(directory: Path, names: list[str]) -> list[Path]:
-    """A key for each node that is to join. The files that were not there before."""
+    """Generate a key for each joining node, and return the newly created files."""
     made: list[Path] = []
     for name in names:
         _key(directory, name, "", made)
@@ -58,8 +58,8 @@ def _key(directory: Path, name: str, server: str, made: list[Path]) -> str:
 
 
 def key_line(name: str) -> str:
-    """What the [node] section of a node with a key says."""
+    """Return the key_file setting for a [node] section."""
     return (
-        f"# Its own key. Who has none that the ring knows is not let in: dynamo keys list\n"
+        f"# This node's access key. The ring accepts only registered keys: dynamo keys list\n"
         f"key_file = {json.dumps(f'{name}.key')}\n"
     )

@@ -1,4 +1,4 @@
-"""`dynamo keys`: who may speak to the ring, and what they may ask of it."""
+"""`dynamo keys`: manage access keys and permissions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OUT = click.option(
     "--out",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Where the secret key goes. Default: NAME.key.",
+    help="File for the private key. Default: NAME.key.",
 )
 
 
@@ -26,16 +26,16 @@ OUT = click.option(
     examples="""
     dynamo keys new shop --allow write:carts --allow read:catalog
     dynamo keys list
-    dynamo keys rotate shop            a second key; the first one works until it is revoked
+    dynamo keys rotate shop            add a new key; the old one works until revoked
     dynamo keys revoke shop --old
-    dynamo keys admit ring/n4.key      a node that is to join
+    dynamo keys admit ring/n4.key      authorize a joining node
     """
 )
 def keys() -> None:
-    """Give, replace and revoke the keys of clients and nodes.
+    """Create, rotate and revoke access keys for clients and nodes.
 
-    For rings whose nodes have keys (`dynamo config init --secure`). A key is a file that only its
-    owner may read; nodes are told its public part, and what it is good for.
+    Requires a ring with authentication (`dynamo config init --secure`). A private key is a file
+    readable only by its owner. The ring stores the public key and its permissions.
     """
 
 
@@ -56,14 +56,15 @@ def keys() -> None:
     multiple=True,
     required=True,
     metavar="ROLES[:BUCKET[:PREFIX]]",
-    help="What for: read, write, delete (of all keys, a bucket's, or those that begin with "
-    "PREFIX), metrics, admin. May be given several times.",
+    help="Roles to grant: read, write, delete, metrics or admin. The first three can be limited "
+    "to a bucket and key prefix. Can be repeated.",
 )
 @OUT
 def new(shell: Shell, name: str, allow: tuple[str, ...], out: Path | None) -> None:
-    """Make a key for the client NAME, and tell the ring what it is good for.
+    """Create an access key for the client NAME.
 
-    write and delete include read, admin includes metrics; nothing else is included.
+    The write and delete roles include read, and admin includes metrics. No other role implies
+    another.
     """
     grants = [grant for text in allow for grant in _grants(text)]
     _give(shell, name, out, {"do": "new", "allow": grants})
@@ -77,7 +78,7 @@ def _grants(text: str) -> list[list[str]]:
 
 
 def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> None:
-    """A new key in a file first, so that none is known to the ring that nobody has."""
+    """Save a new key before registering it, so that no registered key lacks a file."""
     from dynamo.server.keyring import new_pair, write_key
 
     path = out or Path(f"{name}.key")
@@ -93,15 +94,15 @@ def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> No
     if shell.json:
         shell.emit({"file": str(path), **told})
         return
-    shell.print(f"Wrote {path}. Give it to {name} alone, who names it in DYNAMO_KEY.")
+    shell.print(f"Wrote {path}. Share it only with {name}, and set DYNAMO_KEY to its path there.")
 
 
 def _own(shell: Shell) -> ClientKey:
     key = read_key(shell.options().key)
     if key is None:
         raise exits.Refused(
-            "who gives keys needs one: name the file in DYNAMO_KEY, or ?key=FILE in the URL. A "
-            "ring that was founded with keys has an admin.key",
+            "managing access keys requires an admin key: set DYNAMO_KEY to its file, or add "
+            "?key=FILE to the URL. A ring created with authentication has an admin.key",
             then="dynamo config init DIR --secure",
         )
     return key
@@ -110,10 +111,10 @@ def _own(shell: Shell) -> ClientKey:
 @command(examples="dynamo keys admit ring/n4.key")
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 def admit(shell: Shell, file: Path) -> None:
-    """Let the node whose key FILE holds speak to the ring.
+    """Authorize the node whose key is in FILE.
 
-    `dynamo config init --join` has written it. The node's share of the ring is another question:
-    `dynamo cluster join`.
+    `dynamo config init --join` generates the key file. The node can then connect to the ring; use
+    `dynamo cluster join` to assign partitions to it.
     """
     from dynamo.server.keyring import read_key as read_node_key
 
@@ -123,7 +124,7 @@ def admit(shell: Shell, file: Path) -> None:
     if shell.json:
         shell.emit(told)
     else:
-        shell.print(f"The ring lets {show.escaped(name)} in.")
+        shell.print(f"{show.escaped(name)} is now authorized to connect to the ring.")
 
 
 # --- list -----------------------------------------------------------------------------------------
@@ -131,7 +132,7 @@ def admit(shell: Shell, file: Path) -> None:
 
 @command(examples="dynamo keys list")
 def list_(shell: Shell) -> None:
-    """List who has a key, and what it is good for. Revoked ones are listed, too."""
+    """List access keys and their permissions, including revoked keys."""
     at = contact(shell)
     found = shell.admin.status({at.name: at.address}, "keys", shell.ask_s).get(at.name, {})
     held = found.get("keys", [])
@@ -139,22 +140,22 @@ def list_(shell: Shell) -> None:
         shell.emit({"keys": held})
         return
     if not held:
-        shell.print("No keys: whoever reaches a node may read and change everything.")
+        shell.print("No access keys: any client that can reach a node has full access.")
         return
     rows = [(show.escaped(x["name"]), _standing(x), _allowed(x["allow"])) for x in held]
-    shell.print(show.table(("NAME", "KEY", "GOOD FOR"), rows))
+    shell.print(show.table(("NAME", "KEY", "PERMISSIONS"), rows))
 
 
 def _standing(key: dict[str, Any]) -> Any:
     if not key["publics"]:
         return show.text(("revoked", "red"))
     if len(key["publics"]) > 1:
-        return show.text(("two: the old one works, too", "yellow"))
+        return show.text(("two: the old key is still valid", "yellow"))
     return "one"
 
 
 def _allowed(allow: list[list[str]]) -> str:
-    """What people typed: read, write:carts:2026-"""
+    """Format grants in --allow syntax, such as "read, write:carts:2026-"."""
     return ", ".join(show.escaped(":".join(part for part in grant if part)) for grant in allow)
 
 
@@ -168,29 +169,34 @@ def _allowed(allow: list[list[str]]) -> str:
     """
 )
 @NAME
-@OUT
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="File for the new private key. Default: NAME.new.key.",
+)
 def rotate(shell: Shell, name: str, out: Path | None) -> None:
-    """Make a second key for NAME, good for the same.
+    """Create a second key for NAME with the same permissions.
 
-    Both work until `revoke --old`, so that nothing stops while the new one is brought to where it
-    is used. A node takes its new key from node.key_file when it is started again.
+    Both keys are valid until `revoke --old`, so you can deploy the new one without downtime. A node
+    loads its new key from node.key_file when it restarts.
     """
     _give(shell, name, out or Path(f"{name}.new.key"), {"do": "rotate"})
 
 
 @command(
     examples="""
-    dynamo keys revoke shop            at once, and for connections that are open, too
-    dynamo keys revoke shop --old      only the one that `rotate` has replaced
+    dynamo keys revoke shop            immediately, including open connections
+    dynamo keys revoke shop --old      only the key replaced by `rotate`
     """
 )
 @NAME
-@click.option("--old", is_flag=True, help="Only the key that was replaced.")
+@click.option("--old", is_flag=True, help="Revoke only the key replaced by `rotate`.")
 def revoke(shell: Shell, name: str, old: bool) -> None:
-    """Make the key of NAME worthless.
+    """Revoke the access key of NAME.
 
-    A node that was removed from the ring keeps its key, to hand over what only it may have. This
-    takes the key away, too.
+    A node removed from the ring keeps its key so that it can hand off data that only it holds. Use
+    this command to revoke that access too.
     """
     at = contact(shell)
     told = change(shell, at, "key", {"name": name, "do": "revoke old" if old else "revoke"})
@@ -198,7 +204,7 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
         shell.emit(told)
     else:
         what = "The old key" if old else "The key"
-        shell.print(f"{what} of {show.escaped(name)} is worth nothing any more.")
+        shell.print(f"{what} of {show.escaped(name)} has been revoked.")
 
 
 @command(
@@ -209,10 +215,10 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
 @click.argument("secret", type=click.Path(path_type=Path), metavar="SECRET")
 @click.argument("clients", nargs=-1, type=click.Path(path_type=Path), metavar="[KEY]...")
 def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
-    """Replace the secret that all nodes share, as when a machine with it was stolen.
+    """Replace the cluster secret, for example after a machine is compromised.
 
-    Stop all nodes first, and copy the new file to each before you start them. The key files of
-    clients that are named are brought up to date; others do not work any more.
+    Stop all nodes first, and copy the new file to each before restarting them. The client key files
+    given as KEY are updated; all other client key files stop working.
     """
     from dynamo.server.keyring import replace_ring_secret
 
@@ -220,9 +226,9 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     if shell.json:
         shell.emit({"secret": str(secret), "clients": [str(file) for file in clients]})
         return
-    shell.print(f"{secret} is new: copy it to every node, then start them.")
+    shell.print(f"Replaced {secret}: copy it to every node, then start the nodes.")
     for file in clients:
-        shell.print(f"{file} goes with it: give it to its client again.")
+        shell.print(f"Updated {file}: redeploy it to its client.")
 
 
 list_.name = "list"

@@ -1,4 +1,4 @@
-"""`dynamo metrics`: what a node's HTTP port tells Prometheus, without that port."""
+"""`dynamo metrics`: read a node's Prometheus metrics through its client port."""
 
 from __future__ import annotations
 
@@ -10,29 +10,31 @@ from dynamo.cli.common.shared import Shell, command
 
 @command(
     examples="""
-    dynamo metrics                     of the first node that answers
+    dynamo metrics                     from the first node that responds
     dynamo metrics n2 | grep hints
     """
 )
 @click.argument("node", metavar="[NODE]", required=False)
 def metrics(shell: Shell, node: str | None) -> None:
-    """Print all figures of a node as Prometheus reads them; docs/metrics.md says what they mean.
+    """Print a node's metrics in Prometheus format. See docs/metrics.md for their meanings.
 
-    They come by the client port, like every answer here. For Prometheus itself a node has an HTTP
-    port, if its file says where: metrics = "127.0.0.1:9101", in [node].
+    This command uses the client port. To let Prometheus scrape a node over HTTP, set metrics =
+    "127.0.0.1:9101" in the [node] section of its configuration file.
     """
     nodes = shell.seeds()
     if node is not None:
         members = shell.nodes()
         if node not in members:
-            raise exits.Refused(f"there is no member {node!r}; there are: {show.listed(members)}")
+            raise exits.Refused(f"there is no member {node!r}; members: {show.listed(members)}")
         nodes = {node: members[node]}
     answers = shell.admin.status(nodes, "metrics", shell.ask_s, enough=1)
     if not answers:
         raise shell.unreachable(nodes)
     report = next(iter(answers.values()))
     if "metrics" not in report:
-        raise exits.Refused(f"{next(iter(answers))} runs an older version, which tells no figures")
+        raise exits.Refused(
+            f"{next(iter(answers))} runs an older version that does not report metrics"
+        )
     if shell.json:
         shell.emit(report)
         return
@@ -40,5 +42,5 @@ def metrics(shell: Shell, node: str | None) -> None:
     from dynamo.server.exposition import missing, text
 
     if why := missing():
-        raise ConfigurationError(f"{why}. With --json there are figures without it")
+        raise ConfigurationError(f"{why}. Alternatively, use --json, which does not need it")
     shell.print(text(report["metrics"]).rstrip("\n"))

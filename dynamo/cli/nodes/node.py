@@ -1,4 +1,4 @@
-"""`dynamo node`: run a node, drain it, and stop it."""
+"""`dynamo node`: start, drain and stop a node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CONFIG = click.option(
     default=Path("dynamo.toml"),
     show_default=True,
     metavar="FILE",
-    help="The node's TOML file.",
+    help="The node's configuration file.",
 )
 
 
@@ -29,7 +29,7 @@ CONFIG = click.option(
     """
 )
 def node() -> None:
-    """Run a node of the ring, drain it, or stop it."""
+    """Start, drain or stop a node."""
 
 
 @command(
@@ -45,23 +45,26 @@ def node() -> None:
     "--join",
     multiple=True,
     metavar="HOST:PORT",
-    help="Join the ring of the node with this peer address; for a file without [[members]].",
+    help="Discover the ring through this peer address. Requires a configuration file without "
+    "[[members]].",
 )
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Listen beyond loopback without keys: whoever reaches a port may read and change all.",
+    help="Allow non-loopback addresses without authentication. Any client that can reach a port "
+    "has full access.",
 )
 @click.option(
     "--open-metrics",
     is_flag=True,
-    help="Let node.metrics be beyond loopback: whoever reaches that port reads names and figures.",
+    help="Allow a non-loopback node.metrics address. Names and metrics are served there without "
+    "authentication.",
 )
 @click.option(
     "--exit-with-stdin",
     is_flag=True,
-    help="Stop when stdin ends, so that the node does not outlive what started it; and end at "
-    "once where a port is in use.",
+    help="Stop when stdin closes, so the node does not outlive its parent. Also exit immediately "
+    "if a port is in use.",
 )
 def start(
     shell: Shell,
@@ -73,9 +76,9 @@ def start(
 ) -> int:
     """Run one node in the foreground until SIGTERM or Ctrl-C.
 
-    Prints one JSON line when it serves. No file yet? `dynamo config init` writes one, also for a
-    node that is to join a ring. Such a node is known to the ring from then on, and gets its part
-    of the keys once `dynamo cluster join` has been planned and committed.
+    Prints one line of JSON when ready. Use `dynamo config init` to create the configuration file. A
+    joining node announces itself to the ring when it starts, and receives partitions once `dynamo
+    cluster join` has been planned and committed.
     """
     # Imported here: this is all that the process of a node needs of the command line.
     from dynamo.server.main import start as run
@@ -90,12 +93,14 @@ def start(
     """
 )
 @CONFIG
-@click.option("--force", is_flag=True, help="Stop it whatever that means for the ring.")
+@click.option(
+    "--force", is_flag=True, help="Stop the node even if some keys would lose their write quorum."
+)
 def stop(shell: Shell, config: Path, force: bool) -> int:
-    """Stop the node of a file cleanly, and wait until it has ended.
+    """Stop a node gracefully and wait for it to exit.
 
-    Refuses, with exit code 8, if some keys would be left with fewer live owners than a write
-    needs. A node that is not running is no error. Exit code 7 if it has not ended in time.
+    Refuses with exit code 8 if some keys would have fewer than W live replicas. Succeeds if the
+    node is not running. Exits with 7 if the node does not stop in time.
     """
     from dynamo.cli.nodes.stopping import stop as run
 
@@ -105,17 +110,17 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
 @command(
     examples="""
     dynamo node drain n3               before a planned stop
-    dynamo node drain n3 --off         take requests again
+    dynamo node drain n3 --off         accept requests again
     """
 )
 @click.argument("name", metavar="NODE")
-@click.option("--off", is_flag=True, help="The opposite.")
-@click.option("--dry-run", is_flag=True, help="Say what would be done, and do nothing.")
+@click.option("--off", is_flag=True, help="End the drain and accept client requests again.")
+@click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
 def drain(shell: Shell, name: str, off: bool, dry_run: bool) -> int:
-    """Let NODE take no more requests of clients, and deliver the hints that it keeps.
+    """Stop NODE from accepting client requests, and deliver its hints.
 
-    Returns once it owes nothing, but to nodes that are down. It stays a member, and its copies stay
-    with it: for good it goes with `dynamo cluster leave`.
+    Returns when the only remaining hints are for nodes that are down. The node remains a member and
+    keeps its replicas. To decommission it, use `dynamo cluster leave`.
     """
     from dynamo.cli.nodes.draining import drain as run
 

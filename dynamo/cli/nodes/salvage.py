@@ -1,7 +1,7 @@
-"""`dynamo salvage`: all that can be read of data directories at rest, for `dynamo import`.
+"""`dynamo salvage`: recover readable keys from offline data directories for `dynamo import`.
 
-Rows of several nodes are read side by side, in the order of the ring, and merged as the nodes would
-merge them. So a key is one line however many copies there are, and memory is bounded.
+Rows from several nodes are streamed in ring order and merged by the replicas' usual rules. Each key
+produces one line, and memory use is bounded.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ Found = tuple[bytes, dvv.Clock]  # storage key, and what a row says of it
 
 
 class Counts:
-    """What has gone out, and what could not."""
+    """Totals of recovered and skipped data."""
 
     def __init__(self) -> None:
         self.keys = self.siblings = self.bytes = self.aside = 0
@@ -66,8 +66,8 @@ class Counts:
     ring=False,
     examples="""
     dynamo salvage /var/lib/dynamo/n1 > left.jsonl
-    dynamo import left.jsonl           bring it into a ring that runs
-    dynamo salvage ring/n1 --into new  make a data directory of it instead
+    dynamo import left.jsonl           load the keys into a running ring
+    dynamo salvage ring/n1 --into new  build a new data directory instead
     """,
 )
 @click.argument("directory", metavar="DIRECTORY", type=click.Path(path_type=Path))
@@ -75,29 +75,29 @@ class Counts:
     "--into",
     type=click.Path(path_type=Path),
     metavar="NEW",
-    help="Make a data directory that a node can be started with.",
+    help="Build a data directory that a node can start from, instead of printing keys.",
 )
 @click.option(
     "--older",
     is_flag=True,
-    help="Where the latest value cannot be read, take the one before it. It may have been deleted.",
+    help="Use the previous version of an unreadable row. This may bring back deleted values.",
 )
 @click.option(
     "--aside",
     is_flag=True,
-    help="Print what a node had set aside as too old, too. It may have been deleted.",
+    help="Include keys set aside for review. This may bring back deleted values.",
 )
 def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside: bool) -> int:
-    """Print all that can be read of a data directory which no node has open.
+    """Recover all readable keys from a data directory that is not in use.
 
-    It may be damaged, and nothing in it is changed. DIRECTORY is that of a node's data, of a node,
-    of a backup, or of a whole ring; of several nodes each key is printed once, with what all of
-    them know. Writes that were kept for other nodes are there, deleted and expired keys are not.
+    The directory may be corrupt, and is not modified. DIRECTORY can be a data directory, a node
+    directory, a backup, or the directory of a whole ring. Replicas from several nodes are merged.
+    Hints are included; deleted and expired keys are not. The output has the format of `dynamo
+    export`.
 
-    Each key is one line of JSON, as from `dynamo export`. Exit code 5 if something could not be
-    read; stderr says how much, and where.
+    If some data is unreadable, reports its extent on stderr and exits with 5.
     """
-    # What the store says while it mends a draft is told at the end, in other words.
+    # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
     stores = stores_in(directory)
     if into is not None:
@@ -112,7 +112,7 @@ def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside
 
 
 def stores_in(directory: Path) -> dict[str, Path]:
-    """The data directories that are meant by a directory, by the names of their nodes."""
+    """Find the data directories in `directory`, keyed by node name."""
     from dynamo.storage.offline import is_store
 
     if not directory.is_dir():
@@ -128,8 +128,8 @@ def stores_in(directory: Path) -> dict[str, Path]:
                 found[child.name] = within[0]
     if not found:
         raise ConfigurationError(
-            f"{directory} holds no data of a node: name the directory that data_dir says in the "
-            "node's file, or a backup"
+            f"{directory} contains no node data: specify the data_dir from a node's configuration "
+            "file, or a backup"
         )
     return found
 
@@ -138,7 +138,7 @@ def stores_in(directory: Path) -> dict[str, Path]:
 def _reading(
     stores: Mapping[str, Path], near: Path | None, older: bool
 ) -> Iterator[dict[str, Remains]]:
-    """Have stores open; `near`: where to put what has to be written for that."""
+    """Open the stores, keeping temporary files under `near`."""
     from dynamo.storage import StoreLocked
     from dynamo.storage.offline import Remains
 
@@ -152,8 +152,7 @@ def _reading(
     except StoreLocked as error:
         held = str(error).partition(". ")[0]
         raise Refused(
-            f"{held}: stop it first. What a ring holds that runs is written by `dynamo export` and "
-            "by `dynamo backup`"
+            f"{held}: stop it first. For a running ring, use `dynamo export` or `dynamo backup`"
         ) from None
     finally:
         shutil.rmtree(draft, ignore_errors=True)
@@ -163,7 +162,7 @@ def _reading(
 
 
 class _Origin(NamedTuple):
-    """What is to be known of a ring to print its keys as it would."""
+    """The ring settings needed to export keys as the ring itself would."""
 
     secret: bytes
     properties: Mapping[str, Properties]
@@ -172,7 +171,7 @@ class _Origin(NamedTuple):
 def lines_of(
     remains: Mapping[str, Remains], counts: Counts, aside: bool, told: Any
 ) -> Iterator[bytes]:
-    """The line of every key that has a value; `told` hears of the rows that were read."""
+    """Yield a line for every key with a value, reporting rows read to `told`."""
     from dynamo.cli.bulk.records import line_of
 
     origin = _origin(remains)
@@ -217,7 +216,7 @@ def _shown(
 
 
 def _rows(store: Remains, space: int, counts: Counts, aside: bool, told: Any) -> Iterator[Found]:
-    """What the rows of a space say, in order."""
+    """Yield the decoded rows of a storage space in order."""
     for skey, record in store.rows(space):
         told(1)
         if space == spaces.ASIDE and not aside:
@@ -233,7 +232,7 @@ def _rows(store: Remains, space: int, counts: Counts, aside: bool, told: Any) ->
 
 
 def _clock(body: bytes) -> dvv.Clock | None:
-    """What is said by a row or a hint; None by one that stands for a row beside it."""
+    """Decode a row or hint. Returns None for a hint that refers to the node's own row."""
     try:
         return dvv.decode(body)
     except Malformed:
@@ -241,7 +240,7 @@ def _clock(body: bytes) -> dvv.Clock | None:
 
 
 def _corrected(skey: bytes, record: bytes) -> bytes | None:
-    """What a row said before a single bit of it flipped, if that is what is wrong with it."""
+    """Correct a single flipped bit in a row, or return None if that is not the fault."""
     check, body, number = record[:CHECK_BYTES], bytearray(record[CHECK_BYTES:]), seed(skey)
     off_by = int.from_bytes(check, "big") ^ int.from_bytes(
         digest(body, number)[:CHECK_BYTES], "big"
@@ -292,15 +291,15 @@ def _secret_of(store: Remains) -> bytes:
 def _make(shell: Shell, stores: Mapping[str, Path], into: Path, older: bool) -> int:
     if len(stores) > 1:
         raise Refused(
-            f"a data directory is that of one node, and there are {show.listed(stores)}: name the "
-            "directory of one of them, or leave out --into to print the keys of all"
+            f"--into requires a single node, but found {show.listed(stores)}: specify one node's "
+            "directory, or omit --into to print the keys of all"
         )
     ((name, path),) = stores.items()
     target = into.absolute()
     if target.exists() or target.is_symlink():
-        raise Refused(f"{into} exists already: name a directory that does not")
+        raise Refused(f"{into} already exists: choose a new directory")
     if path.resolve() in target.resolve().parents:
-        raise Refused(f"{into} would be in the directory that is to be read, and left as it is")
+        raise Refused(f"{into} is inside the source directory, which must not be modified")
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     counts = Counts()
     with _reading(stores, target.parent, older) as remains:
@@ -311,15 +310,15 @@ def _make(shell: Shell, stores: Mapping[str, Path], into: Path, older: bool) -> 
         return _tell(shell, remains, counts, into)
 
 
-# --- what is said of it ---------------------------------------------------------------------------
+# --- reporting ------------------------------------------------------------------------------------
 
 
 class _Missing(NamedTuple):
     """What is missing of some stores."""
 
     rows: int
-    places: list[tuple[str, Missing]]  # by node; those of people's keys
-    uncounted: list[str]  # nodes of which nobody can say what is missing
+    places: list[tuple[str, Missing]]  # by node; user data only
+    uncounted: list[str]  # nodes whose losses cannot be counted
     older: int
     any: bool
 
@@ -336,7 +335,7 @@ class _Missing(NamedTuple):
 
 
 def _tell(shell: Shell, remains: Mapping[str, Remains], counts: Counts, into: Path | None) -> int:
-    """Say what there is and what is missing; the exit code."""
+    """Report the recovered and missing data, and return the exit code."""
     missing = _Missing.of(remains)
     if shell.json:
         told = json.dumps(_as_json(counts, missing, into))
@@ -380,29 +379,30 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
         shell.say(f"{show.plural(missing.rows, 'row')} could not be read.")
     for name, place in missing.places[:NAMED_MAX]:
         ends = " ... ".join(_key_text(key) for key in (place.after, place.before))
-        shell.say(f"  {_KINDS[place.space]} on {name}, in the order of the ring: {ends}")
+        shell.say(f"  {_KINDS[place.space]} on {name}, in ring order: {ends}")
     if len(missing.places) > NAMED_MAX:
-        shell.say(f"  and {len(missing.places) - NAMED_MAX:,} more places")
+        shell.say(f"  and {len(missing.ranges) - NAMED_MAX:,} more ranges")
     if counts.rotten:
         named = [_key_text(b"...." + full) for full in counts.rotten[:NAMED_MAX]]
         more = ", ..." if len(counts.rotten) > NAMED_MAX else ""
         rows = show.plural(len(counts.rotten), "row")
-        shell.say(f"{rows} could be read, and are not what was written: {', '.join(named)}{more}")
+        shell.say(f"{rows} failed checksum verification: {', '.join(named)}{more}")
     for name in missing.uncounted:
         shell.say(
-            f"{name} had lost more than single blocks: rows may be missing that nobody can count, "
-            "and deleted keys may be there again."
+            f"{name} lost more than individual blocks: an unknown number of rows may be missing, "
+            "and deleted keys may reappear."
         )
     if missing.older:
         shell.say(
-            f"Of {show.plural(missing.older, 'row')} an earlier version is left: see --older."
+            f"An earlier version is available for {show.plural(missing.older, 'row')}: see --older."
         )
     if counts.aside:
         shell.say(f"{show.plural(counts.aside, 'row')} had been set aside: see --aside.")
     if into is not None:
         shell.say(
-            "\nNext: put it where the node's data was, or name it as data_dir in the node's file, "
-            "and start the node"
+            "\n"
+            "Next: move it to the node's data directory, or set data_dir to it in the "
+            "configuration file, and start the node"
         )
 
 
@@ -414,7 +414,7 @@ def _key_json(skey: bytes | None) -> Any:
 
 
 def _key_text(skey: bytes | None) -> str:
-    """A storage key for people, with its bucket where that is not the usual one."""
+    """Format a storage key, including its bucket unless that is the default."""
     if skey is None:
         return "the end"
     bucket, key = split_key(skey_key(skey))

@@ -1,8 +1,7 @@
-"""`dynamo node stop`: find the process of a node, see whether it may go, and wait until it has.
+"""`dynamo node stop`: find a node's process, check that stopping is safe, and wait for its exit.
 
-The process is the one that holds the lock of the data directory; the kernel knows it, while a
-file with its number would outlive it. A node that keeps nothing on disk has no lock, and is found
-by its client port.
+The process is identified by its lock on the data directory, which, unlike a PID file, cannot go
+stale. An in-memory node has no lock and is identified by its client port.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _LISTENING = "0A"  # of /proc/net/tcp
 
 
 def stop(shell: Shell, config: Path, force: bool) -> int:
-    """Stop the node of this file; the exit code."""
+    """Stop the node configured in `config`, and return the exit code."""
     from dynamo.server.config import load
 
     settings = load(config, os.environ, make=False, insecure=True)
@@ -40,8 +39,8 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         return exits.OK
     if not pid:
         raise exits.Refused(
-            f"{settings.name} runs where this command cannot see it, in another container perhaps: "
-            "stop it there"
+            f"{settings.name} is running, but its process is not visible. It may be in another "
+            "container: stop it there"
         )
     if not force:
         _check(shell, settings)
@@ -49,7 +48,7 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     began = time.monotonic()
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
-        os.kill(pid, signal.SIGCONT)  # a paused one could not hear it otherwise
+        os.kill(pid, signal.SIGCONT)  # a paused process cannot handle SIGTERM
     _await_end(shell, settings.name, pid, shell.timeout or WAIT_S)
     _tell(shell, settings.name, pid, time.monotonic() - began)
     return exits.OK
@@ -64,24 +63,23 @@ def _tell(shell: Shell, name: str, pid: int | None, took_s: float = 0.0) -> None
         shell.print(f"{name} has stopped, after {show.span(took_s)}.")
 
 
-# --- whether it may go ----------------------------------------------------------------------------
+# --- safety check ---------------------------------------------------------------------------------
 
 
 def _check(shell: Shell, settings: Settings) -> None:
-    """Refuse if some keys would be left with fewer live owners than a write needs.
+    """Refuse if some keys would be left with fewer than W live replicas.
 
-    A ring of one node has no other to wait for. A node that does not serve, or a ring that nobody
-    can ask, loses nothing by a stop. But a ring with keys answers nobody who has none.
+    The check is skipped for a single-node ring, an unresponsive node or an unreachable ring. An
+    access key is required first, because a secured ring would look unreachable without one.
     """
     if settings.key is not None and not shell.options().key:
         raise exits.Refused(
-            f"{settings.name} asks for a key, and without one nobody can tell whether others would "
-            "miss it",
-            hint="Name one that may read metrics in DYNAMO_KEY, or insist with --force",
+            f"{settings.name} requires an access key to check whether stopping it is safe",
+            hint="Set DYNAMO_KEY to a key with the metrics role, or skip the check with --force",
         )
     if shell.url is None:
         listed = [f"{member.host}:{member.client_port}" for member in settings.members]
-        # Itself first: who belongs to the ring by now is in no file.
+        # Ask the node itself first, because the file lists only the initial members.
         seeds = dict.fromkeys([str(settings.client), *listed])
         shell.url = f"dynamo://{','.join(seeds)}"
     try:
@@ -93,18 +91,22 @@ def _check(shell: Shell, settings: Settings) -> None:
 
 
 def refuse_if_needed(found: Survey, name: str) -> None:
-    """Raise Refused if arcs would fall below W live owners without `name`."""
+    """Raise Refused if a partition would fall below W live replicas without `name`."""
     before = set(found.arcs_below(found.w))
     fallen = [arc for arc in found.arcs_below(found.w, without=[name]) if arc not in before]
     if not fallen:
         return
     part = 100 * len(fallen) / len(found.ring.owners)
     away = [other for other in found.away if other != name]
-    because = f", as {show.listed(away)} {'is' if len(away) == 1 else 'are'} away" if away else ""
+    because = (
+        f", because {show.listed(away)} {'is' if len(away) == 1 else 'are'} unavailable"
+        if away
+        else ""
+    )
     raise exits.Refused(
         f"stopping {name} now would leave {part:.0f} % of the keys with fewer than W={found.w} "
-        f"live owners{because}",
-        hint="Bring the others back first (dynamo status), or insist with --force",
+        f"live replicas{because}",
+        hint="Bring the other nodes back first (see dynamo status), or override with --force",
     )
 
 
@@ -180,9 +182,9 @@ def _await_end(shell: Shell, name: str, pid: int, seconds: float) -> None:
         now = time.monotonic()
         if now - began > seconds:
             raise exits.Unfinished(
-                f"{name} (process {pid}) was told to stop, and runs after {show.span(seconds)}",
-                hint=f"Wait longer with --timeout, or end it with kill -9 {pid}: what it has "
-                "acknowledged stays as durable as it is configured",
+                f"{name} (process {pid}) is still running {show.span(seconds)} after SIGTERM",
+                hint=f"Wait longer with --timeout, or run kill -9 {pid}: acknowledged writes keep "
+                "their configured durability",
             )
         if now - said > SAY_EVERY_S:
             said = now

@@ -1,5 +1,4 @@
-"""Keys and values: `dynamo get`, `put`, `delete`, `siblings`, `resolve` and `explain`.
+"""Single-key commands: `dynamo get`, `put`, `delete`, `siblings`, `resolve` and `explain`.
 
-Read `reading` and `writing` first; `explain` asks all nodes, and `keyview` puts together what they
-say.
+Start with `reading` and `writing`. `explain` queries every node; `keyview` merges the replies.
 """

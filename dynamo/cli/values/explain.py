@@ -1,6 +1,6 @@
-"""`dynamo explain KEY`: who holds what of a key, and why. Makes eventual consistency visible.
+"""`dynamo explain KEY`: show each replica's version of a key and why they differ.
 
-`keyview` puts the answers together; this module asks for them and draws the result.
+This module queries the nodes and renders the result that `keyview` computes.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ CLOCK_DOTS_MAX = 4
 @KEY
 @BUCKET
 def explain(shell: Shell, key: str | bytes, bucket: str | None) -> int:
-    """Show what every node holds of KEY, what is on its way, and why there are siblings.
+    """Show each node's version of KEY, its pending hints, and why it has siblings.
 
-    Asks each node for its own copy and changes nothing: no merge, no repair. Exit code 4 if no
-    node that answers has a value.
+    Queries every node directly and does not trigger read repair. Exits with 4 if no responding node
+    has a value.
     """
     full = full_key(shell, key, bucket)
     found = survey(shell)
@@ -42,7 +42,7 @@ def explain(shell: Shell, key: str | bytes, bucket: str | None) -> int:
     answers = ask_those(shell, found, f"key {full.hex()}")
     if not answers:
         raise exits.Unhealthy(
-            "the nodes answer, but not about this key: are they of an older version?"
+            "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: answer["peers"] for name, answer in found.answers.items()}
     view = keyview.view_of(answers, found.states(), peers, int(time.time() * 1000))
@@ -53,7 +53,7 @@ def explain(shell: Shell, key: str | bytes, bucket: str | None) -> int:
     return exits.OK if view.shown else exits.ABSENT
 
 
-# --- for scripts ----------------------------------------------------------------------------------
+# --- JSON output ----------------------------------------------------------------------------------
 
 
 def as_json(key: str | bytes, where: dict[str, Any], view: KeyView) -> dict[str, Any]:
@@ -110,7 +110,7 @@ def _holding_json(view: KeyView, holding: Holding) -> dict[str, Any]:
     }
 
 
-# --- for people -----------------------------------------------------------------------------------
+# --- text output ----------------------------------------------------------------------------------
 
 
 def draw(
@@ -121,7 +121,7 @@ def draw(
     view: KeyView,
     sides: list[list[str]],
 ) -> None:
-    """One screen: headline, place, copies, values, reasons, and what to type next."""
+    """Print the summary, placement, replicas, values, explanation and suggested next command."""
     calm = all(holding.current for holding in view.holdings if holding.is_owner)
     style = "bold green" if calm and len(view.values) < 2 else "bold yellow"
     shell.print(show.text((show.key_arg(key), "bold")))
@@ -129,10 +129,10 @@ def draw(
     shell.print(
         show.text(
             (f"hash {where['hash'][:4]}…{where['hash'][-2:]} → ", "dim"),
-            f"arc {where['partition']}",
+            f"partition {where['partition']}",
             (" → ", "dim"),
             ", ".join(where["owners"]),
-            (f"; then {', '.join(where['fallbacks'])}" if where["fallbacks"] else "", "dim"),
+            (f"; fallbacks {', '.join(where['fallbacks'])}" if where["fallbacks"] else "", "dim"),
         )
     )
     shell.print()
@@ -155,7 +155,7 @@ def _copies(view: KeyView) -> Any:
         rows.append(
             (
                 holding.name,
-                holding.role or "stands in next",
+                _role(holding),
                 show.text((state, STATE_STYLES[holding.state])),
                 _holds(view, holding),
                 holding.digest[:8] or "–",
@@ -165,8 +165,14 @@ def _copies(view: KeyView) -> Any:
     return show.table(("NODE", "ROLE", "STATE", "HOLDS", "DIGEST", "VERSION"), rows)
 
 
+def _role(holding: Holding) -> str:
+    if holding.is_owner:
+        return holding.role.replace("owner", "replica")
+    return f"hint {holding.role}" if holding.role else "next fallback"
+
+
 def _would_stand_in(view: KeyView, holding: Holding) -> bool:
-    """Whether the next write would go there: the first that is up, while an owner is down."""
+    """Whether this node is the first live fallback while a replica is down."""
     if all(view.states[name] != "down" for name in view.owners):
         return False
     up = [name for name in view.fallbacks if view.states[name] == "up"]
@@ -175,9 +181,9 @@ def _would_stand_in(view: KeyView, holding: Holding) -> bool:
 
 def _holds(view: KeyView, holding: Holding) -> Any:
     if not holding.answered:
-        return show.text(("no answer", "red"))
+        return show.text(("no response", "red"))
     if holding.corrupt:
-        return show.text(("damaged, set aside", "red"))
+        return show.text(("corrupt, quarantined", "red"))
     if not view.values and not holding.superseded:
         return "–"
     parts: list[str | tuple[str, str]] = []
@@ -193,7 +199,7 @@ def _holds(view: KeyView, holding: Holding) -> Any:
 
 
 def _clock(view: KeyView, holding: Holding) -> str:
-    """What it has seen: the highest event per actor, the latest values' actors first."""
+    """Format a node's vector clock, with the actors of the current values first."""
     latest = [actor for value in view.values for actor, _ in value.dots]
     ordered = sorted(
         holding.clock.items(),
@@ -252,14 +258,16 @@ def _decoded(value: Value) -> Any:
 def _paragraphs(shell: Shell, view: KeyView, sides: list[list[str]]) -> None:
     paragraphs = [_hint_text(hint) for hint in view.hints]
     if len(sides) > 1:
-        paragraphs.insert(0, f"The ring is split: {show.split(sides)}.")
+        paragraphs.insert(0, f"Network partition: {show.split(sides)}.")
     if view.tombstone is not None and not view.siblings:
         paragraphs.append(_tombstone_text(view.tombstone))
     if view.bucket is not None and (said := buckets.words(view.bucket)):
-        paragraphs.append(f"Its bucket has properties: {said}.")
+        paragraphs.append(f"Bucket properties: {said}.")
     if view.equal_ms is not None:
         ago = show.span(view.equal_ms / 1000)
-        paragraphs.append(f"All owners were last found equal {ago} ago, in all keys of the arc.")
+        paragraphs.append(
+            f"Anti-entropy last found all replicas of this partition in sync {ago} ago."
+        )
     if why := keyview.reason(view):
         paragraphs += ["", why] if paragraphs else [why]
     if paragraphs:
@@ -270,20 +278,20 @@ def _paragraphs(shell: Shell, view: KeyView, sides: list[list[str]]) -> None:
 
 def _tombstone_text(left: Tombstone) -> str:
     since = show.span(time.time() - left.since_ms / 1000)
-    why = f": {left.why}" if left.why else ", which takes some seconds"
+    why = f": {left.why}" if left.why else ", which takes a few seconds"
     return (
-        f"What is left is a tombstone, {since} old. It goes once every node has confirmed that "
-        f"nothing can bring the key back{why}."
+        f"The key has a tombstone, {since} old. It is purged once every node has confirmed that "
+        f"the key cannot reappear{why}."
     )
 
 
 def _hint_text(hint: Hint) -> str:
     since = show.span(time.time() - hint.since_ms / 1000)
-    what = "owes its own copy to" if hint.own else "keeps a hint for"
-    then = f"it hears nothing from {hint.home}, and delivers once it does"
+    what = "has a write to hand off to" if hint.own else "holds a hint for"
+    then = f"it will be delivered when {hint.home} is reachable"
     if hint.sees == "up":
-        then = f"{hint.home} is up, so it is delivered any moment"
-    return f"{hint.held_by} {what} {hint.home} since {since} ({then})."
+        then = f"{hint.home} is up, so delivery is imminent"
+    return f"{hint.held_by} {what} {hint.home}, {since} old ({then})."
 
 
 def _next(view: KeyView, key: str) -> str:
@@ -292,7 +300,7 @@ def _next(view: KeyView, key: str) -> str:
     if any(not holding.answered for holding in view.holdings if holding.is_owner):
         return "dynamo status"
     if not view.values and any(holding.corrupt for holding in view.holdings):
-        return "dynamo repair --read, in case a good copy lies somewhere unread"
+        return "dynamo repair --read, to search for an intact replica"
     if not all(holding.current for holding in view.holdings if holding.is_owner):
-        return f"dynamo get {key} --r all, which brings the owners together"
+        return f"dynamo get {key} --r all, to trigger read repair"
     return f"dynamo get {key}" if view.shown else f"dynamo put {key} VALUE"

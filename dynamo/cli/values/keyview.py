@@ -1,15 +1,11 @@
-"""What all nodes hold of one key, put together: pure, from their answers to STATUS "key HEX".
+"""Merge the nodes' replies to STATUS "key HEX" into one view of a key. Performs no I/O.
 
-Each answer has the node's row and the node's hint, as objects of dots. From these follow
+Each reply carries the node's row and hint as dotted version vectors. The view derives the current
+values, the values that each node has, lacks or has yet to discard, and a one-line summary.
 
-    newest    what a merge of everything that answered would show: the current values
-    holding   per node: which of the current values it has, which it has not got, whether it still
-              shows superseded ones
-    headline  the above in one sentence
-
-Merging follows `dvv`: a value is superseded once some object knows its dot and does not
-carry it any more. Dots of one put (same put id, minted twice because a retry went elsewhere) are
-one value; the put is superseded with the first of them (D5).
+Merging follows `dvv`: a value is superseded once another object covers its dot without carrying it.
+Dots with the same put id, caused by a retry on another coordinator, are one value, which is
+superseded as soon as any of its dots is (D5).
 """
 
 from __future__ import annotations
@@ -22,7 +18,7 @@ from typing import Any
 
 from dynamo.cli.common import show
 
-NAMED_MAX = 4  # of many siblings, as many are told one by one
+NAMED_MAX = 4  # siblings that are described individually
 
 Dot = tuple[str, int]  # (actor, n)
 Answers = dict[str, dict[str, Any]]
@@ -30,7 +26,7 @@ Answers = dict[str, dict[str, Any]]
 
 @dataclass
 class Value:
-    """One put that is current."""
+    """A write that has not been superseded."""
 
     put_id: str
     dots: list[Dot]
@@ -44,16 +40,16 @@ class Value:
 
     @property
     def cut(self) -> bool:
-        """Whether the answers show its beginning only."""
+        """Whether the payload was truncated in the replies."""
         return self.size > len(self.payload)
 
 
 @dataclass
 class Holding:
-    """One node's copy, against what is current."""
+    """One node's version of the key, compared with the merged result."""
 
     name: str
-    role: str  # "owner 1", ..., "for n4" of a stand-in, "" of a node that has nothing of the key
+    role: str  # "owner 1", "for n4" on a fallback node, or "" if the node stores nothing
     state: str
     answered: bool = False
     synced: bool = False
@@ -70,15 +66,16 @@ class Holding:
 
     @property
     def current(self) -> bool:
-        """Whether it has all that is current, and nothing else."""
+        """Whether the node has exactly the current values."""
         return self.answered and not (self.lacks or self.superseded or self.corrupt)
 
 
 @dataclass
 class Hint:
-    """A write that a node keeps for another. `own`: what it owes is its own row.
+    """A write awaiting hinted handoff.
 
-    `sees`: what the holder, which delivers it, says of the home: up, suspect or down.
+    `own` means that the hint refers to the holder's own row. `sees` is the state of the target
+    replica according to the holder: up, suspect or down.
     """
 
     held_by: str
@@ -90,7 +87,7 @@ class Hint:
 
 @dataclass
 class Tombstone:
-    """What is left of a key without a value: since when, and why it is still there."""
+    """When a key's tombstone was created, and why it has not been purged."""
 
     since_ms: int
     why: str
@@ -107,17 +104,17 @@ class KeyView:
     hints: list[Hint]
     minters: dict[str, str]
     tombstone: Tombstone | None = None
-    equal_ms: int | None = None  # since all owners were found equal, in all keys of the arc
-    bucket: dict[str, Any] | None = None  # its properties, as one of those that answered has them
+    equal_ms: int | None = None  # time since all replicas of the partition were found in sync
+    bucket: dict[str, Any] | None = None  # bucket properties, as one node reported them
 
     @property
     def siblings(self) -> list[Value]:
-        """Values that stand beside each other."""
+        """The concurrent live values."""
         return [value for value in self.values if value.number]
 
     @property
     def newest(self) -> bool:
-        """Whether a get shows the last write alone."""
+        """Whether the bucket uses last-write-wins."""
         return self.bucket is not None and self.bucket["conflicts"] == "newest"
 
     @property
@@ -131,9 +128,9 @@ class KeyView:
 def view_of(
     answers: Answers, states: dict[str, str], peers: dict[str, dict[str, str]], now_ms: int
 ) -> KeyView:
-    """Put the answers of one key together; `answers` must not be empty.
+    """Merge the replies for one key. `answers` must not be empty.
 
-    `states`: what the ring says of each node; `peers`: what each says of the others.
+    `states` holds the majority view of each node; `peers` holds each node's own view.
     """
     first = next(iter(answers.values()))
     owners: list[str] = first["owners"]
@@ -154,13 +151,22 @@ def view_of(
         for home in hint["homes"]
     ]
     return KeyView(
-        first["arc"], owners, fallbacks, states, values, holdings, hints, minters,
-        _tombstone(answers), _equal_ms(answers, owners), first.get("bucket"),
-    )  # fmt: skip
+        first["arc"],
+        owners,
+        fallbacks,
+        states,
+        values,
+        holdings,
+        hints,
+        minters,
+        _tombstone(answers),
+        _equal_ms(answers, owners),
+        first.get("bucket"),
+    )
 
 
 def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
-    """The oldest of the latest comparisons of each two owners; None if one is not known."""
+    """The longest time since any pair of replicas was found in sync; None if unknown."""
     oldest = None
     for pair in combinations(owners, 2):
         said = [answers.get(x, {}).get("equal_ms", {}).get(y) for x, y in permutations(pair)]
@@ -172,7 +178,7 @@ def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
 
 
 def _tombstone(answers: Answers) -> Tombstone | None:
-    """As the node has it that clears the arc, or whoever else holds it."""
+    """Return the tombstone, preferring the report of the node that purges the partition."""
     said = [found for answer in answers.values() if (found := answer.get("deleted"))]
     said.sort(key=lambda found: not found["clears"])
     return Tombstone(said[0]["since_wall_ms"], said[0]["why"]) if said else None
@@ -242,10 +248,10 @@ def _number(values: list[Value], now_ms: int) -> None:
 
 
 def _minters(answers: Answers, names: list[str]) -> dict[str, str]:
-    """actor -> the node that minted under it.
+    """Map each actor to the node that coordinated its writes.
 
-    Each node knows its own. What none of those that answered calls its own was minted by one that
-    did not; where that is a single one, it has a name.
+    Each node identifies its own actors. If exactly one node did not respond, the remaining actors
+    are attributed to it.
     """
     found: dict[str, str] = {}
     actors: dict[str, None] = {}
@@ -293,27 +299,27 @@ def _holding(
     return holding
 
 
-# --- in words -----------------------------------------------------------------------------------
+# --- descriptions ---------------------------------------------------------------------------------
 
 
 def headline(view: KeyView) -> str:
-    """What is there and who has it, in one sentence."""
+    """Summarize the key's values and the state of its replicas in one sentence."""
     owners = [holding for holding in view.holdings if holding.is_owner]
     if not any(holding.answered for holding in owners) and not view.values:
-        return "no owner answers, so nothing can be said about this key"
+        return "no replica responded, so the state of this key is unknown"
     what = _what(view)
     behind = [holding for holding in owners if not holding.current]
     if not behind:
         if len(owners) == 1:
-            return f"{what}; its only owner has it" if view.values else what
-        return f"{what}; all {len(owners)} owners agree"
+            return f"{what}; its only replica has it" if view.values else what
+        return f"{what}; all {len(owners)} replicas agree"
     if len(behind) == 1:
         return f"{what}; {_behind(view, behind[0])}"
     return f"{what}; {_all_behind(view, behind)}"
 
 
 def _all_behind(view: KeyView, behind: list[Holding]) -> str:
-    """Several owners: grouped by what is amiss with them, the hints for all of them last."""
+    """Describe stale replicas, grouped by problem, followed by their pending hints."""
     groups: dict[str, list[str]] = {}
     for holding in behind:
         groups.setdefault(_amiss(view, holding), []).append(holding.name)
@@ -323,7 +329,7 @@ def _all_behind(view: KeyView, behind: list[Holding]) -> str:
     ]
     homes = [name for name in view.owners if any(hint.home == name for hint in view.hints)]
     if homes:
-        parts.append(f"hints wait for {show.listed(homes)}")
+        parts.append(f"hints pending for {show.listed(homes)}")
     return "; ".join(parts)
 
 
@@ -331,45 +337,45 @@ def _what(view: KeyView) -> str:
     count = len(view.siblings)
     if count and view.newest and len(view.values) > 1:
         last = "last one" if view.shown else "last one, a delete,"
-        return f"{len(view.values)} concurrent writes, of which the {last} holds"
+        return f"{len(view.values)} concurrent writes; the {last} wins"
     if count > 1:
         return f"{count} concurrent values"
     if count == 1:
         beside = any(value.tombstone for value in view.values)
-        return "1 value, beside a concurrent delete" if beside else "1 value"
+        return "1 value and a concurrent delete" if beside else "1 value"
     if not view.values:
         if any(holding.corrupt for holding in view.holdings):
-            return "no good copy"
+            return "no intact replica"
         return "never written" if not any(h.clock for h in view.holdings) else "no value"
     return "deleted" if any(value.tombstone for value in view.values) else "expired"
 
 
 def _behind(view: KeyView, holding: Holding) -> str:
-    """One owner, and who keeps a hint for it."""
+    """Describe one stale replica and the hints pending for it."""
     keepers = [hint.held_by for hint in view.hints if hint.home == holding.name]
     text = f"{holding.name} {_amiss(view, holding)}"
     if keepers:
-        verb = "keeps" if len(keepers) == 1 else "keep"
+        verb = "holds" if len(keepers) == 1 else "hold"
         text += f"; {show.listed(keepers)} {verb} a hint for it"
     return text
 
 
 def _amiss(view: KeyView, holding: Holding) -> str:
     if not holding.answered:
-        return "does not answer"
+        return "did not respond"
     if holding.corrupt:
-        return "has set its damaged copy aside"
+        return "has quarantined a corrupt record"
     if not holding.lacks:
         return f"still shows {show.plural(holding.superseded, 'superseded value')}"
     if not holding.clock:
-        return "has nothing of it yet"
+        return "has not received the key"
     if len(view.values) == 1:
-        return "has not yet got the newest value" if view.siblings else "still lacks the delete"
-    return f"has not yet got {numbers(holding.lacks)}"
+        return "has not received the newest value" if view.siblings else "still lacks the delete"
+    return f"has not received {numbers(holding.lacks)}"
 
 
 def _of_several(amiss: str) -> str:
-    """The same words about more than one node."""
+    """Change the verb of a description to the plural."""
     for one, many in (("does ", "do "), ("has ", "have "), ("still lacks", "still lack")):
         if amiss.startswith(one):
             return many + amiss.removeprefix(one)
@@ -390,7 +396,7 @@ def numbers(values: list[Value]) -> str:
 
 
 def dot_text(view: KeyView, dot: Dot) -> str:
-    """A dot as node:n; with a piece of the actor where one node has minted under several."""
+    """Format a dot as node:n, adding an actor suffix if the node has several actors."""
     actor, n = dot
     minter = view.minters.get(actor)
     if minter is None:
@@ -400,42 +406,42 @@ def dot_text(view: KeyView, dot: Dot) -> str:
 
 
 def reason(view: KeyView) -> str:
-    """Why there are several values: who minted what when, and what that proves; "" for one."""
+    """Explain why the key has several values; "" if it does not."""
     count = len(view.values)
     if count < 2:
         return ""
     minted = "; ".join(_minted(view, value) for value in view.values[:NAMED_MAX])
     if count > NAMED_MAX:
-        minted += f"; and so on for {count - NAMED_MAX} more"
-    return f"Why {count} values? {minted}. {_proof(view)}"
+        minted += f"; and {count - NAMED_MAX} more"
+    return f"Why {count} values? {minted[0].upper()}{minted[1:]}. {_proof(view)}"
 
 
 def _minted(view: KeyView, value: Value) -> str:
     places = [
-        f"{name}, standing in," if name in view.fallbacks else name or "a node that is silent"
+        f"{name} (fallback)" if name in view.fallbacks else name or "an unreachable node"
         for name in value.minted_by
     ]
     dots = " and ".join(dot_text(view, dot) for dot in value.dots)
-    twice = " (one put, minted again for a retry)" if len(value.dots) > 1 else ""
+    twice = " (one put, retried)" if len(value.dots) > 1 else ""
     when = show.clock(value.stamp_ms / 1000)
-    return f"{numbers([value])} was minted by {show.listed(places)} as {dots} at {when}{twice}"
+    return f"{numbers([value])} was coordinated by {show.listed(places)} as {dots} at {when}{twice}"
 
 
 def _proof(view: KeyView) -> str:
     if view.newest:
-        return "Its bucket shows the last one alone, and the next write replaces them all."
+        return "The bucket uses last-write-wins, and the next write replaces them all."
     if len({value.dots[0][0] for value in view.values}) == 1:
         return (
-            "All went through one node, and each came with no context that covers the ones before "
-            "it: a blind put, or one made from an older read. They stay until a write that has "
-            "seen them all replaces them."
+            "One node coordinated all of these writes, but each was blind or based on a stale "
+            "read, so its context did not cover the earlier ones. They remain siblings until a "
+            "write with a context covering all of them replaces them."
         )
     if len(view.values) == 2:
         return (
-            "Neither came with a context that covers the other's dot, so neither writer had seen "
-            "the other. Both stay until a write that has seen both replaces them."
+            "The writes are concurrent: neither writer had seen the other's value. They remain "
+            "siblings until a write with a context covering both replaces them."
         )
     return (
-        "None came with a context that covers another's dot, so no writer had seen another. They "
-        "stay until a write that has seen them all replaces them."
+        "The writes are concurrent: no writer had seen another's value. They remain siblings "
+        "until a write with a context covering all of them replaces them."
     )

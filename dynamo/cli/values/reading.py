@@ -1,4 +1,4 @@
-"""`dynamo get` and `dynamo siblings`: what the ring answers for one key."""
+"""`dynamo get` and `dynamo siblings`: read one key."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ if TYPE_CHECKING:
     from dynamo.client.calls.results import Entry
     from dynamo.client.calls.trace import Trace
 
-R = click.option("--r", type=Level(), metavar="N", help="Owners to ask: 1.., quorum, all.")
+R = click.option(
+    "--r", type=Level(), metavar="N", help="Replicas that must respond: a number, quorum or all."
+)
 SLOPPY = click.option(
-    "--sloppy/--no-sloppy", default=None, help="Whether stand-ins may act for absent owners."
+    "--sloppy/--no-sloppy",
+    default=None,
+    help="Allow or forbid fallback nodes in place of unavailable replicas (sloppy quorum).",
 )
 
-EXPLAIN = click.option("--explain", is_flag=True, help="Tell who was asked, when, and answered.")
+EXPLAIN = click.option("--explain", is_flag=True, help="Print a trace of the request to stderr.")
 
 
 @command(
     examples="""
     dynamo get cart:7
-    dynamo get cart:7 --r all          ask all owners
-    dynamo get cart:7 --explain        and tell how they were asked
-    dynamo get photo:9 --raw > 9.jpg   the bytes, as they were stored
+    dynamo get cart:7 --r all          read from all replicas
+    dynamo get cart:7 --explain        also trace the request
+    dynamo get photo:9 --raw > 9.jpg   save the stored bytes
     dynamo get cart:7 --json | jq .siblings
     """
 )
@@ -37,12 +41,12 @@ EXPLAIN = click.option("--explain", is_flag=True, help="Tell who was asked, when
 @R
 @SLOPPY
 @EXPLAIN
-@click.option("--raw", is_flag=True, help="Text or bytes exactly as stored, nothing added.")
+@click.option("--raw", is_flag=True, help="Print text or bytes exactly as stored.")
 def get(shell: Shell, key: str | bytes, bucket: str | None, raw: bool, **levels: Any) -> int:
     """Print the value of KEY.
 
-    Exit code 4 if it has none, 6 if it has several concurrent ones, which are then listed. A key
-    that is not text is written b64:... with the base64 of its bytes.
+    Exits with 4 if the key has no value. If it has siblings (concurrent values), lists them and
+    exits with 6. Write a binary key as b64: followed by its base64 encoding.
     """
     entry = shell.bucket(bucket).read(key, **levels)
     if shell.json:
@@ -70,9 +74,9 @@ def get(shell: Shell, key: str | bytes, bucket: str | None, raw: bool, **levels:
 @R
 @SLOPPY
 def siblings(shell: Shell, key: str | bytes, bucket: str | None, **levels: Any) -> int:
-    """List all concurrent values of KEY, newest first, with the context to replace them.
+    """List the concurrent values of KEY, newest first, and the context that replaces them.
 
-    Exit code 4 if it has none.
+    Exits with 4 if the key has no value.
     """
     entry = shell.bucket(bucket).read(key, **levels)
     if shell.json:
@@ -95,12 +99,12 @@ def _found(key: str | bytes, entry: Entry[Any]) -> dict[str, Any]:
 
 
 def traced(trace: Trace | None) -> dict[str, Any]:
-    """What --explain adds to an object of --json."""
+    """Return the fields that --explain adds to the JSON output."""
     return {"trace": trace._asdict()} if trace is not None and trace.steps else {}
 
 
 def say_steps(shell: Shell, trace: Trace | None) -> None:
-    """What --explain tells people; not among the data."""
+    """Print the --explain trace to stderr."""
     if trace is not None and trace.steps:
         shell.say(show.escaped_lines(str(trace)))
 
@@ -111,17 +115,20 @@ def _print_value(shell: Shell, key: str | bytes, value: Any, raw: bool) -> None:
         return
     if not isinstance(value, str | bytes):
         raise click.UsageError(
-            f"--raw is for text and bytes, and {show.key_text(key)} holds "
-            f"{type(value).__name__}: leave it out, or use --json"
+            f"--raw requires text or bytes, but {show.key_text(key)} holds "
+            f"{type(value).__name__}: omit --raw, or use --json"
         )
     if sys.stdout.isatty():
-        raise click.UsageError("--raw does not write to a terminal, which would obey the bytes")
+        raise click.UsageError(
+            "--raw cannot write to a terminal, because the value may contain control codes: "
+            "redirect the output"
+        )
     sys.stdout.flush()
     sys.stdout.buffer.write(value.encode() if isinstance(value, str) else value)
 
 
 def say_absent(shell: Shell, key: str | bytes, bucket: str | None) -> None:
-    """The line of a key without a value; it is talk, so that a pipe gets nothing."""
+    """Report a missing key on stderr, leaving stdout empty."""
     where = f" in bucket {show.escaped(bucket)}" if bucket else ""
     shell.say(f"{show.key_text(key)} has no value{where}.")
 
@@ -132,7 +139,7 @@ def _list_siblings(shell: Shell, key: str | bytes, bucket: str | None, entry: En
         shell.print(show.text(("1 value", "bold"), f" of {name}, no conflict"))
     else:
         many = f"{len(entry.siblings)} concurrent values"
-        shell.print(show.text((many, "bold yellow"), f" of {name}: written without each other"))
+        shell.print(show.text((many, "bold yellow"), f" of {name} (siblings)"))
     shell.print()
     shell.print(sibling_table(entry.siblings, entry.stamps))
     shell.print()
@@ -156,7 +163,7 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
 
 
 def ways_out(key: str | bytes, bucket: str | None) -> str:
-    """The commands that end a conflict."""
+    """Suggest commands that resolve a conflict."""
     word = words(key, bucket)
     return (
         f"Keep one:      dynamo resolve {word} --pick 1\n"
@@ -166,6 +173,6 @@ def ways_out(key: str | bytes, bucket: str | None) -> str:
 
 
 def words(key: str | bytes, bucket: str | None) -> str:
-    """Key and bucket as they stand on a command line."""
+    """Format a key and bucket as command-line arguments."""
     word = show.shell_word(show.key_arg(key))
     return f"{word} -b {show.shell_word(bucket)}" if bucket else word

@@ -1,8 +1,7 @@
 """`dynamo put`, `delete` and `resolve`: write one key.
 
-Every run is a new client, which has seen nothing. So a put without --context replaces the one value
-that the ring holds, and where the ring holds several it stops with exit code 6 and shows them: a
-person, or a script, has to say which.
+Each invocation is a new client with no causal context. A put without --context replaces a single
+existing value. If the key has siblings, it lists them and exits with 6 so the caller can choose.
 """
 
 from __future__ import annotations
@@ -39,14 +38,25 @@ AS = click.option(
     type=click.Choice(["text", "json", "bytes"]),
     default="text",
     show_default=True,
-    help="What VALUE is. As bytes, it goes in as it is.",
+    help="How to interpret VALUE. Bytes are stored unchanged.",
 )
 CONTEXT = click.option(
-    "--context", "token", metavar="TOKEN", help="Replace exactly what a get or siblings showed."
+    "--context",
+    "token",
+    metavar="TOKEN",
+    help="Replace only the values covered by this context, from get --json or siblings.",
 )
-W = click.option("--w", type=Level(), metavar="N", help="Copies to wait for: 1.., quorum, all.")
+W = click.option(
+    "--w",
+    type=Level(),
+    metavar="N",
+    help="Replicas that must acknowledge: a number, quorum or all.",
+)
 DURABLE = click.option(
-    "--durable", is_flag=True, default=None, help="On disk and synced, whatever a node is set to."
+    "--durable",
+    is_flag=True,
+    default=None,
+    help="Wait for fsync, overriding the nodes' durability setting.",
 )
 Key = str | bytes
 
@@ -64,12 +74,16 @@ Key = str | bytes
 @AS
 @BUCKET
 @CONTEXT
-@click.option("--blind", is_flag=True, help="Replace nothing: stay beside all other values.")
+@click.option(
+    "--blind", is_flag=True, help="Write without a context, keeping existing values as siblings."
+)
 @W
 @SLOPPY
 @DURABLE
 @EXPLAIN
-@click.option("--ttl", type=DURATION, metavar="TIME", help="Gone after so long: 30s, 10m, 24h.")
+@click.option(
+    "--ttl", type=DURATION, metavar="TIME", help="Expire the value after TIME: 30s, 10m, 24h."
+)
 def put(
     shell: Shell,
     key: str | bytes,
@@ -80,13 +94,13 @@ def put(
     blind: bool,
     **levels: Any,
 ) -> int:
-    """Store VALUE under KEY; with - it is read from stdin.
+    """Store VALUE under KEY. Use - to read the value from stdin.
 
-    Without --context the one value that the ring holds is replaced. If the ring holds several,
-    nothing is written: they are shown, and the exit code is 6.
+    Without --context, replaces the current value. If the key has siblings, lists them, writes
+    nothing and exits with 6.
     """
     if blind and token is not None:
-        raise click.UsageError("--blind replaces nothing, --context something: choose one")
+        raise click.UsageError("--blind cannot be used with --context")
     content = parse_value(value, kind)
     context = None if blind else _context(token)
     place = _strict(shell, bucket)
@@ -109,10 +123,10 @@ def put(
 def delete(
     shell: Shell, key: str | bytes, bucket: str | None, token: str | None, **levels: Any
 ) -> int:
-    """Remove KEY. Removing one that is absent is no error.
+    """Delete KEY. Deleting a missing key is not an error.
 
-    If the ring holds several concurrent values, nothing is removed: they are shown, and the exit
-    code is 6. With --context exactly what was seen is removed.
+    If the key has siblings, lists them, deletes nothing and exits with 6. With --context, deletes
+    only the values that the context covers.
     """
     context = _context(token)
     place = _strict(shell, bucket)
@@ -120,7 +134,7 @@ def delete(
 
 
 def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
-    """A bucket whose writes stop at siblings: a person is there to decide."""
+    """Return a bucket whose writes raise on siblings, so that the user can choose."""
     from dynamo.client import merge
 
     place = shell.bucket(bucket)
@@ -135,7 +149,7 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
 )
 @KEY
 @click.option("--pick", type=click.IntRange(min=1), metavar="N", help="Keep the N-th sibling.")
-@click.option("--value", metavar="VALUE|-", help="Write this in place of all siblings.")
+@click.option("--value", metavar="VALUE|-", help="Replace all siblings with VALUE.")
 @AS
 @BUCKET
 @CONTEXT
@@ -151,11 +165,11 @@ def resolve(
     token: str | None,
     **levels: Any,
 ) -> int:
-    """Replace the concurrent values of KEY by one.
+    """Replace the siblings of KEY with a single value.
 
-    Only values that this command has read are replaced; one that arrives meanwhile stays, and the
-    exit code is then 6. With --context, only what that context covers; --pick then refuses, with
-    exit code 8, if the siblings have changed since they were listed.
+    Only the values that this command reads are replaced. If another write arrives in the meantime,
+    it is kept and the exit code is 6. With --context, only the values that the context covers are
+    replaced, and --pick exits with 8 if the siblings have changed since they were listed.
     """
     if (pick is None) == (value is None):
         raise click.UsageError("give either --pick N or --value VALUE")
@@ -183,8 +197,9 @@ def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, cont
     name = show.key_text(key)
     if context is not None and entry.context != context:
         raise exits.Refused(
-            f"{name} has changed since that context was made: number {pick} may be another value",
-            hint=f"Look again: dynamo siblings {words(key, bucket)}",
+            f"{name} has changed since that context was read, so sibling {pick} may be a "
+            "different value",
+            hint=f"List the siblings again: dynamo siblings {words(key, bucket)}",
         )
     if entry.siblings and pick > len(entry.siblings):
         held = show.plural(len(entry.siblings), "value")
@@ -203,7 +218,7 @@ def _nothing_to_resolve(
     return exits.OK if entry.exists else exits.ABSENT
 
 
-# --- what was typed -------------------------------------------------------------------------------
+# --- argument parsing -----------------------------------------------------------------------------
 
 
 def parse_value(text: str, kind: str) -> Any:
@@ -242,7 +257,7 @@ def _context(token: str | None) -> Any:
         raise click.BadParameter(str(error), param_hint="'--context'") from None
 
 
-# --- what came of it ------------------------------------------------------------------------------
+# --- results --------------------------------------------------------------------------------------
 
 
 def _write(
@@ -252,7 +267,7 @@ def _write(
     write: Callable[[], Written],
     beside: int = exits.OK,
 ) -> int:
-    """Carry out a write and tell; `beside`: the exit code when other values stand beside it."""
+    """Perform a write and report it. `beside` is the exit code to use if siblings remain."""
     from dynamo.client.errors import ConflictError
 
     try:
@@ -271,8 +286,8 @@ def _write(
         shell.print(_where(written))
         if written.siblings:
             shell.say(
-                f"{len(written.siblings)} values now stand side by side: "
-                f"dynamo siblings {words(key, bucket)}"
+                f"The key now has {len(written.siblings)} siblings: dynamo siblings "
+                f"{words(key, bucket)}"
             )
         say_steps(shell, written.trace)
     return beside if written.siblings else exits.OK
@@ -292,13 +307,13 @@ def _result(
 def _where(written: Written) -> str:
     owners = [name for name in written.acked_by if name not in written.stand_ins]
     parts = [f"acknowledged by {show.listed(owners)}"] if owners else []
-    parts += [f"{name} stands in for {home}" for name, home in written.stand_ins.items()]
+    parts += [f"{name} is the fallback for {home}" for name, home in written.stand_ins.items()]
     text = "; ".join(parts)
     return f"{text[:1].upper()}{text[1:]}."
 
 
 def _tell_conflict(shell: Shell, key: Key, bucket: str | None, conflict: ConflictError) -> int:
-    """Nothing was written; show what is there, and what can be done."""
+    """Report a write rejected because of siblings, and suggest how to resolve them."""
     code = exits.of_error(conflict)
     many = len(conflict.siblings)
     if shell.json:

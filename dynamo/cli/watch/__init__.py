@@ -1,5 +1,5 @@
-"""The ring as it is: `dynamo status`, `health`, `doctor`, `ring`, `hints`, `links` and `repair`.
+"""Monitoring commands: `dynamo status`, `health`, `doctor`, `ring`, `hints`, `links`, `repair`.
 
-Read `checks` first: it finds what is wrong, from the answers of all nodes. `verdict` makes one word
-of that, and the commands print it.
+Start with `checks`, which derives findings from the nodes' replies. `verdict` reduces the findings
+to one health level.
 """

@@ -1,12 +1,12 @@
-"""What may be wrong with a ring: one list of findings for `status`, `health` and `doctor`.
+"""The health checks shared by `status`, `health` and `doctor`.
 
-Each check goes over the answers of all nodes, and asks nothing. `status` and `health` ask less than
-`doctor`, and a check is silent on what was not asked. A finding with a level makes the ring that
-much less than healthy (see `verdict`); one without is for `doctor`, as it costs nothing yet. What
-passes by itself is no finding of `doctor`, unless it lasts.
+Checks only inspect replies that were already collected. `status` and `health` collect less than
+`doctor`, and a check reports nothing if its input is absent. A finding with a level lowers the
+ring's health (see `verdict`); one without is a warning for `doctor`. Transient findings do not fail
+`doctor` unless they persist.
 
-Thresholds are such that a ring which works, restarts a node or changes its owners needs nobody, and
-that there is time to act: what is found now costs keys later, or hides that something already does.
+The thresholds avoid alarms during normal restarts and rebalancing, while leaving time to act before
+a problem causes or conceals data loss.
 """
 
 from __future__ import annotations
@@ -48,36 +48,36 @@ from dynamo.cli.watch.nodechecks import (
 DISK_FREE_MIN = 0.1
 DESCRIPTORS_MIN = 4_096
 DESCRIPTORS_USED_MAX = 0.8
-# A hint for a node that is up is delivered in seconds; for one that is away, an hour is long.
+# Hints for a live node are delivered in seconds. For a node that is down, allow an hour.
 HINT_STUCK_S, HINT_OLD_S = 300, 3_600
-# Owners compare every arc each ten seconds; a large repair may keep one waiting for minutes.
+# Anti-entropy checks each partition every ten seconds; a large repair can delay it for minutes.
 UNVERIFIED_S = 900
 TOMBSTONE_S = 3_600
 TRANSFER_S = 600
-HINTED = "reads find these writes at the other owners"
+HINTED = "these writes are readable from the other replicas"
 
 Look = Callable[[Facts], Iterator[Finding]]
 
 
-# --- copies ---------------------------------------------------------------------------------------
+# --- replication ----------------------------------------------------------------------------------
 
 
 def copies(facts: Facts) -> Iterator[Finding]:
     ring = facts.found.ring
     count = len(ring.nodes)
-    # A ring answers with as many copies as it has nodes for, and each node with what is configured.
+    # The ring reply caps n at the node count; each status reports the configured value.
     told = [answer.get("ring", {}) for answer in facts.found.answers.values()]
     wanted = max((each.get("copies", 0) for each in told), default=0)
     if count < max(wanted, ring.n):
         yield Finding(
-            f"keys shall have N={wanted or ring.n} copies, and there "
-            f"{'is' if count == 1 else 'are'} {show.plural(count, 'node')}",
+            f"the replication factor is N={wanted or ring.n}, but the ring has only "
+            f"{show.plural(count, 'node')}",
             "add nodes: dynamo config init --join FILE, dynamo node start, dynamo cluster join",
         )
     elif wanted == 1 and count > 1:
         yield Finding(
-            "there is one copy of each key (n = 1): a disk that fails takes its keys with it",
-            "n is fixed for the life of a ring: dynamo export, and import into a ring with n = 3",
+            "each key has only one replica (n = 1), so a disk failure loses data",
+            "n cannot be changed: run dynamo export, and import into a new ring with n = 3",
         )
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
@@ -85,17 +85,17 @@ def copies(facts: Facts) -> Iterator[Finding]:
     nowhere = zones.pop("", [])
     if zones and nowhere:
         yield Finding(
-            f"{show.listed(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, and others "
-            "are: copies may lie side by side",
-            'write zone = "..." into the file of each (a founder: in [[members]]), '
-            "restart it, then dynamo cluster plan",
+            f"{show.listed(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, unlike "
+            "the other nodes: replicas may share a failure domain",
+            'set zone = "..." in the configuration file of each node (in [[members]] for an '
+            "initial member), restart it, then run dynamo cluster plan",
         )
     elif zones and len(zones) < min(ring.n, count):
         yield Finding(
-            f"{ring.n} copies share {show.plural(len(zones), 'zone')} ({', '.join(sorted(zones))}):"
-            " one that fails may take most copies of a key with it",
-            f"add nodes in {show.plural(min(ring.n, count) - len(zones), 'more zone')}, about as "
-            "many as the others have: a lone one there would hold every key",
+            f"{ring.n} replicas share {show.plural(len(zones), 'zone')} "
+            f"({', '.join(sorted(zones))}): a zone failure may take down most replicas of a key",
+            f"add nodes in {show.plural(min(ring.n, count) - len(zones), 'more zone')}, keeping "
+            "the zones similar in size: a node alone in its zone would store every key",
         )
 
 
@@ -111,15 +111,17 @@ def hints(facts: Facts) -> Iterator[Finding]:
             old[home] = True
             kept = show.plural(hint["count"], "hint")
             yield Finding(
-                f"{name} keeps {kept} for {home} ({show.size(hint['bytes'])}), for "
+                f"{name} holds {kept} for {home} ({show.size(hint['bytes'])}), pending for "
                 f"{show.span(age_s)}" + ("" if away else f", though {home} is up"),
-                _bring_back([home]) if away else
-                f"look at the log of {home}, and at its disk; dynamo hints shows how it goes on",
-                HINTED, RECOVERING,
-            )  # fmt: skip
+                _bring_back([home])
+                if away
+                else f"check the log and disk of {home}; dynamo hints shows progress",
+                HINTED,
+                RECOVERING,
+            )
     waiting = {home: count for home, count in facts.found.hints_for().items() if home not in old}
     if waiting:
-        total = show.plural(sum(waiting.values()), "hint waits", "hints wait")
+        total = show.plural(sum(waiting.values()), "hint pending", "hints pending")
         homes = f": {', '.join(f'{count:,} for {home}' for home, count in waiting.items())}"
         if len(waiting) == 1:
             homes = f" for {next(iter(waiting))}"
@@ -130,28 +132,33 @@ def comparing(facts: Facts) -> Iterator[Finding]:
     unsure = [name for name, x in facts.found.answers.items() if not x.get("ready", True)]
     if unsure:
         yield Finding(
-            f"{show.listed(unsure)} {_is(unsure)} still comparing {_its(unsure)} rows with others",
-            WAIT, "reads count on the other owners meanwhile", RECOVERING, True,
-        )  # fmt: skip
+            f"{show.listed(unsure)} {_is(unsure)} still syncing with other replicas",
+            WAIT,
+            "reads rely on the other replicas in the meantime",
+            RECOVERING,
+            True,
+        )
     yield from _behind(facts.found.answers)
     for name, answer in facts.repair.items():
         for peer, count in answer.get("missed", {}).items():
             yield Finding(
-                f"{name} may lack keys in {show.plural(count, 'arc')}: it counts in no read of "
-                f"them, nor may they move, until it was compared with {peer}, which is down",
-                f"bring {peer} back. Only if its disk is lost: dynamo cluster remove {peer} "
-                "--force, which gives its copies up",
+                f"{name} may lack keys in {show.plural(count, 'partition')}: it does not count "
+                f"toward their read quorums, and they cannot move, until it syncs with {peer}, "
+                "which is down",
+                f"bring {peer} back. Only if its disk is lost, run dynamo cluster remove {peer} "
+                "--force, which abandons its replicas",
             )
         if answer["paused"]:
-            yield Finding(f"{name} compares nothing: it was paused", "dynamo repair resume")
+            yield Finding(f"anti-entropy is paused on {name}", "dynamo repair resume")
             continue
         there = [pair for pair in answer["pairs"] if pair[1] not in facts.found.away]
         arc, peer, since_ms = max(there, key=lambda pair: pair[2], default=(0, "", 0))[:3]
         age_s = since_ms / 1000
         if age_s > UNVERIFIED_S:
             yield Finding(
-                f"{name} and {peer} have not found arc {arc} equal for {show.span(age_s)}",
-                "dynamo repair, and if that does not end: dynamo repair status",
+                f"{name} and {peer} have not confirmed partition {arc} in sync for "
+                f"{show.span(age_s)}",
+                "dynamo repair; if it does not finish, check dynamo repair status",
             )
 
 
@@ -160,10 +167,10 @@ def _behind(answers: Answers) -> Iterator[Finding]:
     if behind:
         left, of = (sum(x[part] for x in behind.values()) for part in ("arcs", "of"))
         yield Finding(
-            f"{show.listed(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} arcs are "
-            "yet to be found equal with those of other owners",
-            f"{WAIT}; dynamo repair status shows how it goes on",
-            "reads of one owner (r = 1) may be answered with old values",
+            f"{show.listed(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
+            "are not yet confirmed in sync with other replicas",
+            f"{WAIT}; dynamo repair status shows progress",
+            "reads with r = 1 may return stale values",
             RECOVERING,
             True,
         )
@@ -171,9 +178,9 @@ def _behind(answers: Answers) -> Iterator[Finding]:
     if counting:
         yield Finding(
             f"{show.listed(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
-            f"{show.plural(sum(counting.values()), 'arc')}",
+            f"{show.plural(sum(counting.values()), 'partition')}",
             WAIT,
-            "reads and writes go on, and nobody can tell yet what is lacking there",
+            "reads and writes continue, but missing data cannot be detected there yet",
             RECOVERING,
             True,
         )
@@ -191,19 +198,19 @@ def damage(facts: Facts) -> Iterator[Finding]:
     lost = {name: len(x["lost"]) for name, x in facts.repair.items() if x["lost"]}
     for name, count in lost.items():
         yield Finding(
-            f"{name} has {show.plural(count, 'damaged key')} of which no owner has a good copy",
-            "dynamo repair status names them; a put of such a key ends it. Then replace the "
+            f"{name} has {show.plural(count, 'corrupt key')} with no intact replica",
+            "list the keys with dynamo repair status and write each one again. Then replace the "
             f"disk of {name}",
-            "reads of them find nothing",
+            "reads of these keys fail",
             DEGRADED,
         )
     for name, answer in facts.found.answers.items():
         if answer.get("corrupt") and name not in lost:
-            damaged = show.plural(answer["corrupt"], "damaged record")
+            damaged = show.plural(answer["corrupt"], "corrupt record")
             yield Finding(
-                f"{name} has set aside {damaged}, and no good copy has come yet",
-                f"{WAIT}; if it stays so, dynamo repair status names them",
-                "reads of them are answered by the other owners",
+                f"{name} has quarantined {damaged}, awaiting repair from another replica",
+                f"{WAIT}; if this persists, dynamo repair status lists the keys",
+                "the other replicas serve reads of these keys",
                 RECOVERING,
                 True,
             )
@@ -214,17 +221,17 @@ def losses(facts: Facts) -> Iterator[Finding]:
         if gone := gone_keys(answer):
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(gone)}, and no other node has them",
-                f"bring them back from a backup, if there is one; then dynamo repair accept. "
+                "restore them from a backup if you have one, then run dynamo repair accept. "
                 f"Replace the disk of {name}",
-                f"reads of them find nothing: {ACCEPT}",
+                f"reads of these keys find nothing: {ACCEPT}",
                 DEGRADED,
             )
         if (healing := (answer.get("gaps") or {}).get("healing")) and healing["arcs"]:
             yield Finding(
-                f"the disk of {name} has lost {keys_lost(healing)}, and other nodes bring them "
-                "back",
-                f"{WAIT} waits for that. Then replace the disk of {name}",
-                "reads of them are answered by the other owners",
+                f"the disk of {name} has lost {keys_lost(healing)}, and other replicas are "
+                "restoring them",
+                f"{WAIT}, then replace the disk of {name}",
+                "the other replicas serve reads of these keys",
                 RECOVERING,
             )
 
@@ -235,20 +242,20 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
     if keys and kept and age_s > TOMBSTONE_S:
         gone = [name for name in kept if name in facts.found.away]
         yield Finding(
-            f"{show.plural(keys, 'deleted key')} cannot be erased, the oldest for "
+            f"{show.plural(keys, 'tombstone')} cannot be purged, the oldest for "
             f"{show.span(age_s)}: {'; '.join(kept.values())}",
-            _bring_back(gone) if gone else "dynamo repair, and dynamo transfers",
+            _bring_back(gone) if gone else "run dynamo repair, and check dynamo transfers",
         )
 
 
 def aside(facts: Facts) -> Iterator[Finding]:
     for name, (count, _) in facts.found.set_aside.items():
         yield Finding(
-            f"{kept_aside(name, count)}: it missed that deleted keys were erased, and nobody can "
-            "tell these from them",
-            f"dynamo aside --node {name} > kept.jsonl shows them; then dynamo aside --node {name} "
-            "--offer gives them to the ring, and --forget erases them",
-            "reads do not find them until somebody has decided",
+            f"{kept_aside(name, count)}: it missed a tombstone purge, so it cannot distinguish "
+            "live keys from deleted ones",
+            f"dynamo aside --node {name} > kept.jsonl exports them for review; then dynamo aside "
+            f"--node {name} --offer returns them to the ring, or --forget purges them",
+            "these values are not readable unless an operator restores them",
             DEGRADED,
         )
 
@@ -266,10 +273,10 @@ def transfers(facts: Facts) -> Iterator[Finding]:
         ]
         if stuck:
             first = max(stuck, key=lambda item: item["since_ms"])
-            arcs = show.plural(len(stuck), "arc waits", "arcs wait")
+            arcs = show.plural(len(stuck), "partition is stalled", "partitions are stalled")
             yield Finding(
                 f"{arcs} at {name}, for {show.span(first['since_ms'] / 1000)}: {first['why']}",
-                "dynamo tasks says what a change waits for, and takes it back with --abort",
+                "dynamo tasks shows what blocks the change; --abort rolls it back",
             )
 
 
@@ -279,11 +286,11 @@ def transfers(facts: Facts) -> Iterator[Finding]:
 def disks(facts: Facts) -> Iterator[Finding]:
     for name in facts.found.full:
         yield Finding(
-            f"{name} takes no writes: its disk is full",
-            f"make room on the disk of {name}, and it takes them again at once; or add a node: "
-            f"dynamo cluster join NODE takes keys off {name}",
-            "all keys are readable, clients write through the other nodes, and what it misses is "
-            "kept as hints",
+            f"{name} is rejecting writes: its disk is full",
+            f"free disk space on {name}, and writes resume immediately; or move data off {name} "
+            "by adding a node: dynamo cluster join NODE",
+            "all keys are readable, clients write through the other nodes, and missed writes are "
+            "stored as hints",
             DEGRADED,
         )
     for name in facts.metrics:
@@ -294,8 +301,9 @@ def disks(facts: Facts) -> Iterator[Finding]:
         if free is not None and whole and free < DISK_FREE_MIN * whole:
             yield Finding(
                 f"{name} has {100 * free / whole:.0f} % of its disk left ({show.size(int(free))}), "
-                "and takes no writes once it is full",
-                f"make room, or add a node: dynamo cluster join NODE takes keys off {name}",
+                "and will reject writes once it is full",
+                f"free disk space, or move data off {name} by adding a node: dynamo cluster join "
+                "NODE",
             )
 
 
@@ -305,14 +313,14 @@ def descriptors(facts: Facts) -> Iterator[Finding]:
         used = facts.figure(name, "process_open_fds") or 0
         if 0 < limit < DESCRIPTORS_MIN or used > DESCRIPTORS_USED_MAX * limit > 0:
             yield Finding(
-                f"{name} may have {limit:,.0f} files and connections open, and has {used:,.0f}",
-                "raise the limit and start it again: LimitNOFILE=65536 in its systemd unit, or "
+                f"{name} has a limit of {limit:,.0f} file descriptors and is using {used:,.0f}",
+                "raise the limit and restart the node: LimitNOFILE=65536 in its systemd unit, or "
                 "ulimit -Hn 65536",
             )
 
 
 class Check(NamedTuple):
-    """`fine`: what holds if there is no finding."""
+    """A named health check. `fine` is displayed when it has no findings."""
 
     name: str
     fine: str
@@ -320,31 +328,31 @@ class Check(NamedTuple):
 
 
 CHECKS = (
-    Check("keys", "reads and writes have the nodes that they need", keys),
-    Check("nodes", "all are up, and see each other", nodes),
-    Check("links", "nodes that are up reach each other", links),
+    Check("keys", "enough nodes are up for reads and writes", keys),
+    Check("nodes", "all nodes are up and connected", nodes),
+    Check("links", "every pair of live nodes can communicate", links),
     Check("speed", "no node or link is much slower than the others", speed),
-    Check("names", "each is that of one process", names),
-    Check("requests", "all nodes take them", requests),
-    Check("changes", "nothing of the ring stands still", changes),
-    Check("doors", "no node lets in strangers from other machines", doors),
-    Check("versions", "all nodes run the same", versions),
-    Check("settings", "all nodes have those that clients notice alike", settings),
-    Check("clocks", "they agree", clocks),
-    Check("copies", "there are nodes and zones enough for them", copies),
-    Check("hints", "none waits for long", hints),
-    Check("comparing", "owners have found their keys equal lately", comparing),
-    Check("damage", "every key has a good copy", damage),
+    Check("names", "no two processes share a node name", names),
+    Check("requests", "all nodes accept client requests", requests),
+    Check("changes", "no ring change is in progress", changes),
+    Check("doors", "no node allows unauthenticated remote access", doors),
+    Check("versions", "all nodes run the same version", versions),
+    Check("settings", "client-visible settings match on all nodes", settings),
+    Check("clocks", "node clocks are in sync", clocks),
+    Check("copies", "there are enough nodes and zones for the replicas", copies),
+    Check("hints", "hinted handoff has no backlog", hints),
+    Check("comparing", "anti-entropy recently found the replicas in sync", comparing),
+    Check("damage", "every key has an intact replica", damage),
     Check("losses", "no disk has lost keys", losses),
-    Check("tombstones", "deleted keys are erased in time", tombstones),
-    Check("aside", "no node keeps what only people can decide on", aside),
-    Check("transfers", "none stands still", transfers),
-    Check("directories", "none was empty that should have had data", directories),
-    Check("disks", "there is room", disks),
-    Check("descriptors", "nodes may open files and connections enough", descriptors),
+    Check("tombstones", "tombstones are purged on time", tombstones),
+    Check("aside", "no keys are awaiting operator review", aside),
+    Check("transfers", "no partition transfer is stalled", transfers),
+    Check("directories", "no data directory was unexpectedly empty", directories),
+    Check("disks", "all nodes have enough disk space", disks),
+    Check("descriptors", "file descriptor limits are sufficient", descriptors),
 )
 
 
 def findings(facts: Facts) -> dict[str, list[Finding]]:
-    """Of each check what it found."""
+    """Run all checks and return their findings by check name."""
     return {check.name: list(check.look(facts)) for check in CHECKS}

@@ -1,4 +1,4 @@
-"""`dynamo doctor`: all that can be known to be wrong with a running ring, each with its fix."""
+"""`dynamo doctor`: diagnose a running ring and suggest a fix for each problem."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from dynamo.cli.watch.verdict import ask, further
     """
 )
 def doctor(shell: Shell) -> int:
-    """Check nodes, clocks, copies, disks and all that waits, and say how to mend what is wrong.
+    """Check nodes, clocks, replicas, disks and backlogs, and suggest fixes.
 
-    Where `dynamo health` tells whether all is well now, this tells what will not be, too. It
-    changes nothing. Exit code 0: no finding, 5: at least one, 3: no node can be reached.
+    Unlike `dynamo health`, also warns of problems that have no effect yet. Changes nothing. Exits
+    with 0 if there are no findings other than transient ones, 5 if there are, and 3 if no node is
+    reachable.
     """
     facts = _ask(shell)
     found = findings(facts)
@@ -60,7 +61,7 @@ def _print(shell: Shell, facts: Facts, found: dict[str, list[Finding]]) -> None:
         if not found[check.name]:
             grid.add_row(show.text(("ok", "green")), check.name, show.text((check.fine, "dim")))
         for finding in found[check.name]:
-            mark = ("passes", "yellow") if finding.passes else ("WRONG", "bold red")
+            mark = ("transient", "yellow") if finding.passes else ("PROBLEM", "bold red")
             means = f"; {finding.means}" if finding.means else ""
             grid.add_row(show.text(mark), check.name, show.text(finding.told, means))
             if not finding.passes:
@@ -69,10 +70,8 @@ def _print(shell: Shell, facts: Facts, found: dict[str, list[Finding]]) -> None:
     shell.print()
     count = sum(not finding.passes for each in found.values() for finding in each)
     nodes = facts.found.ring.nodes
-    text = (
-        f"{show.plural(count, 'finding')}." if count else "Nothing is wrong, as far as this tells."
-    )
+    text = f"{show.plural(count, 'finding')}." if count else "No problems found."
     if facts.found.silent:
         answered = len(facts.found.answers)
-        text += f" {answered} of {len(nodes)} nodes answered; the others were not looked at."
+        text += f" {answered} of {len(nodes)} nodes responded; the others were not checked."
     shell.print(show.text(text))

@@ -1,4 +1,4 @@
-"""A finding: one thing that is wrong with a ring, and the facts that findings are made from."""
+"""The input (`Facts`) and output (`Finding`) of health checks."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ WAIT = "dynamo health --wait 60s"
 
 
 class Finding(NamedTuple):
-    """What is wrong, and where; what to do; what it means for reads and writes.
+    """A problem (`what`), its remedy (`fix`), and its effect on requests (`means`).
 
-    `what` stays the same while nothing changes, so `since_s` stands beside it. `passes`: that is
-    over by itself, before long. `why`: the reason, where it is known.
+    The duration is kept in `since_s` so that `what` is stable between polls. `passes` marks a
+    transient problem, and `why` gives the cause if it is known.
     """
 
     what: str
@@ -36,13 +36,13 @@ class Finding(NamedTuple):
         return self.what + since + (f": {self.why}" if self.why else "")
 
     def as_json(self) -> dict[str, Any]:
-        """As scripts get it from `status`, `health` and `doctor`."""
+        """Return the finding as it appears in --json output."""
         told = {"what": self.told, "fix": self.fix, "means": self.means}
         return told | {"level": self.level, "passes": self.passes}
 
 
 class Facts(NamedTuple):
-    """What the nodes said, each under its name; what was not asked is empty."""
+    """Replies by node name. A field is empty if that query was not made."""
 
     found: Survey
     known: Membership
@@ -52,7 +52,7 @@ class Facts(NamedTuple):
     transfers: Answers = {}  # noqa: RUF012
 
     def figure(self, node: str, name: str) -> float | None:
-        """A metric without labels; None if the node does not tell it."""
+        """Return an unlabeled metric, or None if the node does not report it."""
         for family, _, _, samples in self.metrics.get(node, {}).get("metrics", ()):
             if family == name and samples:
                 return float(samples[0][1])

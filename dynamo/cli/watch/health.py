@@ -1,4 +1,4 @@
-"""`dynamo health`: the verdict as an exit code, at once, after waiting, or for ever."""
+"""`dynamo health`: report health as an exit code, wait for it, or watch it."""
 
 from __future__ import annotations
 
@@ -19,22 +19,20 @@ SAY_EVERY_S = 5.0
 @command(
     examples="""
     dynamo health                      exit code 0: healthy, 5: not
-    dynamo health --wait 30s           as soon as it is healthy, or 5 after 30 s
-    dynamo health --watch              a line whenever something changes
+    dynamo health --wait 30s           wait up to 30 s for a healthy ring
+    dynamo health --watch              print a line on every change
     """
 )
-@click.option("--wait", type=DURATION, metavar="TIME", help="Wait so long for a healthy ring.")
-@click.option("--watch", is_flag=True, help="Go on until Ctrl-C.")
+@click.option("--wait", type=DURATION, metavar="TIME", help="Wait up to TIME for a healthy ring.")
+@click.option("--watch", is_flag=True, help="Print every change in health until Ctrl-C.")
 def health(shell: Shell, wait: float | None, watch: bool) -> int:
-    """Check that all nodes answer, see each other, have compared, and owe each other nothing.
+    """Check that all nodes are up, connected, synced since startup, and have no pending hints.
 
-    And that the ring is at rest: no arc is on its way to another owner, and all know the same of
-    it.
-
-    Exit code 0 if so, 5 if not, 3 if no node can be reached.
+    Also checks that no partition is moving and that all nodes agree on the ring state. Exits with 0
+    if the ring is healthy, 5 if it is not, and 3 if no node is reachable.
     """
     if watch and (wait is not None or shell.json):
-        raise click.UsageError("--watch goes on for ever: leave out --wait and --json")
+        raise click.UsageError("--watch cannot be used with --wait or --json")
     if watch:
         _watch(shell)
     facts, judged = _await(shell, wait or 0.0)
@@ -46,7 +44,7 @@ def health(shell: Shell, wait: float | None, watch: bool) -> int:
 
 
 def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
-    """The first healthy verdict, or the one after `wait` seconds; tells meanwhile what is amiss."""
+    """Poll until the ring is healthy or `wait` seconds pass, reporting problems meanwhile."""
     deadline = time.monotonic() + wait
     said, said_at = "", time.monotonic()
     while True:
@@ -58,7 +56,7 @@ def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
             if judged.level == HEALTHY or last:
                 return facts, judged
         except ConnectionError:
-            if last:  # nobody was there, from the first try to the last
+            if last:  # still unreachable at the deadline
                 raise
         now = _amiss(judged) if judged else "no node can be reached yet"
         if now != said and (not said or time.monotonic() - said_at > SAY_EVERY_S):
@@ -68,7 +66,7 @@ def _await(shell: Shell, wait: float) -> tuple[Facts, Verdict]:
 
 
 def _amiss(judged: Verdict) -> str:
-    """Without the reassurance: what keeps it from being healthy, on one line."""
+    """Describe on one line why the ring is not healthy."""
     if judged.level in (RECOVERING, CHANGING):
         return "; ".join(judged.problems)
     return "; ".join([judged.sentence.rstrip("."), *judged.problems])

@@ -1,13 +1,14 @@
-"""What is ill and not dead: nodes that are slow, and links that are slow or lose messages.
+"""Detect gray failures: slow nodes, and slow or lossy links.
 
-Nodes tell how their probes fared (see `links`). Nothing is judged by itself: on a machine with
-two cores and five busy nodes every round trip takes 30 to 150 ms, of the node with most to do
-three times as long as of others, and all is well. So what is found stands out from the rest of the
-ring, `TIMES` over. Distance is no fault either:
+The input is each node's probe statistics (see `links`). Absolute thresholds are not enough: with
+five busy nodes on two cores, healthy round trips take 30 to 150 ms, and three times longer for the
+busiest node. A finding must therefore be `TIMES` times worse than the rest of the ring. Distance
+alone never triggers one:
 
-    a node   answers late, whoever asks it, and comes late to its own clock: it stands still. Or
-             even its quickest answers are slow, beyond the quickest that it ever gave: its network
-    a link   takes longer than the way through a third node, which no distance does
+- A node is stalling if all peers see high latency and it reports event loop lag.
+- A node's network is slow if even its fastest recent responses are well above its historical
+  minimum.
+- A link is slow if it takes much longer than the route through a third node.
 """
 
 from __future__ import annotations
@@ -25,28 +26,26 @@ TIMES = 5
 SLOW_MS = 50
 # Where there is no third node to compare with.
 SLOW_ALONE_MS = 200
-# Of a link that loses one frame in ten. Between nodes that are well and have more to do than they
-# can, one probe in twelve may be late by as much as a lost one.
+# Detects a link that drops one frame in ten. Between healthy but overloaded nodes, one probe in
+# twelve can be late enough to count as lost.
 LOST, LOST_MIN = 0.125, 3
-PROBES_MIN = 15  # and so none from the start of a node, which has much to do
-# In a row; a node that is started again answers sooner, or is down.
+PROBES_MIN = 15  # enough to exclude the busy period after startup
 UNANSWERED_MIN = 5
-# In a large ring: nodes whose word on another one is heard, third nodes that a link is compared
-# with, and links that are looked at.
+# Bounds for large rings: observers per node, third nodes per link, and links examined.
 ASKERS_MAX, THIRDS_MAX, LINKS_MAX = 50, 20, 1_000
 
-OPEN_TO_ALL = "all keys are readable and writable, and requests that need {} take longer"
+OPEN_TO_ALL = "all keys are readable and writable, but requests that need {} take longer"
 
 
 class Way(NamedTuple):
-    """How the probes of one node to another fared."""
+    """Statistics of the probes from one node to another."""
 
     ms: int
     least_ms: int
     probes: int
     lost: int
     unanswered: int
-    lately_ms: int  # the quickest of the latest
+    lately_ms: int  # the minimum among recent probes
 
     @property
     def known(self) -> bool:
@@ -58,13 +57,13 @@ class Way(NamedTuple):
 
 
 def way(found: Survey, one: str, other: str) -> Way | None:
-    """What one node tells of another; None if it did not answer, or is of an older version."""
+    """Return probe statistics, or None if `one` did not respond or is too old to report them."""
     told = found.answers.get(one, {}).get("links", {}).get(other)
     return Way(*told[:6]) if told else None
 
 
 def _between(found: Survey, one: str, other: str) -> list[Way]:
-    """What two nodes that hear each other tell of one another, as far as it is enough to judge."""
+    """Return the statistics for each direction between two nodes that has enough samples."""
     pairs = ((one, other), (other, one))
     return [told for pair in pairs if (told := _judged(found, *pair)) is not None]
 
@@ -87,7 +86,7 @@ def speed(facts: Facts) -> Iterator[Finding]:
         if told:
             columns[name] = told
     late = _late(found)
-    # One that says itself that it is late needs less of a proof.
+    # Use a lower threshold for a node that reports event loop lag itself.
     stopped = _standing_out(columns, lambda told: told.ms - told.least_ms, SLOW_MS / 2)
     stopped = [name for name in stopped if name in late]
     slow = _standing_out(columns, lambda told: told.lately_ms - told.least_ms, SLOW_MS)
@@ -99,7 +98,7 @@ def speed(facts: Facts) -> Iterator[Finding]:
 
 
 def _late(found: Survey) -> list[str]:
-    """Nodes that say of themselves that they stand still, where others do not."""
+    """Nodes that report much more event loop lag than the others."""
     late = {name: answer.get("late_ms", 0) for name, answer in found.answers.items()}
     return [
         name
@@ -112,9 +111,9 @@ def _late(found: Survey) -> list[str]:
 def _standing_out(
     columns: dict[str, list[Way]], measure: Callable[[Way], float], floor: float
 ) -> list[str]:
-    """Nodes of which all that ask them complain on average, and three in four a little at least.
+    """Nodes that measure badly on average, and at least mildly for three in four observers.
 
-    One in four may have been lucky; if all others but one have nothing to say, it is a link.
+    If only one observer sees a problem, the link is at fault rather than the node.
     """
     told = {name: [measure(each) for each in ways] for name, ways in columns.items()}
     middle = {name: median_low(values) for name, values in told.items()}
@@ -133,17 +132,16 @@ def _node(name: str, late: bool) -> Finding:
     means = OPEN_TO_ALL.format(name)
     if late:
         return Finding(
-            f"{name} is slow: its process stands still again and again",
-            f"look at the machine of {name}: in vmstat 1, st is time that its host gives to others "
-            f"and wa is time lost to its disk. Until it is well, dynamo node drain {name} keeps "
-            "clients off it",
+            f"{name} is slow: its process stalls repeatedly",
+            f"run vmstat 1 on the machine of {name}: st is CPU steal and wa is I/O wait. Until "
+            f"this is fixed, dynamo node drain {name} keeps clients off the node",
             means,
             DEGRADED,
         )
     return Finding(
-        f"{name} is slow, whoever asks it: its answers take long, or are lost on the way",
-        f"look at the network of the machine of {name}: ip -s link counts errors, and dynamo links "
-        "shows round trips",
+        f"{name} is slow for all peers: its responses are delayed or lost",
+        f"check the network on the machine of {name}: ip -s link shows errors, and dynamo links "
+        "shows round-trip times",
         means,
         DEGRADED,
     )
@@ -170,21 +168,21 @@ def _links(found: Survey, names: list[str]) -> Iterator[Finding]:
         if took_ms >= longest_ms:
             what = "is slow"
         elif _lost(both) >= max(LOST, TIMES * usual) or _stuck(both):
-            what = "loses messages"
+            what = "is losing messages"
         else:
             continue
-        others = ", and other nodes reach both well" if beside else ""
+        others = ", although other nodes reach both normally" if beside else ""
         yield Finding(
             f"the link between {one} and {other} {what}{others}",
-            f"look at the network between these two: ping -c 100 from {one} to {other}, and "
-            "dynamo links",
+            f"check the network between them: run ping -c 100 from {one} to {other}, and dynamo "
+            "links",
             OPEN_TO_ALL.format("both"),
             DEGRADED,
         )
 
 
 def _doubtful(found: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
-    """Pairs of which one has something to complain of at all."""
+    """Yield the pairs in which either node reports latency or loss."""
     place = {name: at for at, name in enumerate(names)}
     seen = set()
     for one in names:
@@ -206,12 +204,12 @@ def _lost(ways: list[Way]) -> float:
 
 
 def _stuck(ways: list[Way]) -> bool:
-    """Whether nothing gets through just now, as where TCP waits longer after each loss."""
+    """Whether recent probes all failed, as happens during TCP retransmission backoff."""
     return any(each.unanswered >= UNANSWERED_MIN for each in ways)
 
 
 def one_way(found: Survey, one: str, other: str) -> bool:
-    """Whether neither of two nodes gets answers of the other, and only one of them is heard."""
+    """Whether the link between two nodes carries traffic in one direction at most."""
     answers = found.answers
     if answers[one]["peers"].get(other) != "down" != answers[other]["peers"].get(one):
         return False

@@ -1,4 +1,4 @@
-"""`dynamo links`: who reaches whom, and how quickly, as a matrix."""
+"""`dynamo links`: a matrix of connectivity and latency between nodes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from dynamo.cli.watch.membership import Membership
 from dynamo.cli.watch.nodechecks import links as cuts
 from dynamo.cli.watch.nodechecks import who
 
-NODES_MAX = 20  # more fill no screen: of a larger ring those are shown that stand out
+NODES_MAX = 20  # larger rings show only the outliers
 NAME_CHARS = 24
 GAP = 2  # between columns
 MARKS = {
-    "down": "down: nothing is heard of it there",
-    "silent": "silent: the latest probes had no answer",
-    "lost": "lost: so many probes had no answer, or a late one",
-    "?": "?: not known, as with a node that does not answer here",
+    "down": "down: the sender considers the target down",
+    "silent": "silent: recent probes got no response",
+    "lost": "lost: share of probes with a late or missing response",
+    "?": "?: unknown, for example because the node did not respond",
 }
 
 Cell = tuple[str, str]  # a text and its style
@@ -40,16 +40,16 @@ Cell = tuple[str, str]  # a text and its style
 )
 @click.argument("nodes", metavar="[NODE]...", nargs=-1)
 def links(shell: Shell, nodes: tuple[str, ...]) -> None:
-    """Show who reaches whom, and how quickly: from the node of a row to that of a column.
+    """Show connectivity and latency from each node (row) to every other node (column).
 
-    A number is the usual round trip of the latest probes in ms. It takes in how busy both nodes
-    are, so compare it with the others: a column that is slow is a slow node, a single pair a slow
-    link. `dynamo doctor` names both, and what to do.
+    Each number is the typical round-trip time of recent probes, in ms. It depends on the load of
+    both nodes, so compare it with the others: a slow column indicates a slow node, and a slow pair
+    a slow link. `dynamo doctor` reports both and suggests fixes.
     """
     found = survey(shell)
     if unknown := [name for name in nodes if name not in found.ring.nodes]:
         there = show.listed(found.ring.nodes)
-        raise exits.Refused(f"there is no member {unknown[0]!r}; there are: {there}")
+        raise exits.Refused(f"there is no member {unknown[0]!r}; members: {there}")
     facts = Facts(found, Membership({}, {}, []))
     wrong = [*cuts(facts), *speed(facts)]
     if shell.json:
@@ -64,7 +64,7 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
         _print_matrix(shell, found, names)
     if wrong:
         shell.print()
-        shell.print(show.notes((("WRONG", "bold red"), finding.what) for finding in wrong))
+        shell.print(show.notes((("PROBLEM", "bold red"), finding.what) for finding in wrong))
         shell.say(f"\nNext: {wrong[0].fix}")
 
 
@@ -87,7 +87,7 @@ def _as_json(found: Survey, wrong: list[Finding]) -> dict[str, Any]:
 
 
 def _cell(found: Survey, one: str, other: str) -> Cell:
-    """How it goes from one node to another."""
+    """Format the link from one node to another."""
     if one == other:
         return "-", "dim"
     state = found.answers.get(one, {"peers": {}})["peers"].get(other)
@@ -111,7 +111,7 @@ def _cell(found: Survey, one: str, other: str) -> Cell:
 
 
 def _print_matrix(shell: Shell, found: Survey, names: list[str]) -> None:
-    """In blocks, if its columns do not stand side by side; then they are numbered."""
+    """Print the matrix. If it is too wide, number the columns and split it into blocks."""
     cells = [[_cell(found, one, other) for other in names] for one in names]
     heads, labels = names, names
     if sum(_widths(heads, cells)) + max(map(len, labels)) > show.columns():
@@ -159,7 +159,7 @@ def _blocks(widths: list[int], room: int) -> Iterator[tuple[int, int]]:
 
 def _print_legend(shell: Shell, cells: list[Cell]) -> None:
     seen = {text.split(" ")[0] for text, _ in cells}
-    told = ["Round trips of probes in ms, from row to column."]
+    told = ["Probe round-trip times in ms, from row to column."]
     told += [f"{text}." for mark, text in MARKS.items() if mark in seen]
     shell.print(show.text(" ".join(told)))
 
@@ -168,18 +168,16 @@ def _print_one(shell: Shell, found: Survey, name: str) -> None:
     """One node and all others."""
     others = [other for other in found.ring.nodes if other != name]
     both = [(_cell(found, other, name), _cell(found, name, other)) for other in others]
-    rows = [
-        (other, *map(show.text, cells)) for other, cells in zip(others, both, strict=True)
-    ]  # fmt: skip
-    shell.print(show.text((name, "bold"), " and the others"))
+    rows = [(other, *map(show.text, cells)) for other, cells in zip(others, both, strict=True)]
+    shell.print(show.text((name, "bold"), " and its peers"))
     shell.print()
-    shell.print(show.table(("NODE", ">TO IT", ">FROM IT"), rows))
+    shell.print(show.table(("NODE", ">INBOUND", ">OUTBOUND"), rows))
     shell.print()
     _print_legend(shell, [cell for cells in both for cell in cells])
 
 
 def _print_odd(shell: Shell, found: Survey, names: list[str]) -> None:
-    """Of a large ring: the nodes with most that stands out, or that there are none."""
+    """Print only the outliers of a large ring."""
     known = {
         (one, other): told
         for one in found.answers
@@ -205,7 +203,7 @@ def _print_odd(shell: Shell, found: Survey, names: list[str]) -> None:
     count = f"{len(most)} of {len(odd):,} nodes stand out" if most else "No node stands out"
     shell.print(
         show.text(
-            f"{count}; the usual round trip is {usual_ms} ms. dynamo links NODE shows one of them "
-            "and all others."
+            f"{count}; the median round trip is {usual_ms} ms. dynamo links NODE shows all links "
+            "of one node."
         )
     )

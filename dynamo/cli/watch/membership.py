@@ -1,7 +1,6 @@
-"""Who belongs to the ring and who shall, what moves for that, and whether all know the same.
+"""Current and planned membership, moving partitions, and agreement on the ring state.
 
-Asked of the nodes that answered the survey; a node of an older version answers nothing here, and
-then nothing is said about any of it.
+Queries the nodes that responded to the survey. Nodes too old to support these queries are ignored.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ GONE = ("left", "removed")
 
 
 class Membership:
-    """STATUS "members" of all that answered; the registers and tasks as the first has them."""
+    """Every responding node's membership view, with one node's ownership table and tasks."""
 
     def __init__(self, views: Answers, table: dict[str, Any], tasks: list[dict[str, Any]]) -> None:
         self.views = {name: view for name, view in views.items() if "members" in view}
@@ -39,12 +38,12 @@ class Membership:
 
     @property
     def outside(self) -> list[str]:
-        """Nodes that run and know the ring, and do not belong to it."""
+        """Nodes that the ring has discovered but that have not joined it."""
         found = [name for name, member in self.members.items() if member["status"] == "out"]
         return sorted(found, key=show.rank)
 
     def sides(self) -> list[list[str]]:
-        """The nodes that answered, in groups that know the same of the ring; largest first."""
+        """Group responding nodes by ring state hash, largest group first."""
         groups: dict[str, list[str]] = {}
         for name in sorted(self.views, key=show.rank):
             groups.setdefault(self.views[name]["hash"], []).append(name)
@@ -52,7 +51,7 @@ class Membership:
 
     @cached_property
     def moving(self) -> list[int]:
-        """The arcs whose owners are not yet those they shall have."""
+        """Partitions that are not yet on their target replicas."""
         goals = self.table.get("goals") or []
         arcs = []
         for arc, (_, phase, cur, _) in enumerate(self.table.get("registers") or []):
@@ -62,7 +61,7 @@ class Membership:
         return arcs
 
     def balance_of(self, name: str) -> tuple[int, int]:
-        """How many arcs a node has yet to take in, and how many to give away."""
+        """Count the partitions that a node has yet to receive and to hand off."""
         gains = loses = 0
         goals = self.table.get("goals") or []
         for arc in self.moving:
@@ -73,7 +72,7 @@ class Membership:
         return gains, loses
 
     def wish(self, name: str) -> str:
-        """What becomes of a node, in a word: joining, leaving, removed; "" if it stays."""
+        """Return a node's membership transition, such as "joining", or "" if there is none."""
         member = self.members.get(name)
         if member is None:
             return ""
@@ -86,7 +85,7 @@ class Membership:
 
     @cached_property
     def _joining(self) -> list[str]:
-        """Members that a running task brought in, and that have arcs to take in."""
+        """Members added by a running task that still have partitions to receive."""
         # Sentences of changes begin with the node: "n4 joins", "n6 takes the places of n2".
         pairs = [text.split()[:2] for task in self.running for text in task["changes"]]
         return [
@@ -96,41 +95,41 @@ class Membership:
         ]
 
     def change_text(self) -> str:
-        """What is under way, in one sentence; "" if nothing is."""
+        """Describe the ring change in progress; "" if there is none."""
         if not self.moving:
             return ""
         count = len(self.moving)
-        text = f"{show.plural(count, 'arc')} of {len(self.table['registers']):,} "
+        text = f"{show.plural(count, 'partition')} of {len(self.table['registers']):,} "
         text += "has yet to move" if count == 1 else "have yet to move"
         what = [f"{'; '.join(task['changes'])}, {task['task']}" for task in self.running]
         return text + (f" ({' · '.join(what)})" if what else "")
 
     def changes(self) -> list[str]:
-        """What keeps the ring from being at rest."""
+        """Describe any transfers in progress or disagreement on the ring state."""
         found = []
         if text := self.change_text():
             found.append(text)
         sides = self.sides()
         if len(sides) > 1 and not self.moving:
-            found.append(f"not all know the same of the ring: {show.split(sides)}")
+            found.append(f"nodes disagree on the ring state: {show.split(sides)}")
         return found
 
     def closed(self) -> list[str]:
-        """Members that answer here, and refuse the requests of clients."""
+        """Describe the responding members that refuse client requests."""
         found = []
         for name, view in self.views.items():
             if not view.get("closed") or self.wish(name) in (*GONE, "not in the ring"):
                 continue
             own = next((x["status"] for x in view["members"] if x["node"] == name), "")
-            if own == "out":  # a commit is known to others first; its own words are of before
-                found.append(f"{name} has not heard yet that it belongs to the ring")
+            if own == "out":  # gossip has not yet brought the commit to this node
+                found.append(f"{name} has not yet learned that it has joined the ring")
             else:
                 found.append(f"{name} refuses requests: {view['closed']}")
         return found
 
 
 def membership(shell: Shell, found: Survey) -> Membership:
-    """Ask those that answered the survey for members, and the first for registers and tasks."""
+    """Fetch membership from all responding nodes, and ownership and tasks from the first."""
     nodes = {name: found.ring.nodes[name] for name in found.answers}
     views = shell.admin.status(nodes, "members", shell.ask_s) if nodes else {}
     ordered = {name: views[name] for name in nodes if "members" in views.get(name, {})}
@@ -148,7 +147,7 @@ def _ask(shell: Shell, nodes: dict[str, Any], name: str, what: str) -> dict[str,
 
 
 def as_json(known: Membership) -> dict[str, Any]:
-    """What `status` and `health` give to scripts of all this."""
+    """Return the membership section of the --json output of `status` and `health`."""
     return {
         "views": known.sides(),
         "moving": len(known.moving),

@@ -1,4 +1,4 @@
-"""What may be wrong with nodes, their settings, and the links between them (see `checks`)."""
+"""Health checks for nodes, their settings and their connectivity (see `checks`)."""
 
 from __future__ import annotations
 
@@ -26,16 +26,15 @@ from dynamo.cli.watch.linkchecks import one_way
 from dynamo.cli.watch.membership import GONE
 from dynamo.server.knocking import NAMELESS, OPEN, REFUSED, SILENT
 
-# Beyond what the time of asking leaves open. Clocks decide what expires, and which of two
-# concurrent values is shown as the later one.
+# Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
 SKEW_S = 0.5
 WHYS = {
-    REFUSED: "its machine is there, and its process does not run",
-    SILENT: "its machine does not answer: it is off, or its network or a firewall keeps it away",
-    OPEN: "its process is there and answers nothing: it is starting, paused, or hangs",
-    NAMELESS: "its host name does not exist here",
+    REFUSED: "its machine is reachable, but the process is not running",
+    SILENT: "its machine is unreachable: it is off, disconnected or behind a firewall",
+    OPEN: "its port is open, but the process is starting, paused or hung",
+    NAMELESS: "its host name does not resolve from here",
 }
-# Settings without which nodes take nothing from each other about the ring.
+# Nodes reject each other's gossip unless these settings match.
 AGREED = ("n", "r", "w", "partitions")
 
 
@@ -47,55 +46,56 @@ def keys(facts: Facts) -> Iterator[Finding]:
     full = [name for name in found.full if name not in away]
     drained = [name for name, answer in found.answers.items() if answer.get("draining")]
     if live < found.w:
-        need = f"{show.plural(live, 'node is', 'nodes are')} left, and a write needs {found.w}"
+        need = f"{show.plural(live, 'node is', 'nodes are')} left, but a write needs {found.w}"
         yield Finding(f"{gone}no key can be written: {need}", _start(found), level=CRITICAL)
     elif live - len(full) < found.w:
         yield Finding(
             f"no key can be written: the disks of {show.listed(full)} are full",
-            f"make room on {show.listed(full)}: they take writes again at once",
+            f"free disk space on {show.listed(full)}: writes resume immediately",
             level=CRITICAL,
         )
-    elif live and len(drained) >= live:  # one takes requests for all, and they store what it takes
+    elif live and len(drained) >= live:  # one undrained node can coordinate all requests
         yield Finding(
-            f"no key can be read or written: {show.listed(drained)} take no requests",
+            f"no key can be read or written: every live node is drained ({show.listed(drained)})",
             f"dynamo node drain {drained[0]} --off",
             level=CRITICAL,
         )
     elif len(found.sides()) < 2 and (unread := found.arcs_below(found.r)):
         share = f"{100 * len(unread) / len(found.ring.owners):.0f} %"
         yield Finding(
-            f"{gone}{share} of the keys have fewer than R={found.r} owners left",
+            f"{gone}{share} of the keys have fewer than R={found.r} replicas left",
             _start(found),
-            "reads of these fail, but for what was written since; all keys can be written",
+            "reads of these keys fail unless they were written during the outage; all keys are "
+            "writable",
             CRITICAL,
         )
 
 
 def who(found: Survey) -> str:
-    """Who is away, in words."""
+    """Describe the unavailable nodes."""
     down = [name for name in found.away if found.state(name) == "down"]
     silent = [name for name in found.away if name not in down]
     parts = []
     if down:
         parts.append(f"{show.listed(down)} {'is' if len(down) == 1 else 'are'} down")
     if silent:
-        parts.append(f"{show.listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer")
+        parts.append(f"{show.listed(silent)} {'is' if len(silent) == 1 else 'are'} not responding")
     return ", ".join(parts)
 
 
 def absence(found: Survey, name: str) -> str:
-    """That one node is away."""
-    return f"{name} is down" if found.state(name) == "down" else f"{name} does not answer"
+    """Describe one unavailable node."""
+    return f"{name} is down" if found.state(name) == "down" else f"{name} is not responding"
 
 
 def why_away(found: Survey, name: str) -> str:
-    """Why a node does not answer, in words; "" if that is not known."""
+    """Explain why a node is not responding; "" if the cause is unknown."""
     knock = found.knocks.get(name, "")
     if found.heard(name):  # so it runs, unless that has just changed
         if knock in (SILENT, NAMELESS):
-            return "it cannot be reached from here, and other nodes reach it"
+            return "it is unreachable from here, but other nodes can reach it"
         if knock == OPEN:
-            return "other nodes hear it, and it was too slow for this command"
+            return "other nodes can reach it, but this command timed out"
     return WHYS.get(knock, "")
 
 
@@ -108,13 +108,16 @@ def _bring_back(found: Survey, name: str) -> str:
         "NODE"
     )
     return {
-        OPEN: f"look at its log and at the load of its machine. If it stays so, end its process "
-        f"and start it again: {start}. {lost}",
-        SILENT: f"see whether its machine is on: ping {address.host}. If it is, a firewall or a "
-        f"route keeps {address} from others; if not, start the machine, then the node: {start}. "
-        f"{lost}",
-        NAMELESS: f"look up {address.host} on several machines, and mend the name service. {lost}",
-    }.get(found.knocks.get(name, ""), f"see the end of its log, and start it: {start}. {lost}")
+        OPEN: (
+            "check its log and the load on its machine. If this persists, kill the process and "
+            f"restart it: {start}. {lost}"
+        ),
+        SILENT: (
+            f"check whether its machine is up: ping {address.host}. If so, a firewall or route is "
+            f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
+        ),
+        NAMELESS: f"look up {address.host} on several machines, and fix name resolution. {lost}",
+    }.get(found.knocks.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
 
 
 def _start(found: Survey) -> str:
@@ -123,9 +126,9 @@ def _start(found: Survey) -> str:
         return "add nodes: dynamo cluster join NODE"
     first = ""
     if off := [name for name in away if found.knocks.get(name) == SILENT]:
-        first = f"bring back the machines of {show.listed(off)}, or the way to them; "
+        first = f"restore the machines or network connections of {show.listed(off)}; "
     if hang := [name for name in away if found.knocks.get(name) == OPEN]:
-        first += f"end the processes of {show.listed(hang)}, which hang; "
+        first += f"kill the hung processes of {show.listed(hang)}; "
     return f"{first}dynamo node start -c FILE for {show.listed(away)}, then {WAIT}"
 
 
@@ -134,9 +137,10 @@ def nodes(facts: Facts) -> Iterator[Finding]:
     sides = found.sides()
     if len(sides) > 1:
         yield Finding(
-            f"the ring is split: {show.split(sides)}",
-            f"mend the network between them, then {WAIT}",
-            "each side goes on as far as it can, and what both write to one key will be siblings",
+            f"network partition: {show.split(sides)}",
+            f"fix the network between them, then {WAIT}",
+            "each side serves the requests it can, and writes to the same key on both sides "
+            "become siblings",
             DEGRADED,
         )
     for name in found.ring.nodes:
@@ -144,28 +148,25 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         if (state == "up" and answers) or (len(sides) > 1 and answers):
             continue
         level = DEGRADED if state == "down" or not answers else RECOVERING
-        goes = facts.known.wish(name) in GONE  # it may, once others have its arcs
-        fix = (
-            f"ask again in a few seconds; if it stays so, look at the load of {name} and at its "
-            "network"
-        )
+        goes = facts.known.wish(name) in GONE  # expected once its partitions have moved
+        fix = f"retry in a few seconds; if this persists, check the load and network of {name}"
         if goes:
-            fix = f"dynamo tasks shows how far others have taken over what {name} had"
+            fix = f"dynamo tasks shows the progress of moving the partitions of {name}"
         elif state == "down" and not answers:
             fix = _bring_back(found, name)
         elif not answers and found.knocks.get(name) == SILENT and found.heard(name):
             fix = (
-                f"look at firewalls and routes between this machine and {found.ring.nodes[name]}, "
-                "or ask from a machine of the ring"
+                f"check firewalls and routes between this machine and {found.ring.nodes[name]}, "
+                "or run the command on a member's machine"
             )
         elif state == "down":
-            fix = f"dynamo links {name} shows who reaches it; look at its network"
+            fix = f"dynamo links {name} shows which nodes can reach it; check its network"
         yield Finding(
-            f"{name} answers here, and most others call it {state}"
+            f"{name} responds to this command, but most nodes consider it {state}"
             if answers
             else absence(found, name),
             fix,
-            "all keys are readable and writable, and what it misses is kept as hints",
+            "all keys are readable and writable, and missed writes are stored as hints",
             level,
             goes,
             found.silent_s(name),
@@ -180,11 +181,10 @@ def links(facts: Facts) -> Iterator[Finding]:
         for one, other in combinations(up, 2):
             if not found.see_each_other(one, other) or one_way(found, one, other):
                 yield Finding(
-                    f"{one} and {other} do not reach each other, and other nodes reach both",
-                    "look at the network between these two: routes, firewalls, MTU; dynamo links "
-                    "shows who reaches whom",
-                    "all keys are readable and writable, and what one would send the other is "
-                    "kept as hints",
+                    f"{one} and {other} cannot reach each other, although other nodes reach both",
+                    "check routes, firewalls and MTU between them; dynamo links shows connectivity",
+                    "all keys are readable and writable, and writes between the two are stored "
+                    "as hints",
                     DEGRADED,
                 )
 
@@ -192,14 +192,14 @@ def links(facts: Facts) -> Iterator[Finding]:
 def names(facts: Facts) -> Iterator[Finding]:
     for twin in facts.found.twins():
         yield Finding(
-            twin.what, twin.fix, "all keys are readable and writable at the others", DEGRADED
+            twin.what, twin.fix, "all keys are readable and writable on the other nodes", DEGRADED
         )
 
 
 def directories(facts: Facts) -> Iterator[Finding]:
     for name in facts.found.began_empty:
         yield Finding(
-            f"{name} {BEGAN_EMPTY}", UNMOUNTED, "reads are answered by the other owners meanwhile"
+            f"{name} {BEGAN_EMPTY}", UNMOUNTED, "the other replicas serve reads in the meantime"
         )
 
 
@@ -207,9 +207,9 @@ def requests(facts: Facts) -> Iterator[Finding]:
     drained = [name for name, answer in facts.found.answers.items() if answer.get("draining")]
     for name in drained:
         yield Finding(
-            f"{name} is drained, and takes no requests",
+            f"{name} is drained and accepts no requests",
             f"stop it, or: dynamo node drain {name} --off",
-            "clients ask the other nodes",
+            "clients use the other nodes",
             RECOVERING,
         )
     for text in facts.known.closed():
@@ -217,8 +217,8 @@ def requests(facts: Facts) -> Iterator[Finding]:
         if name not in drained:
             yield Finding(
                 text,
-                f"{WAIT}; if it stays so, look at the log of {name}",
-                "clients ask the other nodes",
+                f"{WAIT}; if this persists, check the log of {name}",
+                "clients use the other nodes",
                 RECOVERING,
             )
 
@@ -234,15 +234,11 @@ def doors(facts: Facts) -> Iterator[Finding]:
     wide_open = [name for name, x in facts.found.answers.items() if x.get("door") == "open"]
     if wide_open:
         yield Finding(
-            f"{show.listed(wide_open)} can be reached from other machines, and {_ask(wide_open)} "
-            "nobody for a key: whoever does may read and change everything",
-            "give the ring keys: dynamo config init secured --hosts HOST,HOST,... writes files, "
-            "and the manual's page on security says more",
+            f"{show.listed(wide_open)} can be reached from other machines without authentication: "
+            "any client has full access",
+            "enable authentication: dynamo config init secured --hosts HOST,HOST,... generates "
+            "the configuration; see docs/security.md",
         )
-
-
-def _ask(names: list[str]) -> str:
-    return "asks" if len(names) == 1 else "ask"
 
 
 def versions(facts: Facts) -> Iterator[Finding]:
@@ -251,8 +247,8 @@ def versions(facts: Facts) -> Iterator[Finding]:
         told = "; ".join(f"{show.listed(names)}: {version}" for version, names in runs.items())
         yield Finding(
             f"the nodes run different versions: {told}",
-            "install the latest on each, one node after the other, with dynamo health --wait 60s "
-            "in between",
+            "finish the rolling upgrade one node at a time, running dynamo health --wait 60s "
+            "after each",
         )
 
 
@@ -266,21 +262,23 @@ def settings(facts: Facts) -> Iterator[Finding]:
         if len(groups) < 2:
             continue
         each = [f"{value} at {show.listed(nodes)}" for value, nodes in groups.items()]
-        fix = "write the same into the file of each, and start again those that change"
+        fix = "set the same value in every configuration file, and restart the nodes that changed"
         usual = max(groups, key=lambda value: len(groups[value]))
         odd = [node for value, nodes in groups.items() if value != usual for node in nodes]
         if len(odd) < len(groups[usual]):
             value = f'"{usual}"' if isinstance(usual, str) else usual
             them = (
-                "its file, and start it again" if len(odd) == 1 else "their files, and start them"
+                "its configuration file, and restart it"
+                if len(odd) == 1
+                else "their configuration files, and restart them"
             )
-            fix = f"for {show.listed(odd)} write {name} = {value} into {them}"
+            fix = f"for {show.listed(odd)}, set {name} = {value} in {them}"
         agreed = name in AGREED
-        means = "what clients may do depends on which node they ask"
+        means = "behavior depends on which node a client contacts"
         if agreed:
             means = (
-                f"{show.listed(odd)} and the others do not listen to each other, and clients that "
-                f"ask {show.listed(odd)} may get errors"
+                f"{show.listed(odd)} and the other nodes reject each other's gossip, and clients "
+                f"of {show.listed(odd)} may get errors"
             )
         yield Finding(
             f"nodes have different settings: {name} is {', '.join(each)}",
@@ -306,8 +304,8 @@ def clocks(facts: Facts) -> Iterator[Finding]:
         (apart,) = off.values()
         yield Finding(
             f"the clocks of {show.listed(list(ahead))} are {apart} apart",
-            "set both, and keep them set by NTP: timedatectl on their machines",
-            "of two nobody can tell which is right, so values expire by the earlier one",
+            "synchronize both clocks with NTP: see timedatectl on their machines",
+            "two nodes cannot determine which clock is right, so expiry follows the earlier one",
             DEGRADED,
         )
         return
@@ -315,8 +313,8 @@ def clocks(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"the clock of {name} is {apart} {'ahead of' if ahead[name] > middle else 'behind'} "
             "the others",
-            f"set it, and keep it set by NTP: timedatectl on the machine of {name}",
-            "nodes allow for it while most clocks are right, so users notice nothing; only you can "
-            "set it",
+            f"synchronize it with NTP: see timedatectl on the machine of {name}",
+            "nodes compensate while most clocks are right, so clients are unaffected, but the "
+            "clock needs fixing",
             DEGRADED,
         )

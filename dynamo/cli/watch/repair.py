@@ -1,4 +1,4 @@
-"""`dynamo repair`: have all replicas compared and healed now, and see how far that is."""
+"""`dynamo repair`: trigger, control and monitor anti-entropy and scrubbing."""
 
 from __future__ import annotations
 
@@ -26,23 +26,31 @@ if TYPE_CHECKING:
 WAIT_S = 600.0
 POLL_S, NUDGE_S = 0.2, 1.0
 READY_S = 10.0
-CONFIRM_S = 0.3  # what differs for no longer is a write on its way
+CONFIRM_S = 0.3  # shorter differences are writes in flight
 SHOWN_MAX = 8
 NO_ROWS = "0" * 16
 
 VERBS = ("status", "pause", "resume", "accept")
 MIB = 1 << 20
-# Since when the longest-waiting arc was not found equal with some owner; keys that differed then;
-# rows that comparing has brought here and to others; and how far rows were read from disk.
+# IN SYNC is the age of the oldest successful comparison; DIFFER counts the keys that differed.
+# PULLED and PUSHED count rows moved by anti-entropy. The last three columns describe the scrub.
 COLUMNS = (
-    "NODE", "STATE", "ALL EQUAL", ">DIFFER", ">BROUGHT", ">GIVEN", ">BYTES", ">ROWS READ",
-    "LAST PASS", ">ROTTEN",
-)  # fmt: skip
-Roots = dict[int, list[str | None]]  # arc -> what each owner says; None: nothing
+    "NODE",
+    "STATE",
+    "IN SYNC",
+    ">DIFFER",
+    ">PULLED",
+    ">PUSHED",
+    ">BYTES",
+    ">ROWS READ",
+    "LAST PASS",
+    ">CORRUPT",
+)
+Roots = dict[int, list[str | None]]  # partition -> each replica's Merkle root, or None
 
 
 class Arcs(show.ParamType):
-    """Arcs by number: 17, or 0..63."""
+    """A partition number or range: 17, or 0..63."""
 
     name = "arcs"
 
@@ -54,32 +62,38 @@ class Arcs(show.ParamType):
         first, dots, last = str(value).partition("..")
         last = last if dots else first
         if not (first.isdecimal() and last.isdecimal()) or int(first) > int(last):
-            self.fail(f"{value!r} names no arcs: write 17, or 0..63", param, ctx)
+            self.fail(
+                f"{value!r} is not a partition range: use a value such as 17 or 0..63", param, ctx
+            )
         return range(int(first), int(last) + 1)
 
 
 @command(
     examples="""
-    dynamo repair                compare all; returns when all are equal
-    dynamo repair --dry-run      only say what differs
-    dynamo repair --node n2      only what n2 owns
-    dynamo repair --read         have every row read from disk before
+    dynamo repair                sync all replicas and wait until they match
+    dynamo repair --dry-run      list the partitions that differ
+    dynamo repair --node n2      only the partitions of n2
+    dynamo repair --read         scrub every row first
     dynamo repair status
     dynamo repair pause          until: dynamo repair resume
     dynamo repair resume --rate 2
-    dynamo repair accept         keys that a disk has lost, and nobody has, are gone
+    dynamo repair accept         acknowledge that lost keys are unrecoverable
     """
 )
 @click.argument("verb", metavar=f"[{'|'.join(VERBS)}]", type=click.Choice(VERBS), required=False)
-@click.option("--range", "arcs", type=Arcs(), metavar="A..B", help="Only these arcs.")
-@click.option("--node", metavar="NODE", help="Only what this node owns.")
+@click.option("--range", "arcs", type=Arcs(), metavar="A..B", help="Repair only these partitions.")
+@click.option("--node", metavar="NODE", help="Repair only the partitions of NODE.")
 @BUCKET
-@click.option("--read", is_flag=True, help="Read every row from disk before, to find rot.")
+@click.option("--read", is_flag=True, help="First read every row from disk to detect corruption.")
 @click.option(
-    "--rate", type=click.FloatRange(0.001), metavar="MIB",
-    help="From now on so many MiB a second at most, per node, until it restarts.",
-)  # fmt: skip
-@click.option("--dry-run", is_flag=True, help="Say what differs, and do nothing.")
+    "--rate",
+    type=click.FloatRange(0.001),
+    metavar="MIB",
+    help="Limit repair traffic to this many MiB/s per node, until the node restarts.",
+)
+@click.option(
+    "--dry-run", is_flag=True, help="List the partitions that differ without repairing them."
+)
 def repair(
     shell: Shell,
     verb: str | None,
@@ -90,15 +104,19 @@ def repair(
     rate: float | None,
     dry_run: bool,
 ) -> int:
-    """Have owners compare what they hold, and bring each other up to date, now.
+    """Run anti-entropy now and wait for the replicas to converge.
 
-    They do that all the time, by themselves; this does not wait for their next turn. Exit code 5 if
-    replicas still differ in the end, or if some key has no good copy left.
+    Anti-entropy also runs continuously in the background; this command starts a round immediately.
+    Exits with 5 if replicas still differ afterwards, or if a key has no intact replica.
     """
     options = {
-        "--range": arcs, "--node": node, "--bucket": bucket, "--read": read, "--rate": rate,
+        "--range": arcs,
+        "--node": node,
+        "--bucket": bucket,
+        "--read": read,
+        "--rate": rate,
         "--dry-run": dry_run,
-    }  # fmt: skip
+    }
     _refuse_idle(verb, options)
     found = survey(shell)
     if verb == "status":
@@ -114,7 +132,7 @@ def repair(
 
 
 def _refuse_idle(verb: str | None, options: dict[str, Any]) -> None:
-    """Refuse options that would do nothing beside what else was asked for."""
+    """Reject options that would have no effect in this mode."""
     if verb:
         beside, used = f"repair {verb}", ["--rate"] if verb == "resume" else []
     elif options["--dry-run"]:
@@ -123,17 +141,19 @@ def _refuse_idle(verb: str | None, options: dict[str, Any]) -> None:
         return
     idle = [name for name, value in options.items() if value and name not in used]
     if idle:
-        raise click.UsageError(f"{show.listed(idle)} would do nothing beside {beside}")
+        raise click.UsageError(f"{show.listed(idle)} cannot be used with {beside}")
 
 
 def _chosen(found: Survey, arcs: range | None, node: str | None) -> list[int]:
     owners = found.ring.owners
     if node is not None and node not in found.ring.nodes:
         raise exits.Refused(
-            f"there is no member {node!r}; there are: {show.listed(found.ring.nodes)}"
+            f"there is no member {node!r}; members: {show.listed(found.ring.nodes)}"
         )
     if arcs is not None and arcs[-1] >= len(owners):
-        raise exits.Refused(f"this ring has arcs 0..{len(owners) - 1}, and no {arcs[-1]}")
+        raise exits.Refused(
+            f"there is no partition {arcs[-1]}: this ring has partitions 0..{len(owners) - 1}"
+        )
     return [arc for arc in arcs or range(len(owners)) if node is None or node in owners[arc]]
 
 
@@ -141,7 +161,7 @@ def _chosen(found: Survey, arcs: range | None, node: str | None) -> list[int]:
 
 
 def _roots(shell: Shell, found: Survey, arcs: list[int]) -> Roots:
-    """What the owners of these arcs say of them now."""
+    """Fetch the Merkle roots of these partitions from their replicas."""
     answers = ask_those(shell, found, "roots")
 
     def said(name: str, arc: int) -> str | None:
@@ -165,11 +185,18 @@ def _dry_run(shell: Shell, found: Survey, arcs: list[int]) -> int:
     if shell.json:
         shell.emit({"arcs": len(arcs), "differing": differing, "silent": found.silent})
     elif differing:
-        shell.print(show.text((f"{show.plural(len(differing), 'arc')} differ", "bold yellow"),
-                              f" of {len(arcs):,}: {_named(found, differing)}."))  # fmt: skip
+        shell.print(
+            show.text(
+                (
+                    f"{show.plural(len(differing), 'partition differs', 'partitions differ')}",
+                    "bold yellow",
+                ),
+                f" out of {len(arcs):,}: {_named(found, differing)}.",
+            )
+        )
         shell.say("\nNext: dynamo repair")
     else:
-        shell.print(f"All {len(arcs):,} arcs are equal on all their owners.")
+        shell.print(f"All {len(arcs):,} partitions are in sync on all replicas.")
     return exits.UNHEALTHY if differing else exits.OK
 
 
@@ -182,14 +209,14 @@ def _named(found: Survey, arcs: list[int]) -> str:
 def _repair(shell: Shell, found: Survey, arcs: list[int], bucket: str | None, read: bool) -> int:
     began = time.monotonic()
     before = _brought(found.answers)
-    if read:  # first, as comparing heals what that finds
+    if read:  # scrub first, so that anti-entropy repairs what it finds
         _read_all(shell, found)
     ask_those(shell, found, "exchange")
     left: list[int] = []
     if bucket is not None:
         shell.client(timeout=None).wait_converged(shell.timeout or WAIT_S, bucket=bucket)
     else:
-        with shell.progress(len(arcs), "arcs") as progress:
+        with shell.progress(len(arcs), "partitions") as progress:
             left = _await_equal(shell, found, arcs, progress)
     after = _await_ready(shell)
     lost, gone = lost_keys(ask_those(shell, after, "repair")), _all_gone(after)
@@ -214,26 +241,28 @@ def _repair(shell: Shell, found: Survey, arcs: list[int], bucket: str | None, re
 
 def _tell(shell: Shell, found: Survey, told: dict[str, Any], bucket: str | None) -> None:
     equal = told["arcs"] - len(told["differing"]) - len(told["unknown"])
-    what = show.plural(equal, "arc is", "arcs are")
+    what = show.plural(equal, "partition is", "partitions are")
     if bucket is not None:
         what = f"Bucket {show.escaped(bucket)} is"
     rows = show.plural(told["rows_brought"], "row was", "rows were")
-    shell.print(f"{what} equal on all owners; {rows} brought, in {show.span(told['took_s'])}.")
+    shell.print(
+        f"{what} in sync on all replicas; {rows} transferred in {show.span(told['took_s'])}."
+    )
     if differing := told["differing"]:
         shell.print(show.text(("DIFFERENT", "bold yellow"), f": {_named(found, differing)}."))
     if unknown := told["unknown"]:
-        arcs = show.plural(len(unknown), "arc has an owner", "arcs have an owner")
-        why = f": {arcs} that does not answer ({show.listed(found.silent)})."
+        arcs = show.plural(len(unknown), "partition has a replica", "partitions have a replica")
+        why = f": {arcs} that is not responding ({show.listed(found.silent)})."
         shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
 
 
 def _misses(found: Survey, arc: int) -> bool:
-    """Whether an owner of the arc does not answer, so that nobody can tell."""
+    """Whether the partition cannot be compared because a replica is not responding."""
     return any(name in found.silent for name in found.ring.owners[arc])
 
 
 def _await_ready(shell: Shell) -> Survey:
-    """The nodes once they have compared what was doubted; what is left then, nobody has."""
+    """Survey the nodes once they have synced. Data still missing then has no replica."""
     found = survey(shell)
 
     def look() -> bool:
@@ -246,13 +275,13 @@ def _await_ready(shell: Shell) -> Survey:
 
 
 def _brought(answers: Answers) -> int:
-    """Rows that went from node to node by comparing, since they started."""
+    """Count the rows transferred by anti-entropy since startup."""
     kinds = ("exchange_pulled", "exchange_pushed")
     return sum(answer["stats"].get(kind, 0) for answer in answers.values() for kind in kinds)
 
 
 def _until(seconds: float, look: Callable[[], bool]) -> bool:
-    """Look again and again until it is true; False if time is up."""
+    """Poll until `look` returns true. Returns False on timeout."""
     deadline = time.monotonic() + seconds
     while not look():
         if time.monotonic() >= deadline:
@@ -262,7 +291,7 @@ def _until(seconds: float, look: Callable[[], bool]) -> bool:
 
 
 def _await_equal(shell: Shell, found: Survey, arcs: list[int], progress: Progress) -> list[int]:
-    """Wait until all of these were seen equal; those that were not."""
+    """Wait for the partitions to sync, and return those that did not."""
     left = list(arcs)
     nudged = time.monotonic()
 
@@ -296,16 +325,16 @@ def _read_all(shell: Shell, found: Survey) -> None:
         before = sum(answer["stats"].get("rows_scrubbed", 0) for answer in found.answers.values())
         if not _until(shell.timeout or WAIT_S, look):
             raise exits.Unfinished(
-                "not every row was read in time, and the nodes go on with it",
+                "the scrub did not finish in time and continues in the background",
                 hint="See dynamo repair status",
             )
 
 
-# --- what it looks like ---------------------------------------------------------------------------
+# --- reporting ------------------------------------------------------------------------------------
 
 
 def lost_keys(reports: Answers) -> list[bytes]:
-    """Full keys that some owner had to set aside, and of which nobody has brought a good copy."""
+    """Return the quarantined full keys that no replica has been able to repair."""
     found = {bytes.fromhex(key) for report in reports.values() for key in report.get("lost", ())}
     return sorted(found)
 
@@ -329,10 +358,10 @@ def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
     some = "; ".join(named(full) for full in lost[:SHOWN_MAX])
     more = f"; and {len(lost) - SHOWN_MAX:,} more: see --json" if len(lost) > SHOWN_MAX else ""
     text = (
-        f": {show.plural(len(lost), 'key')} without a good copy on any owner that answers: {some}"
-        f"{more}. Reads of them fail rather than say that there is nothing; a put ends that."
+        f": {show.plural(len(lost), 'key')} not intact on any responding replica: {some}{more}. "
+        "Reads of such a key fail until it is written again."
     )
-    shell.print(show.text(("DAMAGED", "bold red"), text))
+    shell.print(show.text(("CORRUPT", "bold red"), text))
 
 
 def _all_gone(found: Survey) -> dict[str, dict[str, Any]]:
@@ -344,30 +373,30 @@ def _all_gone(found: Survey) -> dict[str, dict[str, Any]]:
 def _tell_gone(shell: Shell, gone: dict[str, dict[str, Any]]) -> None:
     for name, gap in gone.items():
         text = f": {keys_lost(gap)}, which the disk of {name} has lost. No other node has them"
-        shell.print(show.text(("GONE", "bold red"), f"{text}: {ACCEPT}."))
+        shell.print(show.text(("LOST", "bold red"), f"{text}: {ACCEPT}."))
 
 
 def _accept(shell: Shell, found: Survey) -> int:
-    """End the message about keys that are gone."""
+    """Acknowledge permanent data loss, which clears its finding."""
     gone = _all_gone(found)
     done = _tell_nodes(shell, found, {"do": "accept"}, gone)
     missing = [name for name in gone if name not in done]
     if shell.json:
         shell.emit({"accepted": {name: gone[name] for name in done}, "missing": missing})
     elif not gone:
-        shell.print("No node that answers has lost keys for good.")
+        shell.print("No responding node has permanently lost keys.")
     else:
         for name in done:
-            shell.print(f"Accepted: {keys_lost(gone[name])}, which {name} has lost, are gone.")
+            shell.print(f"Accepted the loss of {keys_lost(gone[name])} on {name}.")
         if missing:
-            shell.print(f"Not told: {show.listed(missing)}.")
+            shell.print(f"Not confirmed by {show.listed(missing)}.")
     return exits.UNHEALTHY if missing else exits.OK
 
 
 def _tell_nodes(
     shell: Shell, found: Survey, what: dict[str, Any], names: Iterable[str] | None = None
 ) -> list[str]:
-    """Have every member that answers, or these, do something (see `core.repair`); who did."""
+    """Send a repair command to `names`, or all responding nodes; return those that confirm."""
     done = []
     for name in found.answers if names is None else names:
         answer = shell.admin.change(found.ring.nodes[name], "repair", what, shell.ask_s)
@@ -377,16 +406,18 @@ def _tell_nodes(
 
 
 def _turn(shell: Shell, found: Survey, verb: str) -> int:
-    """Pause the background work of all nodes, or let it go on."""
+    """Pause or resume background repair on all nodes."""
     done = _tell_nodes(shell, found, {"do": verb})
     missing = [name for name in found.ring.nodes if name not in done]
     if shell.json:
         shell.emit({"nodes": done, "missing": missing, "paused": verb == "pause"})
     else:
-        how = "pause" if verb == "pause" else "go on with"
-        shell.print(f"{show.listed(done)} {how} background repair. A restart ends every pause.")
+        how = "paused" if verb == "pause" else "resumed"
+        shell.print(
+            f"{show.listed(done)} {how} background repair. Restarting a node clears its pause."
+        )
         if missing:
-            shell.print(f"Not told: {show.listed(missing)}, which did not answer.")
+            shell.print(f"Not confirmed by {show.listed(missing)}.")
     return exits.UNHEALTHY if missing else exits.OK
 
 
@@ -394,14 +425,20 @@ def _status(shell: Shell, found: Survey) -> int:
     reports = ask_those(shell, found, "repair")
     lost, gone = lost_keys(reports), _all_gone(found)
     if shell.json:
-        shell.emit({"nodes": list(reports.values()), "silent": found.silent,
-                    "lost": [_key_json(full) for full in lost], "gone": gone})  # fmt: skip
+        shell.emit(
+            {
+                "nodes": list(reports.values()),
+                "silent": found.silent,
+                "lost": [_key_json(full) for full in lost],
+                "gone": gone,
+            }
+        )
         return exits.UNHEALTHY if lost or gone else exits.OK
     rows = [_row(name, reports.get(name), found) for name in found.ring.nodes]
-    shell.print(show.table(COLUMNS, rows, spare=("BYTES", "GIVEN", "BROUGHT", "LAST PASS")))
+    shell.print(show.table(COLUMNS, rows, spare=("BYTES", "PUSHED", "PULLED", "LAST PASS")))
     shell.print()
     if not lost and not gone:
-        shell.print("No key is without a good copy, as far as rows have been read.")
+        shell.print("Every key checked so far has an intact replica.")
     _tell_lost(shell, lost)
     _tell_gone(shell, gone)
     return exits.UNHEALTHY if lost or gone else exits.OK
@@ -409,9 +446,9 @@ def _status(shell: Shell, found: Survey) -> int:
 
 def _row(name: str, report: dict[str, Any] | None, found: Survey) -> tuple[Any, ...]:
     if report is None:
-        return (name, show.text(("no answer", "red")), *("–" for _ in COLUMNS[2:]))
+        return (name, show.text(("no response", "red")), *("–" for _ in COLUMNS[2:]))
     scrub, keys = report["scrub"], found.answers[name]["keys"]
-    state = "paused" if report["paused"] else "reads all" if scrub["hurried"] else "on"
+    state = "paused" if report["paused"] else "scrubbing" if scrub["hurried"] else "on"
     share = f" ({min(100, 100 * scrub['rows'] // keys)} %)" if keys else ""
     return (
         name,

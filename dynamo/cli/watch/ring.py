@@ -1,4 +1,4 @@
-"""`dynamo ring`: who owns how much, and who owns a key."""
+"""`dynamo ring`: partition ownership and key placement."""
 
 from __future__ import annotations
 
@@ -17,22 +17,32 @@ from dynamo.cli.watch.membership import Membership, membership
 
 @command(
     examples="""
-    dynamo ring                        how much each node owns, and a picture
-    dynamo ring --key cart:7           where a key lies
-    dynamo ring --svg ring.svg         the picture as a file, for a browser
+    dynamo ring                        each node's share, and a partition map
+    dynamo ring --key cart:7           the replicas of a key
+    dynamo ring --svg ring.svg         save the map as an image
     """
 )
-@click.option("--key", type=show.KeyText(), metavar="KEY", help="Show where this key lies.")
-@click.option("--svg", type=click.Path(path_type=Path), metavar="FILE", help="Draw it there.")
+@click.option(
+    "--key",
+    type=show.KeyText(),
+    metavar="KEY",
+    help="Show the partition, replicas and fallback nodes of KEY.",
+)
+@click.option(
+    "--svg",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Save a diagram of the ring to FILE.",
+)
 @BUCKET
 def ring(shell: Shell, key: str | bytes | None, svg: Path | None, bucket: str | None) -> None:
-    """Show who owns what.
+    """Show how partitions are distributed across the nodes.
 
-    PRIMARY is the part of all keys of which a node is the first owner; REPLICA the part of which
-    it holds a copy, which is so much OF ITS SHARE by weight and zones.
+    PRIMARY is the share of keys for which a node is the first replica, and REPLICA the share that
+    it stores. OF TARGET compares REPLICA with the node's ideal share, given weights and zones.
     """
     if key is not None and svg is not None:
-        raise click.UsageError("--svg draws the whole ring: leave out --key")
+        raise click.UsageError("--svg cannot be used with --key")
     found = survey(shell)
     if key is not None:
         _show_key(shell, found, place(found.ring, full_key(shell, key, bucket)))
@@ -45,7 +55,7 @@ def ring(shell: Shell, key: str | bytes | None, svg: Path | None, bucket: str | 
     if shell.json:
         shell.emit(_as_json(found, known) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
-        shell.print(f"Drawn: {show.escaped(str(svg))}")
+        shell.print(f"Wrote {show.escaped(str(svg))}")
     else:
         ringpicture.draw(shell, ringpicture.picture(found, known))
 
@@ -54,7 +64,7 @@ def ring(shell: Shell, key: str | bytes | None, svg: Path | None, bucket: str | 
 
 
 def full_key(shell: Shell, key: str | bytes, bucket: str | None) -> bytes:
-    """Bucket and key as the ring has them."""
+    """Encode a bucket and key as a full key."""
     from dynamo.client.errors import KeyInvalid
     from dynamo.client.options import bucket_name
     from dynamo.core.cluster.ring import full_key as join
@@ -63,14 +73,16 @@ def full_key(shell: Shell, key: str | bytes, bucket: str | None) -> bytes:
     try:
         raw = key.encode() if isinstance(key, str) else key
     except UnicodeEncodeError:
-        raise KeyInvalid("the key is not UTF-8: write it b64:... in base64", key=key) from None
+        raise KeyInvalid(
+            "the key is not UTF-8: write it as b64: followed by its base64 encoding", key=key
+        ) from None
     if not raw:
-        raise KeyInvalid("a key has at least one byte; this one is empty", key=key)
+        raise KeyInvalid("the key must not be empty", key=key)
     return join(bucket_name("bucket", name).encode(), raw)
 
 
 def place(ring: Ring, full: bytes) -> dict[str, Any]:
-    """Hash, arc, owners, and the other nodes in the order in which they would stand in."""
+    """Return a key's hash, partition, replicas, and fallback nodes in preference order."""
     import mmh3
 
     from dynamo.core.cluster.ring import arc_of
@@ -99,9 +111,9 @@ def _show_key(shell: Shell, found: Survey, where: dict[str, Any]) -> None:
         f"hash {where['hash'][:4]}…{where['hash'][-2:]}   "
         f"partition {where['partition']} of {found.ring.partitions:,}"
     )
-    shell.print(show.text("owners     ", *_chain(where["owners"], states)))
+    shell.print(show.text("replicas   ", *_chain(where["owners"], states)))
     if where["fallbacks"]:
-        shell.print(show.text("stand-ins  ", *_chain(where["fallbacks"], states)))
+        shell.print(show.text("fallbacks  ", *_chain(where["fallbacks"], states)))
 
 
 def _chain(names: Sequence[str], states: dict[str, str]) -> list[str | tuple[str, str]]:

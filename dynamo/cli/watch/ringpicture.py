@@ -1,7 +1,7 @@
-"""Who owns what as a picture: what both forms of it show, and the one in the terminal.
+"""The ownership diagram: its data model, shared with `ringsvg`, and its terminal rendering.
 
-Every node has a sign and a colour. Colours come back where there are more nodes than colours, and
-a pipe has none, so the picture in a terminal says everything by signs, too.
+Each node has a symbol as well as a colour, because colours repeat in large rings and are absent in
+a pipe.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LABEL_COLUMNS = 8
 
 
 class Share(NamedTuple):
-    """One node in the picture: parts of all keys, and how its copies compare with its share."""
+    """One node in the diagram, with its shares of all keys."""
 
     name: str
     zone: str
@@ -39,22 +39,22 @@ class Share(NamedTuple):
     colour: str
     primary: float
     replica: float
-    balance: float | None  # copies that it holds by copies that it should; None without a share
+    balance: float | None  # actual replicas / target replicas; None without a target
 
 
 class Picture(NamedTuple):
-    """The ring, its nodes, and cells that stand for `per_cell` arcs each."""
+    """The ring, its nodes, and cells that each represent `per_cell` partitions."""
 
     ring: Ring
     r: int
     w: int
     nodes: dict[str, Share]
     per_cell: int
-    moving: frozenset[int]  # cells with an arc on its way
+    moving: frozenset[int]  # cells with a moving partition
 
     @property
     def cells(self) -> list[int]:
-        """The first arc of each cell."""
+        """The first partition of each cell."""
         return list(range(0, len(self.ring.owners), self.per_cell))
 
     def owner(self, arc: int, place: int = 0) -> Share | None:
@@ -63,7 +63,7 @@ class Picture(NamedTuple):
 
 
 def picture(found: Survey, known: Membership) -> Picture:
-    """What there is to draw."""
+    """Build the diagram's data."""
     ring, shares, fair = found.ring, found.shares(), fair_shares(found.ring, known)
     nodes = {}
     for at, name in enumerate(ring.nodes):
@@ -96,7 +96,7 @@ def colour(at: int) -> str:
 
 
 def fair_shares(ring: Ring, known: Membership) -> dict[str, Fraction]:
-    """The part of all keys of which each node should hold a copy, by weight, zones and N."""
+    """Return each node's ideal share of all keys, given weights, zones and N."""
     from dynamo.core.cluster.planner import Quota
 
     inside = {
@@ -114,7 +114,7 @@ def fair_shares(ring: Ring, known: Membership) -> dict[str, Fraction]:
 
 
 def draw(shell: Shell, made: Picture) -> None:
-    """A line per node, then the arcs in order, each as the sign of its first owner."""
+    """Print the node table, then each partition as the symbol of its primary."""
     shell.print(show.text(*_head(made)))
     shell.print()
     shell.print(_node_table(made))
@@ -128,7 +128,7 @@ def _head(made: Picture) -> list[str | tuple[str, str]]:
         "Cluster ",
         (ring.cluster, "bold"),
         f"   {show.plural(len(made.nodes), 'node')}   N={ring.n} R={made.r} W={made.w}   "
-        f"ring v{ring.version}   {ring.partitions:,} arcs",
+        f"ring v{ring.version}   {ring.partitions:,} partitions",
     ]
 
 
@@ -150,7 +150,7 @@ def _node_table(made: Picture) -> Any:
         ]
         rows.append(cells)
     columns = ["", "NODE", *(["ZONE"] if zones else []), "STATE", ">PRIMARY", ">REPLICA"]
-    return show.table([*columns, ">OF ITS SHARE", ""], rows)
+    return show.table([*columns, ">OF TARGET", ""], rows)
 
 
 def _on(colour: str) -> str:
@@ -165,8 +165,8 @@ def _bar(part: float, columns: int = 16) -> str:
 
 def _draw_arcs(shell: Shell, made: Picture) -> None:
     cells = made.cells
-    what = "an arc" if made.per_cell == 1 else f"{made.per_cell} arcs (the first is shown)"
-    shell.print(f"Clockwise, one sign for {what}, by first owner:")
+    what = "partition" if made.per_cell == 1 else f"{made.per_cell} partitions (the first is shown)"
+    shell.print(f"Primary replicas in ring order, one symbol per {what}:")
     row = _row_cells()
     for start in range(0, len(cells), row):
         parts: list[str | tuple[str, str]] = [(f"{cells[start]:>6,}  ", "dim")]
@@ -181,11 +181,11 @@ def _draw_arcs(shell: Shell, made: Picture) -> None:
         if marks:
             shell.print(show.text(" " * LABEL_COLUMNS, (marks, "bold cyan")))
     if made.moving:
-        shell.print(show.text(("^", "bold cyan"), " on its way to other owners: dynamo transfers"))
+        shell.print(show.text(("^", "bold cyan"), " moving to other nodes: dynamo transfers"))
 
 
 def _row_cells() -> int:
-    """64 arcs to a row; 128 where a terminal has room for them."""
+    """64 partitions to a row; 128 where a terminal has room for them."""
     if not sys.stdout.isatty():
         return 64
     return 128 if shutil.get_terminal_size().columns >= 128 + LABEL_COLUMNS else 64

@@ -1,8 +1,7 @@
-"""`dynamo ring --svg FILE`: the ring as one picture that needs nothing but itself.
+"""`dynamo ring --svg FILE`: draw the ring as a self-contained SVG image.
 
-outermost ring   the first owner of each arc, clockwise from the top
-further in       the second, third, ... owner
-outside          a mark at each arc that is on its way to other owners
+The outermost band shows each partition's primary, clockwise from the top. Inner bands show the
+other replicas in order. Marks outside the ring indicate moving partitions.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ MIDDLE, OUTER, INNER = 330.0, 262.0, 118.0
 WIDTH, HEIGHT_MIN, LEGEND_X, LEGEND_Y, LINE = 1_290, 660, 660, 150, 28
 GAP = 5.0
 RINGS_MAX = 6
-# Arcs are set apart by thin lines up to so many; beyond, lines would be all that is seen.
+# The most partitions to separate with lines. Beyond this, the lines would hide the colours.
 LINED_MAX = 128
 _STYLE = """\
 <style>
@@ -39,7 +38,7 @@ _NODE, _ZONE, _STATE, _FIGURES = 34, 156, 244, (384, 468, 590)
 
 
 def svg(made: Picture) -> str:
-    """The whole file."""
+    """Return the SVG document."""
     height = max(HEIGHT_MIN, LEGEND_Y + LINE * (len(made.nodes) + 4))
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     lines = [
@@ -71,7 +70,7 @@ def _rings(made: Picture) -> Iterator[str]:
         for name, path in _paths(made, place, edge, edge - thick).items():
             node = made.nodes[name]
             what = ("first", "second", "third")[place] if place < 3 else f"{place + 1}th"
-            title = f"<title>{escape(name)}, {what} owner</title>"
+            title = f"<title>{escape(name)}, {what} replica</title>"
             yield f'<path fill="{_fill(node)}" d="{path}">{title}</path>'
         yield "</g>"
         edge -= thick + GAP
@@ -145,7 +144,7 @@ def _hatches(made: Picture) -> Iterator[str]:
 
 
 def _marks(made: Picture) -> Iterator[str]:
-    """Outside of the ring: arcs that are on their way."""
+    """Mark moving partitions outside the ring."""
     count = len(made.cells)
     sectors = [
         _sector(cell / count, (cell + 1) / count, OUTER + 9, OUTER + 4)
@@ -156,7 +155,7 @@ def _marks(made: Picture) -> Iterator[str]:
 
 
 def _scale(made: Picture) -> Iterator[str]:
-    """Numbers of arcs around the ring."""
+    """Draw partition numbers around the ring."""
     arcs = len(made.ring.owners)
     steps = min(8, arcs)
     for step in range(steps):
@@ -171,7 +170,7 @@ def _scale(made: Picture) -> Iterator[str]:
 def _middle(made: Picture) -> Iterator[str]:
     ring = made.ring
     lines = (
-        (f"{ring.partitions:,} arcs", "ink big"),
+        (f"{ring.partitions:,} partitions", "ink big"),
         (f"N={ring.n}  R={made.r}  W={made.w}", "soft"),
         (f"ring v{ring.version}", "soft"),
     )
@@ -190,7 +189,7 @@ def _legend(made: Picture) -> Iterator[str]:
     heads = [(_NODE, "NODE"), (_STATE, "STATE"), *([(_ZONE, "ZONE")] if zoned else [])]
     for x, title in heads:
         yield _text(LEGEND_X + x, LEGEND_Y - 14, title, "soft head")
-    for x, title in zip(_FIGURES, ("PRIMARY", "REPLICA", "OF ITS SHARE"), strict=True):
+    for x, title in zip(_FIGURES, ("PRIMARY", "REPLICA", "OF TARGET"), strict=True):
         yield _text(LEGEND_X + x, LEGEND_Y - 14, title, "soft head", "end")
     end = LEGEND_X + _FIGURES[-1]
     yield f'<path class="rule" d="M{LEGEND_X} {LEGEND_Y - 5}H{end}" fill="none"/>'
@@ -225,13 +224,13 @@ def _short(text: str, most: int) -> str:
 
 
 def _notes(made: Picture) -> Iterator[str]:
-    yield "The outer ring shows the first owner of each arc, the inner ones the second, third, …"
+    yield "The outer band shows each partition's primary; inner bands show its other replicas."
     if made.per_cell > 1:
-        yield f"One sector stands for {made.per_cell} arcs, by the owners of the first."
+        yield f"Each sector covers {made.per_cell} partitions and shows the replicas of the first."
     if any(node.state == "down" for node in made.nodes.values()):
         yield "Hatched: the node is down."
     if made.moving:
-        yield "Marked outside: on the way to other owners."
+        yield "Marked outside: moving to other nodes."
 
 
 def _text(x: float, y: float, text: str, style: str, anchor: str = "start") -> str:

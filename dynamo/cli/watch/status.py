@@ -1,4 +1,4 @@
-"""`dynamo status` and `dynamo hints`: the ring on one screen, and what is owed to whom."""
+"""`dynamo status` and `dynamo hints`: the ring overview and the hinted handoff backlog."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from dynamo.cli.watch.verdict import STYLES, Verdict, ask, verdict
     """
 )
 def status(shell: Shell) -> None:
-    """Show all nodes, what they hold, and whether anything is wrong.
+    """Show all nodes, their data, and the health of the ring.
 
-    The exit code is 0 whatever the state: for scripts there is `dynamo health`.
+    Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`.
     """
     facts = ask(shell)
     found, known, judged = facts.found, facts.known, verdict(facts)
@@ -60,17 +60,17 @@ def status(shell: Shell) -> None:
     _print_deleted(shell, found)
     if known.staged:
         staged = "; ".join(map(words, known.staged))
-        shell.print(show.text(("Staged", "bold"), f", and not committed: {staged}."))
+        shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
         shell.print()
     wide_open = [name for name, x in found.answers.items() if x.get("door") == "open"]
     if wide_open:
-        told = f"  {show.listed(wide_open)} let in whoever reaches them, without keys (--insecure)."
+        told = f"  No authentication on {show.listed(wide_open)} (--insecure)."
         shell.print(show.text(("OPEN", "bold red"), told))
     print_verdict(shell, judged, judged.fix or _next_step(known))
 
 
 def as_json(found: Survey, known: Membership, judged: Verdict) -> dict[str, Any]:
-    """What `status` and `health` give to scripts."""
+    """Return the --json output of `status` and `health`."""
     ring, shares = found.ring, found.shares()
     deleted, since_ms, kept_by = found.deleted()
     nodes = []
@@ -131,34 +131,34 @@ def _print_head(shell: Shell, found: Survey, known: Membership) -> None:
 
 
 def _print_twins(shell: Shell, found: Survey) -> None:
-    """Say first that the process which was asked is not the node that it calls itself."""
+    """Warn if the URL points to a duplicate process rather than the real member."""
     seeds = shell.seeds()
     for twin in found.twins():
         if twin.address in seeds:
-            told = f": it calls itself so, and the ring works with {twin.name} at {twin.member}."
+            told = f": it uses that name, but the ring's {twin.name} is at {twin.member}."
             shell.print(show.text((f"{twin.address} IS NOT {twin.name}", "bold red"), told))
-            shell.print(show.text(f"It serves nobody: {twin.fix}."))
+            shell.print(show.text(f"It is not serving requests: {twin.fix}."))
             shell.print()
 
 
 def _print_deleted(shell: Shell, found: Survey) -> None:
-    """Deleted keys that are kept for longer than it takes to ask everybody, and by whom."""
+    """Report tombstones whose purge is blocked, and why."""
     keys, since_ms, kept = found.deleted()
     if keys and kept:
         age = show.span(time.time() - since_ms / 1000)
-        what = show.plural(keys, "deleted key is kept", "deleted keys are kept")
+        what = show.plural(keys, "tombstone is", "tombstones are")
         why = "; ".join(kept.values())
-        shell.print(show.text(f"{what} as a tombstone, the oldest for {age}: {why}."))
+        shell.print(show.text(f"{what} waiting to be purged, the oldest for {age}: {why}."))
         shell.print()
 
 
 def _agreement(found: Survey, known: Membership) -> str:
-    """Whether all that answered know the same ring."""
+    """Describe whether the responding nodes agree on the ring state."""
     sides = known.sides()
     if sides:
         if len(sides) == 1:
             return " (all agree)"
-        if known.moving:  # every arc that moves is news to somebody
+        if known.moving:  # views normally differ while partitions move
             return f" ({len(sides)} views)"
         return f" (not all agree: {show.split(sides)})"
     versions = {answer["ring"]["version"] for answer in found.answers.values()}
@@ -170,8 +170,8 @@ def _node_table(found: Survey, known: Membership) -> Any:
     rows += [
         _outsider(known.members[name]) for name in known.outside if name not in found.ring.nodes
     ]
-    columns = ["NODE", "ADDRESS", "STATE", ">UP FOR", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
-    return show.table(columns, rows, spare=("UP FOR", "REPLICA", "PRIMARY"))
+    columns = ["NODE", "ADDRESS", "STATE", ">UPTIME", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
+    return show.table(columns, rows, spare=("UPTIME", "REPLICA", "PRIMARY"))
 
 
 def _member(
@@ -184,7 +184,7 @@ def _member(
     if state != "up" and silent_s is not None:
         shown += f" {show.span(silent_s)}"
     if answer is not None and state == "up" and not answer["ready"]:
-        shown += ", comparing"
+        shown += ", syncing"
     if answer is not None and answer.get("draining"):
         shown += ", drained"
     return (
@@ -199,7 +199,7 @@ def _member(
 
 
 def _wish_of(known: Membership, name: str) -> list[tuple[str, str]]:
-    """What becomes of a node, and how many arcs it has yet to take in and to give away."""
+    """Format a node's membership transition and the partitions it has yet to gain and lose."""
     wish = known.wish(name)
     gains, loses = known.balance_of(name)
     parts = [(f", {wish}", "bold cyan")] if wish else []
@@ -210,17 +210,17 @@ def _wish_of(known: Membership, name: str) -> list[tuple[str, str]]:
 
 
 def _outsider(member: dict[str, Any]) -> tuple[Any, ...]:
-    """A node that runs and knows the ring, and owns nothing."""
+    """Return the table row of a node that has not joined the ring."""
     state = member["state"]
     shown = show.text(
         (state.upper() if state == "down" else state, STATE_STYLES.get(state, "")),
-        (", outside", "dim"),
+        (", not joined", "dim"),
     )
     return (member["node"], member["address"], shown, *("–" for _ in range(5)))
 
 
 def _keys(answer: dict[str, Any]) -> str:
-    """While they are counted there are at least as many."""
+    """Format the key count, with "+" while counting is in progress."""
     return f"{answer['keys']:,}{'+' if answer.get('counting') else ''}"
 
 
@@ -230,7 +230,7 @@ def _held(answer: dict[str, Any]) -> str:
 
 
 def print_verdict(shell: Shell, judged: Verdict, then: str = "") -> None:
-    """The line that people came for, what it rests on, and what to type next."""
+    """Print the health summary, its problems, and the suggested next command."""
     shell.print(show.text((judged.level.upper(), STYLES[judged.level]), f": {judged.sentence}"))
     if judged.problems:
         shell.print(show.notes((("", ""), problem) for problem in judged.problems))
@@ -239,7 +239,7 @@ def print_verdict(shell: Shell, judged: Verdict, then: str = "") -> None:
 
 
 def _next_step(known: Membership) -> str:
-    """What to do with a ring that lacks nothing."""
+    """Suggest the next command for a healthy ring."""
     if known.staged:
         return "dynamo cluster plan"
     return f"dynamo cluster join {known.outside[0]}" if known.outside else ""
@@ -255,9 +255,10 @@ def _next_step(known: Membership) -> str:
     """
 )
 def hints(shell: Shell) -> None:
-    """Show the writes that nodes keep for others which were away.
+    """Show the writes awaiting hinted handoff.
 
-    A hint is delivered when its home is back, and erased once its home has it on disk.
+    A hint is a write stored for a replica that was unavailable. It is delivered when that replica
+    returns, and removed once the replica has it on disk.
     """
     found = survey(shell)
     answers = ask_those(shell, found, "hints")
@@ -294,21 +295,23 @@ def _hint_summary(found: Survey, answers: Answers, total: int) -> str:
     for hint in (hint for answer in answers.values() for hint in answer["hints"]):
         waiting[hint["home"]] += hint["count"]
     if not total:
-        text = "No hint waits: every write has reached all its owners or is on its way."
+        text = "No pending hints: every write has reached all its replicas or is in flight."
     else:
         size = sum(hint["bytes"] for answer in answers.values() for hint in answer["hints"])
         homes = sorted(waiting, key=show.rank)
         each = show.listed(f"{waiting[home]:,} for {home}" for home in homes)
-        text = f"{show.plural(total, 'hint waits', 'hints wait')} ({show.size(size)})"
+        text = f"{show.plural(total, 'hint')} pending ({show.size(size)})"
         text += f" for {homes[0]}." if len(homes) == 1 else f": {each}."
     sums = {
         word: sum(answer.get(word, 0) for answer in answers.values())
         for word in ("created", "delivered", "refused")
     }
-    text += f" Since the nodes started: {sums['created']:,} made, {sums['delivered']:,} delivered"
+    text += (
+        f" Since the nodes started: {sums['created']:,} created, {sums['delivered']:,} delivered"
+    )
     text += f", {sums['refused']:,} refused." if sums["refused"] else "."
     if rerouted := sum(answer.get("rerouted", 0) for answer in answers.values()):
-        text += f" {rerouted:,} went to new owners of what they were for."
+        text += f" {rerouted:,} rerouted after ownership changes."
     if found.silent:
-        text += f" Not counted: {show.listed(found.silent)}, which did not answer."
+        text += f" Not counted: {show.listed(found.silent)}, which did not respond."
     return text

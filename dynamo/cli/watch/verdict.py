@@ -1,7 +1,7 @@
-"""How a ring fares: one word for scripts, one sentence for people, and all that led to it.
+"""Reduce findings to one health level and a summary sentence.
 
-The word is that of the worst finding (see `checks`), so that `status` and `health` cannot call a
-ring healthy in which `doctor` finds what does harm now.
+The level is that of the worst finding (see `checks`), so `status` and `health` never report a
+healthy ring while `doctor` finds a problem that is already affecting it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dynamo.cli.watch.findings import (
 from dynamo.cli.watch.membership import membership
 from dynamo.cli.watch.nodechecks import absence, who, why_away
 
-KNOCK_S = 0.5  # for the machine of a node that did not answer
+KNOCK_S = 0.5  # TCP probe timeout for a node that did not respond
 
 STYLES = {
     HEALTHY: "bold green",
@@ -36,8 +36,7 @@ STYLES = {
 
 
 class Verdict(NamedTuple):
-    """`findings`: those that keep the ring from being healthy, the worst first. `problems`: what
-    they say beyond the sentence."""
+    """The ring's health. `findings` are sorted worst first; `problems` adds to `sentence`."""
 
     level: str
     sentence: str
@@ -46,46 +45,46 @@ class Verdict(NamedTuple):
 
     @property
     def fix(self) -> str:
-        """What to do first."""
+        """The fix for the worst finding."""
         return self.findings[0].fix if self.findings else ""
 
 
 def ask(shell: Shell) -> Facts:
-    """What `status` and `health` ask of the nodes."""
+    """Collect the facts that `status` and `health` need."""
     found = survey(shell)
     if silent := {name: found.ring.nodes[name] for name in found.silent}:
         found = found._replace(knocks=shell.admin.knock(silent, min(KNOCK_S, shell.ask_s)))
     facts = Facts(found, membership(shell, found))
     if any(answer.get("corrupt") for answer in found.answers.values()):
-        # Whether a good copy may still come.
+        # Find out whether the corrupt keys can still be repaired.
         return facts._replace(repair=further(shell, found, "repair"))
     return facts
 
 
 def further(shell: Shell, found: Survey, what: str) -> Answers:
-    """What the nodes answer to one more question; those of an older version may answer nothing."""
+    """Send another query, dropping the empty replies of nodes that do not support it."""
     return {name: answer for name, answer in ask_those(shell, found, what).items() if answer}
 
 
 def verdict(facts: Facts) -> Verdict:
-    """Whether anything is wrong, and what it means for keys."""
+    """Determine the ring's health and its effect on reads and writes."""
     made = [each for found in findings(facts).values() for each in found if each.level != HEALTHY]
     made.sort(key=lambda each: -LEVELS.index(each.level))
     if not made:
         count = len(facts.found.ring.nodes)
         every = "the node is" if count == 1 else f"all {count} nodes are"
-        return Verdict(HEALTHY, f"{every} up, and no hint waits.", made, [])
+        return Verdict(HEALTHY, f"{every} up, with no pending hints.", made, [])
     found, worst = facts.found, made[0]
     what = f"{worst.what}: {worst.why}" if worst.why else worst.what
     text = f"{what}; {worst.means}." if worst.means else f"{what}."
     if worst.level == CHANGING:
-        text = "all keys are readable and writable, while the ring changes."
+        text = "all keys are readable and writable while the ring changes."
     elif worst.level == RECOVERING:
-        text = "all keys are readable and writable; not all is in place."
+        text = "all keys are readable and writable while the ring recovers."
     elif worst.level == DEGRADED and len(found.away) > 1 and len(found.sides()) < 2:
         text = (
-            f"{who(found)}; all keys are readable and writable, and what they miss is kept "
-            "as hints."
+            f"{who(found)}; all keys are readable and writable, and missed writes are stored as "
+            "hints."
         )
     said = [absence(found, name) for name in found.away] if who(found) in text else []
     whys = {name: why_away(found, name) for name in found.away}

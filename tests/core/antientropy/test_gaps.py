@@ -314,7 +314,7 @@ def test_people_are_told_of_keys_that_are_gone_until_they_accept_it(
         store.put(META, KEY, msgspec.msgpack.encode({3: [12, True], 5: [1, True]}))
         store.close()
         ring.start("n1")
-        what = "13 keys of arcs 3 and 5"
+        what = "13 keys in partitions 3 and 5"
         for command in ("status", "health", "doctor", "repair", "repair status"):
             code = exits.OK if command == "status" else exits.UNHEALTHY
             shown = " ".join(run_text(capsys, *command.split(), code=code)[0].split())

@@ -126,7 +126,7 @@ def test_the_lines_are_those_of_an_export_and_each_key_has_one(hand: Named, caps
 def test_what_is_offered_is_in_the_ring_and_nobody_speaks_of_it_any_more(
     hand: Named, capsys: Out
 ) -> None:
-    assert "What n4 kept of 2 keys is on its way to the ring." in said(capsys, "aside", "--offer")
+    assert "n4: 2 keys queued for handoff to the ring." in said(capsys, "aside", "--offer")
     hand.run(6_000)
     assert [hand.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
     assert "set aside" not in said(capsys, "status")
@@ -134,9 +134,9 @@ def test_what_is_offered_is_in_the_ring_and_nobody_speaks_of_it_any_more(
 
 
 def test_what_is_forgotten_is_gone_and_stays_so(hand: Named, capsys: Out) -> None:
-    assert "What n5 kept of 2 keys is erased." in said(capsys, "aside", "--forget", "--node", "n5")
+    assert "n5: 2 keys purged." in said(capsys, "aside", "--forget", "--node", "n5")
     assert "n4 has set aside 2 keys" in said(capsys, "status")
-    assert "n4 kept of 2 keys is erased" in said(capsys, "aside", "--forget")
+    assert "n4: 2 keys purged" in said(capsys, "aside", "--forget")
     for name in ("n4", "n5"):
         hand.kill(name)
         hand.start(name)
@@ -172,7 +172,7 @@ def test_a_second_process_tells_what_only_it_took_and_decides_nothing(
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
     run_twice(twins, 1)
     assert '"key":"k","siblings":[7]' in said(capsys, "aside", "--url", f"dynamo://{TWIN}")
-    assert "can only tell" in said(capsys, "aside", "--forget", code=exits.ABSENT)
+    assert "can only export" in said(capsys, "aside", "--forget", code=exits.ABSENT)
     assert not twins.done
 
 
