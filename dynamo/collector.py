@@ -1,7 +1,7 @@
-"""Figures of clients for Prometheus: `REGISTRY.register(dynamo.Collector(shop=kv))`.
+"""Client metrics for Prometheus: `REGISTRY.register(dynamo.Collector(shop=kv))`.
 
-Made from `metrics()` when somebody scrapes; clients know nothing of it. Names and buckets are those
-of the nodes, with `dynamo_client_` in front.
+They are read from `metrics()` at scrape time. Names start with `dynamo_client_`, and histogram
+buckets match those of the nodes.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from dynamo.server.exposition import Families, missing
 Samples = list[list[Any]]
 EVENTS = {
     "maybe_applied": "Writes that failed and may have been applied",
-    "conflicts": "ConflictErrors that callers got",
-    "merges": "Siblings that a merge function has put together",
-    "retries": "Requests given to a further node",
-    "retries_spared": "Requests that were not, as nodes had too much to do",
-    "hedges": "Slow reads for which another node was asked as well",
+    "conflicts": "ConflictErrors raised to callers",
+    "merges": "Conflicts resolved by a merge function",
+    "retries": "Requests retried on another node",
+    "retries_spared": "Retries skipped because nodes were overloaded",
+    "hedges": "Slow reads that were also sent to another node",
     "lost": "Requests whose connection broke",
-    "late": "Answers that came when nobody waited any more",
-    "malformed": "Frames and answers that made no sense",
+    "late": "Responses that arrived after their request had ended",
+    "malformed": "Malformed frames and responses",
 }
 GAUGES = {
-    "in_flight": "Requests under way",
-    "queued_bytes": "Bytes of keys and values of requests under way",
+    "in_flight": "Requests in flight",
+    "queued_bytes": "Bytes of keys and values in requests in flight",
 }
 
 
 class Collector:
-    """A collector for `prometheus_client`, of one or more clients, each under a name of yours.
+    """A `prometheus_client` collector for one or more clients, labelled by their keyword names.
 
     Raises ConfigurationError if that package is not installed.
     """
@@ -45,7 +45,7 @@ class Collector:
         self._clients = clients
 
     def collect(self) -> Iterator[Any]:
-        """Every family, as prometheus_client wants it."""
+        """Yield all metric families. Called by prometheus_client."""
         found = {name: client.metrics() for name, client in self._clients.items()}
         return Families(list(_families(found))).collect()
 
@@ -64,7 +64,7 @@ def _families(found: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str,
         for name, metrics in told
         for kind, latency in metrics["latency"].items()
     ]
-    yield "dynamo_client_request_seconds", "histogram", "Time until the answer", spans
+    yield "dynamo_client_request_seconds", "histogram", "Request latency", spans
     for kind, names in (("counter", EVENTS), ("gauge", GAUGES)):
         for event, about in names.items():
             samples: Samples = [[{"client": name}, metrics[event]] for name, metrics in told]
@@ -73,14 +73,16 @@ def _families(found: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str,
 
 
 def _buckets(latency: dict[str, Any]) -> Samples:
-    return [*([f"{bound:g}", count] for bound, count in latency["buckets"]),
-            ["+Inf", latency["count"]]]  # fmt: skip
+    return [
+        *([f"{bound:g}", count] for bound, count in latency["buckets"]),
+        ["+Inf", latency["count"]],
+    ]
 
 
 def _nodes(told: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, str, str, Samples]]:
     about = {
-        "latency": ("latency_seconds", "Time until an answer of the node, a moving average"),
-        "avoided": ("avoided", "1 while others are asked before this node"),
+        "latency": ("latency_seconds", "Moving average of the node's response time"),
+        "avoided": ("avoided", "1 while the client prefers other nodes to this one"),
     }
     for figure, (shown, text) in about.items():
         samples: Samples = [

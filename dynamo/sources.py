@@ -1,8 +1,8 @@
-"""Which form of a module runs, where the hot ones are installed compiled as well.
+"""Chooses between compiled modules and their sources in a compiled install.
 
-Python takes a compiled module where there is one, and those call each other without looking methods
-up. So what replaces methods, as the simulator does, needs the sources; so do profilers. Every
-compiled module has its source beside it: `prefer` goes back to those, for the whole process.
+Python prefers compiled modules, which call each other without method lookup. Profilers, and code
+that patches methods such as the simulator, need the sources. `prefer` selects them for the whole
+process.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def compiled() -> list[str]:
 
 
 def prefer() -> bool:
-    """Import only sources from now on; False if it is too late for that.
+    """Import only sources from now on. Returns False if a compiled module is already loaded.
 
-    Sources and compiled modules do not mix: compiled ones take each other's layout for granted.
+    The two cannot be mixed, because compiled modules depend on each other's memory layout.
     """
     if _Sources in sys.meta_path:
         return True

@@ -1,10 +1,10 @@
-"""The build backend of this project: setuptools, and mypyc where it is asked to compile.
+"""The build backend: setuptools, with optional compilation by mypyc.
 
     pip install .                      pure Python
-    DYNAMO_COMPILED=1 pip install .    the modules below as C extensions as well; needs a C compiler
+    DYNAMO_COMPILED=1 pip install .    also builds the modules below; needs a C compiler
 
-A compiled install has the sources, too: `dynamo/sources.py` says who runs them. An editable install
-is never compiled, as edits would not count.
+A compiled install includes the sources (see `dynamo/sources.py`). An editable install is never
+compiled, because edits would have no effect.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ Options = dict[str, Any] | None
 
 
 def compiled_files() -> list[str]:
-    """The sources of what is compiled, from the top of the checkout."""
+    """The source files to compile, relative to the repository root."""
     return [f"dynamo/{folder}/{name}.py" for folder in MODULES for name in MODULES[folder].split()]
 
 
@@ -89,7 +89,7 @@ class _Compiling(build_meta._BuildMetaBackend):  # type: ignore[misc]
 
 
 def get_requires_for_build_wheel(config_settings: Options = None) -> list[str]:
-    """mypyc infers types from all that the modules import, so that has to be there as well."""
+    """Add the runtime dependencies when compiling, because mypyc needs their types."""
     found: list[str] = build_meta.get_requires_for_build_wheel(config_settings)
     if is_asked():
         project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]

@@ -1,14 +1,14 @@
-"""The node as a process: configuration, sockets, and the loop that drives the core.
+"""The node process: configuration, sockets, and the event loop that drives the core.
 
-config       a TOML file and the environment, checked whole before anything is opened
-loop         poll, drain, `Node.step`, flush
-peers        whom the node speaks with, as its cluster state changes
-send_queues  what is on its way out, counted in bytes
-log_events   what the log says of the ring
-timing       what clients asked, what became of it, how long it took
-figures      what the node tells of itself, and `exposition`, that as Prometheus' text
-scrapes      the HTTP port as the node sees it, and `web`, the process that answers there
-admin        questions to running nodes over their client port
-logs         structured lines on stderr
-main         one process from start to exit code
+config       loads and validates the TOML file and environment overrides
+loop         the event loop: poll, receive, `Node.step`, send
+peers        connections to other nodes, following the cluster state
+send_queues  outgoing queues, bounded in bytes
+log_events   log messages for core events and membership changes
+timing       request counts and latencies
+figures      node metrics, which `exposition` formats for Prometheus
+scrapes      manages the HTTP process, which is implemented in `web`
+admin        client for administrative requests to running nodes
+logs         structured logging to stderr
+main         startup, shutdown and exit codes
 """

@@ -1,8 +1,7 @@
-"""Questions to running nodes over their client port: one request, one answer, hardly any retries.
+"""Administrative requests to running nodes over their client port, with almost no retries.
 
-What `local` and the commands for operators ask is rare and small, so every call opens its own
-sockets and closes them: an answer that comes too late for one call can never be taken for the
-answer to the next.
+Requests from `local` and the operator commands are rare and small, so each call opens and closes
+its own sockets. A late response can therefore never be mistaken for the response to the next call.
 """
 
 from __future__ import annotations
@@ -44,32 +43,32 @@ def _context() -> zmq.Context[zmq.Socket[bytes]]:
 
 
 class Denied(Exception):
-    """A node refused to answer; its reason."""
+    """A node denied the request. The message gives its reason."""
 
 
 class Admin:
-    """Asks nodes by address. Threads may share one, and nothing has to be closed."""
+    """Sends requests to nodes by address. It is thread-safe and does not need to be closed."""
 
     def __init__(self, key: ClientKey | None = None) -> None:
-        """`key`: for nodes that ask for one."""
+        """`key` is the access key, for nodes that require authentication."""
         self._key = key
 
     def status(
         self, nodes: Mapping[str, Address], what: str, timeout: float, enough: int = 0
     ) -> dict[str, dict[str, Any]]:
-        """STATUS of every node that answers in `timeout` seconds. Raises Denied.
+        """Return the STATUS of each node that responds within `timeout` seconds. Raises Denied.
 
-        For what may be asked see `dynamo.core.admin.inspection`, for `enough` `ask`.
+        See `dynamo.core.admin.inspection` for the queries, and `ask` for `enough`.
         """
         return self._json(self.ask(nodes, m.Status(REQ, _ms(timeout), what), timeout, enough))
 
     def faults(
         self, blocked: Mapping[str, list[str]], nodes: Mapping[str, Address], timeout: float
     ) -> list[str]:
-        """Tell each node whom to ignore; the names of those that confirmed it.
+        """Tell each node which peers to block, and return the names of the nodes that confirmed.
 
-        Told again after a while: one that has just been resumed may have ended the connection, and
-        one with too much to do refuses.
+        The request is retried, because a node that was just resumed may have closed the connection,
+        and an overloaded node rejects it.
         """
         messages: dict[str, Message] = {
             name: m.Faults(REQ, _ms(timeout), blocked.get(name, [])) for name in nodes
@@ -87,10 +86,10 @@ class Admin:
     def change(
         self, address: Address, verb: str, body: Mapping[str, Any], timeout: float
     ) -> tuple[bool, dict[str, Any]] | None:
-        """Ask one node to change the ring (see `changes`): whether it did, and how.
+        """Ask one node to change the ring (see `changes`) and return the result.
 
-        What is refused says "error", and in "try" which command may be meant. None: no answer in
-        `timeout` seconds, so it may have been done.
+        A rejection has an "error" field, and may suggest a command in "try". None means that there
+        was no response within `timeout` seconds, so the change may have been applied.
         """
         message = m.Change(REQ, _ms(timeout), verb, msgspec.json.encode(body))
         answer = self.ask({"": address}, message, timeout).get("")
@@ -99,33 +98,33 @@ class Admin:
         if isinstance(answer, m.Failed) and answer.code == DENIED:
             raise Denied(answer.text)
         if not isinstance(answer, m.Changed):
-            why = f"{address} did not take the request: {_why_not(answer)}"
+            why = f"{address} rejected the request: {_why_not(answer)}"
             return False, {"error": why, "try": ""}
         return bool(answer.done), msgspec.json.decode(answer.body, type=dict[str, Any])
 
     def backup(self, address: Address, into: str, timeout: float) -> tuple[dict[str, Any], str]:
-        """Have one node write itself down in a directory: what it says of it, or "" and why not."""
+        """Ask one node to back itself up to a directory, and return its report or the error."""
         answer = self.ask({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
         if answer is None:
-            return {}, f"no answer in {timeout:g} s; it may yet write it"
+            return {}, f"no response within {timeout:g} s; the backup may still complete"
         if not isinstance(answer, m.StatusIs):
             return {}, _why_not(answer)
         return msgspec.json.decode(answer.body, type=dict[str, Any]), ""
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
-        """RING_IS of the first node that answers; none if none does."""
+        """Return the RING_IS of the first node that responds, if any does."""
         return self.ask(nodes, m.Ring(REQ, _ms(timeout), 0), timeout, enough=1)
 
     def knock(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
-        """Of nodes that do not answer: what becomes of a connection to them (see `knocking`)."""
+        """Diagnose unresponsive nodes by connecting to their ports (see `knocking`)."""
         return knock({name: str(address) for name, address in nodes.items()}, timeout)
 
     def ask(
         self, nodes: Mapping[str, Address], message: Message, timeout: float, enough: int = 0
     ) -> dict[str, Any]:
-        """Send `message` to all nodes at once; the answers that came in `timeout` seconds.
+        """Send `message` to all nodes in parallel and collect responses for `timeout` seconds.
 
-        `enough`: return as soon as so many came, 0 for all.
+        Returns early once `enough` responses have arrived. 0 waits for all nodes.
         """
         return self.ask_each(nodes, dict.fromkeys(nodes, message), timeout, enough)
 
@@ -204,7 +203,7 @@ def _places(left: dict[str, str]) -> dict[str, str]:
 
 
 def _why_not(answer: Message) -> str:
-    return answer.text if isinstance(answer, m.Failed) else "it answers something else"
+    return answer.text if isinstance(answer, m.Failed) else "unexpected response"
 
 
 def _read(

@@ -1,26 +1,25 @@
-"""How many requests of clients a node takes up in one turn, and which it refuses at once.
+"""Admission control: which client requests run in a loop iteration, wait, or are rejected.
 
-    peers ───────────────────────────────▶ ┐
-    admin: RING STATUS CHANGE ───────────▶ ├─▶ one turn, about TURN_MS of work
-    PUT GET SCAN ──▶ room? ──yes──────────▶ ┘
-                       no ──▶ wait, at most WAIT_MS ──▶ next turns, in order
-                       would wait longer ──▶ OVERLOADED, at once
+    peers ────────────────────────────────▶ ┐
+    admin: RING STATUS CHANGE ────────────▶ ├─▶ one turn, about TURN_MS of work
+    PUT GET SCAN ──▶ capacity? ──yes──────▶ ┘
+                     no ──▶ wait up to WAIT_MS ──▶ later turns, in order
+                     wait would be longer ──▶ OVERLOADED immediately
 
-A client that asks for little is not refused because another one asks for much: some places in the
-queue are each client's own.
+Each client has a few reserved places in the queue, so a heavy client cannot starve a light one.
 
-Peers come first and are never counted out: what they send completes requests that were taken up
-already, here or elsewhere, and probes. Clients get what is left of the turn.
+Peer messages come first and are never rejected, because they are probes or complete requests that
+were already admitted. Clients get the rest of the turn.
 
-If a node took up whatever has arrived, a turn under overload would take longer than owners may be
-silent: coordinators ask others, write hints and hedge, clients give up and come back with second
-attempts, which cost more than first ones. Measured, that left 40 of 5,800 operations a second.
+Without admission control, a turn under overload would exceed the replica timeout. Coordinators
+would then hedge and write hints, and clients would send retries, which cost more than first
+attempts. In a measurement, throughput fell from 5,800 to 40 operations per second.
 
-What a request costs is measured, as processor time of whole turns, so that a slow disk does not
-look like work. `per_s` is a limit that people set; it works by the same queue.
+The cost of a request is measured as the CPU time of whole turns, so a slow disk does not count as
+work. `per_s` is the operator's rate limit, and uses the same queue.
 
-Sources: Nichols and Jacobson, CoDel, 2012 (judge a queue by the time spent in it, not its length);
-Maurer, "Fail at Scale", 2015.
+Sources: Nichols and Jacobson, CoDel, 2012 (judge a queue by waiting time, not by length); Maurer,
+"Fail at Scale", 2015.
 """
 
 from __future__ import annotations
@@ -50,15 +49,23 @@ Request = tuple[Any, m.Request, int]  # client, message, born_ms
 
 
 class Admission:
-    """The queue of one node's clients. `refused` has what is to be answered OVERLOADED."""
+    """The queue of client requests. `refused` holds those to reject with OVERLOADED."""
 
     __slots__ = (
-        "_bytes", "_cost_us", "_credit", "_held", "_pace", "_peers", "_per_s", "_ran_ms",
-        "_waiting", "refused",
-    )  # fmt: skip
+        "_bytes",
+        "_cost_us",
+        "_credit",
+        "_held",
+        "_pace",
+        "_peers",
+        "_per_s",
+        "_ran_ms",
+        "_waiting",
+        "refused",
+    )
 
     def __init__(self, per_s: int = 0, now_ms: int = 0) -> None:
-        """`per_s`: requests a second that are taken up at most; 0: as many as there is time for."""
+        """`per_s` is the maximum number of requests admitted per second, or 0 for no limit."""
         self._per_s = per_s
         self._credit = per_s * BURST_MS  # thousandths of a request
         self._waiting: deque[tuple[int, Request]] = deque()  # since when, what
@@ -74,20 +81,20 @@ class Admission:
         return len(self._waiting)
 
     def measure(self, cpu_us: float, messages: int) -> None:
-        """A turn that handled so many messages has taken so long."""
+        """Record the CPU time of a turn and the number of messages it handled."""
         if messages >= MEASURED_MIN:
             # At most twice as much as before: now and then a turn does something else, too.
             cost_us = min(cpu_us / messages, 2 * self._cost_us)
             self._cost_us += (cost_us - self._cost_us) / 8
 
     def patience_ms(self) -> int:
-        """How long the next turn may wait for something to arrive, when somebody waits here."""
+        """How long the next poll may block while requests are queued."""
         return PAUSE_MS if self._per_s and self._credit < 1_000 else 0
 
     def admit(self, arrived: list[Request], peers: int, now_ms: int) -> list[Request]:
-        """What to handle in this turn, of what has `arrived` and what waits.
+        """Choose the requests for this turn from the queue and from those that just `arrived`.
 
-        `peers`: messages of other nodes that are handled in the same turn.
+        `peers` is the number of peer messages in the same turn.
         """
         passed_ms, self._ran_ms = now_ms - self._ran_ms, now_ms
         # The average: each request has peers send about three messages in later turns, and a room
@@ -104,7 +111,8 @@ class Admission:
         taken: list[Request] = []
         fresh: list[Request] = []
         for request in arrived:
-            ahead = type(request[1]) not in LIMITED and len(taken) < RESERVED
+            _, message, _ = request
+            ahead = type(message) not in LIMITED and len(taken) < RESERVED
             (taken if ahead else fresh).append(request)
         waited = bool(self._waiting)
         self._line_up(fresh, room)
@@ -155,5 +163,5 @@ class Admission:
 
 def _size(request: Request) -> int:
     """Bytes of the value that a request carries."""
-    message = request[1]
+    _, message, _ = request
     return len(message.value) if isinstance(message, m.Put) else 0

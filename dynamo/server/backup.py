@@ -1,21 +1,21 @@
-"""Backups: a node writes down all it holds, and a data directory is made of that again.
+"""Backing up a node, and restoring a data directory from a backup.
 
-    INTO/                     named by whoever asks, on the machine of the node
-      n1/ backup.json         whose it is, of when, how much; written last: without it, it is none
+    INTO/                     chosen by the caller, on the node's machine
+      n1/ backup.json         node, time and size; written last, so it marks a complete backup
           data/               a checkpoint of the store
-          node.toml           the node's file, as it was started with
-          cluster.secret      which seals the contexts that clients hold
+          node.toml           the node's configuration file
+          cluster.secret      the secret that authenticates client contexts
       n2/ ...
 
-A checkpoint is one moment between two steps of its node: whole transactions, ring and hints
-included. Tables are links to those of the store where both lie on one file system, and cost nothing
-until the store replaces them.
+A checkpoint is taken between two steps, so it contains whole transactions, including ring state and
+hints. On the same file system its tables are hard links, which take no extra space until the store
+replaces them.
 
-A directory made of a backup is a copy, and knows it: the node that opens it has new actors, counts
-in no read before it has compared, and merges what it has with what the others have (see `replica`,
-`rollback`, `rocks`). So nothing more is needed to restore one node of a ring that runs, or all
-nodes of a ring that is gone. What is restored for the files of another ring becomes part of that
-one, and knows nothing of the addresses and the secret of the first (see `rehome`).
+A node detects that its directory was restored. It uses new actors, does not count toward read
+quorums until it has synced, and merges its data with the other replicas (see `replica`, `rollback`,
+`rocks`). The same procedure therefore restores one node of a running ring or all nodes of a lost
+one. A backup restored with another ring's configuration becomes part of that ring, and keeps
+neither the addresses nor the secret of the original (see `rehome`).
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ PART = ".part"  # behind the name of what is not whole yet
 
 
 class BackupError(Exception):
-    """Why there is no backup, or nothing was restored; the sentence says what to do."""
+    """A backup or restore failed. The message says why and what to do."""
 
 
 def secret_of(file: Path) -> Path:
-    """Where the secret of a node lies, by its file."""
+    """The path of the secret file that a node's configuration file refers to."""
     import tomllib
 
     named = tomllib.loads(file.read_text("utf-8")).get("cluster", {}).get("secret_file")
@@ -68,17 +68,17 @@ Finish = Callable[[], dict[str, Any]]
 
 
 def begin(store: Store, settings: Settings, file: Path, into: str, about: dict[str, Any]) -> Finish:
-    """Take a checkpoint of this node for `into`/NAME; what is left to do, in any thread.
+    """Checkpoint the node for `into`/NAME, and return a function that finishes the backup.
 
-    That returns what `backup.json` says. `about`: what is to be noted besides. Both raise
-    BackupError.
+    That function can run in any thread, and returns the contents of `backup.json`, including the
+    extra fields in `about`. Both steps raise BackupError.
 
-    Tables are linked beside the store first, which takes a moment, and copied later: the node does
-    not answer while this runs, and a copy to another file system may take minutes.
+    The node is blocked during this call, so it only hard-links the tables next to the store.
+    Copying them to another file system can take minutes, and happens in the second step.
     """
     folder = Path(into)
     if not folder.is_absolute():
-        raise BackupError(f"{into!r} is no absolute path")
+        raise BackupError(f"{into!r} is not an absolute path")
     began = time.monotonic()
     near = settings.data_dir / LEFT  # on the file system of the store, so never copied
     try:
@@ -106,7 +106,7 @@ def _finish(
     target, draft = folder / settings.name, folder / (settings.name + PART)
     try:
         if target.exists():
-            raise BackupError(f"{target} exists already: name another directory, or remove it")
+            raise BackupError(f"{target} already exists: choose another directory, or remove it")
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
@@ -148,12 +148,12 @@ def _bring(near: Path, target: Path) -> None:
 
 
 def no_backup(into: str) -> Finish:
-    """What a node does that has no store to write down."""
+    """The backup handler of a node that has no store to back up."""
     raise BackupError("this node cannot write a backup")
 
 
 class Saver:
-    """Backups for whoever asks: begun between two steps of the node, finished in a thread."""
+    """Runs requested backups. Each starts between two steps and finishes in a thread."""
 
     __slots__ = ("_begin", "_thread", "answers")
 
@@ -163,7 +163,7 @@ class Saver:
         self.answers: deque[tuple[Any, Message]] = deque()  # (client, message), to be sent
 
     def save(self, client: Any, req: int, into: str) -> None:
-        """Write the store down in a directory, unless that is being done already."""
+        """Back up the store to a directory, unless a backup is already in progress."""
         if self._thread is not None and self._thread.is_alive():
             self._answer(client, req, BackupError("another backup of this node is being written"))
             return
@@ -192,7 +192,7 @@ class Saver:
 
 
 def size_of(folder: Path) -> int:
-    """The bytes of all files in a directory."""
+    """The total size in bytes of the files in a directory."""
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
@@ -205,7 +205,7 @@ def _copy_secret(source: Path, target: Path) -> None:
 
 
 def read_note(backup: Path) -> dict[str, Any]:
-    """What `backup.json` says. Raises BackupError for a directory that is no whole backup."""
+    """Read `backup.json`. Raises BackupError if the directory is not a complete backup."""
     try:
         note: dict[str, Any] = json.loads((backup / NOTE).read_text())
         return note
@@ -215,16 +215,18 @@ def read_note(backup: Path) -> dict[str, Any]:
         raise BackupError(f"cannot read {backup / NOTE}: {error}") from None
     inside = sorted(found.parent.name for found in backup.glob(f"*/{NOTE}"))
     if inside:
-        raise BackupError(f"{backup} holds backups of {', '.join(inside)}: name one of them")
-    raise BackupError(f"{backup} is no backup, or one that was never finished: it has no {NOTE}")
+        raise BackupError(
+            f"{backup} holds backups of {', '.join(inside)}: specify one of these subdirectories"
+        )
+    raise BackupError(f"{backup} is not a complete backup: it has no {NOTE}")
 
 
 def check(backup: Path, note: dict[str, Any], settings: Settings) -> None:
-    """Whether this backup can become the data of the node that `settings` describes."""
+    """Raise BackupError unless the backup can be restored to the node in `settings`."""
     if note["node"] != settings.name:
         raise BackupError(
-            f"{backup} is of node {note['node']}, and the file is of {settings.name}: a node can "
-            "only have its own back, as the others know its name"
+            f"{backup} is a backup of node {note['node']}, but the configuration file is for "
+            f"{settings.name}: a node can only be restored from its own backup"
         )
     if settings.durability == "memory":
         raise BackupError(f'{settings.name} keeps nothing on disk: its durability is "memory"')
@@ -234,10 +236,10 @@ Settle = Callable[[Path], None]
 
 
 def own_ring(backup: Path, settings: Settings, file: Path) -> Settle | None:
-    """What makes a copy of the backup that of a node in a ring of its own.
+    """Return a function that converts the restored data for use in a separate ring.
 
-    None where it is of the ring that `settings` describes. Raises BackupError where it can be in
-    neither.
+    Returns None if the backup belongs to the ring in `settings`. Raises BackupError if neither is
+    possible.
     """
     from dynamo.server import rehome
 
@@ -260,7 +262,7 @@ def own_ring(backup: Path, settings: Settings, file: Path) -> Settle | None:
 
 
 def has_moved(backup: Path, settings: Settings) -> bool:
-    """Whether the node has other addresses than when the backup was made, as far as that tells."""
+    """Whether the node's addresses are known to have changed since the backup."""
     from dynamo.server import rehome
 
     try:
@@ -276,10 +278,10 @@ def restore(
     copied: Callable[[int], None],
     settle: Settle | None = None,
 ) -> Path | None:
-    """Make the data directory of a node that does not run; where the one that was there is now.
+    """Restore the data directory of a stopped node, and return where the old one was moved.
 
-    `copied` hears of the bytes of each file. Nothing is in place before all of it is. `settle`: see
-    `own_ring`.
+    `copied` is called with the size of each file. The directory appears only when it is complete.
+    For `settle`, see `own_ring`.
     """
     draft = data_dir.with_name(data_dir.name + PART)
     aside: Path | None = None
@@ -318,9 +320,11 @@ def _free_name(path: Path) -> Path:
 
 
 def settings_of(file: Path) -> Settings:
-    """A node's settings, without making a secret for a ring that may get its old one back."""
+    """Load a node's settings without creating a secret, which the backup may supply."""
     from dynamo.server.config import load
 
     if not file.exists():
-        raise ConfigError(f"there is no configuration file {file}: each backup has a copy of one")
+        raise ConfigError(
+            f"there is no configuration file {file}: you can use the copy in the backup"
+        )
     return load(file, os.environ, make=False, insecure=True)  # nothing listens here

@@ -1,27 +1,27 @@
-"""The settings of one node: a TOML file, overridden by the environment, checked whole.
+"""Node settings: a TOML file with environment overrides, validated before use.
 
     [node]      name data_dir client peer metrics key_file zone durability interval_ms
                 requests_per_s faults log log_level
     [cluster]   name secret_file admin_key seeds n r w partitions
-    [tuning]    every other knob of `dynamo.core.base.config.Config`, by its own name
-    [[members]] name client peer key zone weight; every founder of a new ring, this node included
+    [tuning]    any other field of `dynamo.core.base.config.Config`
+    [[members]] name client peer key zone weight; each initial member, including this node
 
-A node either founds a ring together with the members that its file lists, or joins one that runs,
-of which it knows some peer addresses, the seeds. Both matter only as long as its store holds no
-ring: what belongs to a ring is decided by `dynamo cluster`, and no file changes it.
+A node either bootstraps a ring with the listed members, or joins a running ring through seed
+addresses. Both lists matter only until the store contains a ring. After that, only `dynamo cluster`
+changes the membership.
 
-`DYNAMO_<SECTION>_<KEY>`, such as DYNAMO_NODE_DURABILITY=interval, beats the file; members are read
-from the file alone, and a list is written with commas. Relative paths are relative to the file. A
-key that does not exist is refused, in the file and in the environment of these sections, with a
-suggestion: a misspelt limit that is silently ignored is found out on the day it was needed.
+`DYNAMO_<SECTION>_<KEY>`, such as DYNAMO_NODE_DURABILITY=interval, overrides the file. Lists are
+comma-separated, and members cannot be overridden. Paths are relative to the file. An unknown
+setting in the file or the environment is rejected with a suggestion, so that a misspelled limit is
+not silently ignored.
 
-Everything wrong raises `ConfigError` with one sentence that says what is allowed.
+Any invalid setting raises `ConfigError` with a message that says what is allowed.
 
-The secret file is made by the first founder that finds none, readable by its owner alone, and must
-be the same for all members, so a node that joins has to be given it. It is in no log and no repr.
+The first initial member to start creates the secret file, readable only by its owner. All members
+need the same secret, so it must be copied to a joining node. It never appears in a log or repr.
 
-With `node.key_file` a node has keys: everything on its ports is encrypted, and nobody speaks to it
-whose key the ring does not know (see docs/security.md). Without, it listens on loopback only.
+`node.key_file` enables encryption and authentication on both ports (see docs/security.md). Without
+it, a node listens only on loopback unless started with --insecure.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 class ConfigError(Exception):
-    """A setting that cannot work; the text says which, and what is allowed."""
+    """A setting is invalid. The message names it and says what is allowed."""
 
 
 class Address(NamedTuple):
@@ -130,7 +130,7 @@ _SECTIONS: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What `load` made of the file; nothing in it needs checking again."""
+    """The validated result of `load`."""
 
     name: str
     data_dir: Path
@@ -159,7 +159,7 @@ class Settings:
 
     @property
     def door(self) -> str:
-        """Who may come in: "keys", "loopback" for everybody on this machine, "open" for all."""
+        """The access mode: "keys" (authenticated), "loopback" (any local process) or "open"."""
         if self.key is not None:
             return "keys"
         return "loopback" if is_loopback(self.client.host) else "open"
@@ -173,11 +173,11 @@ def load(
     insecure: bool = False,
     open_metrics: bool = False,
 ) -> Settings:
-    """Read, override, check; make the secret file if there is none.
+    """Load and validate the settings, and create the secret file if it is missing.
 
-    `join`: seeds in place of those in the file. Without `make` nothing is written, and where there
-    is no secret the cluster is one with an empty secret: enough to look at, not to run.
-    `insecure`: listen wherever the file says, even without keys; `open_metrics`: so the HTTP port.
+    `join` replaces the seeds in the file. If `make` is false, nothing is written and a missing
+    secret is left empty, so the result can be inspected but not run. `insecure` allows non-loopback
+    addresses without authentication. `open_metrics` allows that for the HTTP port only.
     """
     raw = _parse(path)
     sections = {name: raw.get(name, {}) for name in _SECTIONS}
@@ -210,8 +210,9 @@ def load(
     identity, label = _identity(cluster, base / cluster.secret_file, may_make)
     if make and not identity.secret:
         raise ConfigError(
-            f"there is no secret file {base / cluster.secret_file}: copy the one of a node of the "
-            "ring there, or name it in cluster.secret_file. A new one would be of another ring"
+            f"there is no secret file {base / cluster.secret_file}: copy it from a node of the "
+            "ring, or set cluster.secret_file to its path. All nodes of a ring must share the "
+            "same secret"
         )
     return Settings(
         name=node.name,
@@ -251,7 +252,7 @@ def _parse(path: Path) -> dict[str, Any]:
 
 
 def unknown(what: str, name: str, known: Iterable[str]) -> str:
-    """The sentence about a name that does not exist, with the nearest that does."""
+    """The error message for an unknown name, suggesting the closest known one."""
     known = list(known)
     close = get_close_matches(name, known, 1)
     guess = f"did you mean {close[0]!r}?" if close else f"known: {', '.join(sorted(known))}."
@@ -352,7 +353,7 @@ def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Me
         raise ConfigError(f"node.interval_ms must be at least 1, not {node.interval_ms}")
     if node.requests_per_s < 0:
         raise ConfigError(
-            f"node.requests_per_s must be 0, for no limit, or more, not {node.requests_per_s}"
+            f"node.requests_per_s must be 0 (no limit) or more, not {node.requests_per_s}"
         )
     listed = next((member for member in ring if member.name == node.name), None)
     if listed is None:
@@ -360,7 +361,7 @@ def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Me
     if node.zone not in ("", listed.zone):
         raise ConfigError(
             f"node.zone is {node.zone!r}, but [[members]] says {listed.zone!r} for {node.name}: "
-            "write it in [[members]] alone"
+            "set the zone only in [[members]]"
         )
     return listed
 
@@ -370,12 +371,12 @@ def _check_name(what: str, name: str) -> None:
         raise ConfigError(
             f"{what} must be 1 to 64 letters, digits, '.', '_' or '-', not {name!r}"
             if name
-            else f"{what} is missing: give the node the name by which the others know it"
+            else f"{what} is missing: set the name that identifies the node in the ring"
         )
 
 
 def parse_address(what: str, text: str) -> Address:
-    """host:port, where the host is an IPv4 address that others can connect to."""
+    """Parse host:port. The host must be an IPv4 address that other nodes can connect to."""
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit():
         raise ConfigError(f"{what} must be host:port, such as 127.0.0.1:7001, not {text!r}")
@@ -388,8 +389,8 @@ def parse_address(what: str, text: str) -> Address:
         parsed = None
     if parsed is None or parsed.is_unspecified or parsed.is_multicast:
         raise ConfigError(
-            f"{what}={text!r}: write the IPv4 address at which the other nodes and the clients "
-            "reach this one, such as 10.0.0.1"
+            f"{what}={text!r}: use the IPv4 address at which other nodes and clients reach this "
+            "node, such as 10.0.0.1"
         )
     return Address(host, int(port))
 
@@ -399,22 +400,22 @@ def _check_hosts(mine: str, others: Iterable[str]) -> None:
     for other in others:
         if is_loopback(mine) != is_loopback(other):
             raise ConfigError(
-                f"{mine} and {other} are nodes of one ring, but a loopback address is reached from "
-                "its own machine only: give all of them loopback addresses, or none"
+                f"{mine} and {other} are in the same ring, but other machines cannot reach a "
+                "loopback address: give all nodes loopback addresses, or none"
             )
 
 
 def _members(listed: list[MemberSection], seeds: list[str]) -> list[Member]:
     if not listed and not seeds:
         raise ConfigError(
-            "no [[members]] and no seeds: list every node of a new ring in [[members]], this one "
-            "included, or name nodes of a ring that runs, to join it: "
-            'cluster.seeds = ["host:peer-port"], or --join host:peer-port'
+            "no [[members]] and no seeds. To create a ring, list all its nodes in [[members]], "
+            'including this one. To join a running ring, set cluster.seeds = ["host:peer-port"] '
+            "or pass --join host:peer-port"
         )
     if listed and seeds:
         raise ConfigError(
-            "both [[members]] and seeds: a node either founds a new ring with the members, or "
-            "joins one that runs at the seeds. Take one of them out"
+            "both [[members]] and seeds are set: keep [[members]] to create a new ring, or the "
+            "seeds to join a running one"
         )
     if len(listed) > MEMBERS_MAX:
         raise ConfigError(f"{len(listed)} members; at most {MEMBERS_MAX} are supported")
@@ -467,13 +468,16 @@ def _metrics_address(node: NodeSection, taken: Sequence[Address], opened: bool) 
         return None
     address = parse_address("node.metrics", node.metrics)
     if address in taken:
-        raise ConfigError(f"node.metrics is {address}, which is the node's own: take another port")
+        raise ConfigError(
+            f"node.metrics is {address}, which is already the node's client or peer address: "
+            "choose another port"
+        )
     if not (opened or node.open_metrics or is_loopback(address.host)):
         raise ConfigError(
-            f"node.metrics is {address}, and whoever reaches that port from another machine can "
-            "read names, addresses and figures there without a key, though no keys or values. If "
-            "they may, write open_metrics = true beside it, or start with --open-metrics. Else "
-            f"write 127.0.0.1:{address.port}, and let a proxy in front of it ask who comes"
+            f"node.metrics is {address}, which lets other machines read node names, addresses and "
+            "metrics (but no stored data) without authentication. To allow that, set "
+            "open_metrics = true in [node] or start with --open-metrics. Otherwise, use "
+            f"127.0.0.1:{address.port} behind an authenticating proxy"
         )
     return address
 
@@ -486,7 +490,9 @@ def _seeds(given: list[str], members: list[Member], me: Member) -> list[str]:
         raise ConfigError(f"{len(found)} seeds; at most {MEMBERS_MAX} are supported")
     mine = Address(me.host, me.peer_port)
     if given and found == [mine]:
-        raise ConfigError(f"the only seed is this node itself, {mine}: name another node's peer")
+        raise ConfigError(
+            f"the only seed is this node itself, {mine}: use the peer address of another node"
+        )
     return [str(seed) for seed in dict.fromkeys(found) if seed != mine]
 
 

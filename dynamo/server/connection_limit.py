@@ -1,18 +1,18 @@
-"""Both ports take up no new connection while this process has few descriptors left.
+"""Stops accepting connections while the process is short of file descriptors.
 
-Anybody who reaches a port can connect, with a key or without, and ZeroMQ ends a silent connection
-after 5 s. Until then each takes a descriptor, as does each new file of the store. Thousands of them
-would leave none for the next flush, and end all nodes of the ring.
+Any host that can reach a port can connect, even without an access key, and ZeroMQ closes a silent
+connection only after 5 s. Thousands of connections would leave no descriptor for the store's next
+flush, which could crash every node of the ring.
 
-    in use       0 ........... 1/2 ........... 3/4 ........... all
-    who gets in:   everybody    |   only peers  |   nobody: the rest is for files
+    in use      0 ........... 1/2 ........... 3/4 ........... all
+    accepted:         all      |   only peers  |   none: reserved for files
 
-There is a wide margin because a port is shut only by the next turn, and 40,000 a second can come
-in. Measured with three nodes that wrote 400 kB at a time: a limit of 4,096 was enough.
+The margin is wide because a port is blocked only in the next turn, and 40,000 connections per
+second can arrive. A limit of 4,096 was enough in a test with three nodes writing 400 kB at a time.
 
-ZeroMQ has no such limit, and to `unbind` ends the connections that there are. So the kernel is told
-to drop what asks for a new one (socket(7), SO_ATTACH_FILTER). The other side tries again by itself,
-and gets in when there is room. On systems that cannot do this, nothing is limited.
+ZeroMQ has no connection limit, and `unbind` closes existing connections. A socket filter therefore
+drops new connection attempts in the kernel (socket(7), SO_ATTACH_FILTER), and the remote side
+retries automatically. Systems without socket filters have no limit.
 """
 
 from __future__ import annotations
@@ -42,9 +42,11 @@ class _Step(ctypes.Structure):
     """One instruction of a filter (linux/filter.h)."""
 
     _fields_ = (
-        ("code", ctypes.c_ushort), ("jt", ctypes.c_ubyte), ("jf", ctypes.c_ubyte),
+        ("code", ctypes.c_ushort),
+        ("jt", ctypes.c_ubyte),
+        ("jf", ctypes.c_ubyte),
         ("k", ctypes.c_uint),
-    )  # fmt: skip
+    )
 
 
 class _Filter(ctypes.Structure):
@@ -60,14 +62,14 @@ class Door:
     __slots__ = ("_listener", "share", "shut", "what")
 
     def __init__(self, what: str, listener: socket.socket, share: float) -> None:
-        """`share`: of all descriptors; with so many in use, it is to be shut."""
+        """`share` is the fraction of descriptors in use at which the port is blocked."""
         self.what = what
         self.share = share
         self.shut = False
         self._listener = listener
 
     def set(self, shut: bool) -> bool:
-        """Take up no new connection, or take them up again; whether that is a change."""
+        """Block or allow new connections. Returns whether the state changed."""
         if self.shut == shut:
             return False
         nothing = bytes(_Filter(1, ctypes.pointer(_NOTHING)))
@@ -83,7 +85,7 @@ class Door:
 
 
 def listener_of(port: int) -> socket.socket | None:
-    """The socket by which this process listens on a TCP port, once more."""
+    """A duplicate of this process's listening socket for a TCP port."""
     with suppress(OSError):
         for name in os.listdir("/proc/self/fd"):
             number = int(name)
@@ -104,7 +106,7 @@ def _listens(found: socket.socket, port: int) -> bool:
 
 
 class ConnectionLimit:
-    """Shuts ports when descriptors run out, and opens them again. `due_ms`: when to `look`."""
+    """Blocks and unblocks ports according to descriptor usage. Call `look` at `due_ms`."""
 
     __slots__ = ("_doors", "_quiet", "_stats", "due_ms")
 
@@ -115,12 +117,12 @@ class ConnectionLimit:
         self.due_ms = 0
 
     def add(self, what: str, port: int, share: float) -> None:
-        """Guard a port on which this process listens already."""
+        """Manage a port on which this process is already listening."""
         if (listener := listener_of(port)) is not None:
             self._doors.append(Door(what, listener, share))
 
     def look(self, now_ms: int) -> None:
-        """See how many descriptors are in use, and who may come in."""
+        """Count the descriptors in use, and block or unblock each port."""
         shut = any(door.shut for door in self._doors)
         self.due_ms = now_ms + (AGAIN_MS if shut else LOOK_MS)
         limit = descriptor_limit()
@@ -135,9 +137,12 @@ class ConnectionLimit:
             if door.set(full) and full:
                 self._stats["ports_shut"] += 1
                 self._quiet.say(
-                    "too many connections: no new ones for now", door.what, now_ms,
-                    open=used, limit=limit,
-                )  # fmt: skip
+                    "too many connections: not accepting new ones until file descriptors are free",
+                    door.what,
+                    now_ms,
+                    open=used,
+                    limit=limit,
+                )
 
     def close(self) -> None:
         for door in self._doors:

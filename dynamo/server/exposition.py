@@ -1,4 +1,4 @@
-"""The figures of a node as Prometheus' text, which its package writes. See `figures`."""
+"""Formats the metrics from `figures` as Prometheus text, using prometheus-client."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ INSTALL = "pip install prometheus-client"
 
 
 def missing() -> str:
-    """Why there can be no text, and what to do; "" if there can."""
+    """An error message if prometheus-client is not installed, otherwise ""."""
     if find_spec("prometheus_client") is None:
         return f"metrics need the package prometheus-client: {INSTALL}"
     return ""
 
 
 def text(families: Sequence[Sequence[Any]]) -> str:
-    """All families, each with its help and type."""
+    """Format all metric families, each with its help text and type."""
     from prometheus_client.exposition import generate_latest
 
     written: bytes = generate_latest(Families(families))
@@ -26,7 +26,7 @@ def text(families: Sequence[Sequence[Any]]) -> str:
 
 
 class Families:
-    """What prometheus-client calls a collector."""
+    """A prometheus-client collector for a fixed list of metric families."""
 
     def __init__(self, families: Sequence[Sequence[Any]]) -> None:
         self._families = families

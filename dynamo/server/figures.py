@@ -1,15 +1,14 @@
-"""What a node tells of itself in figures, named as Prometheus wants them.
+"""Node metrics, named according to Prometheus conventions.
 
     STATUS metrics     {"node", "version", "ready", "why", "metrics": [family, ...]}
     family             [name, kind, help, samples], kind: counter, gauge or histogram
-    sample             [labels, value]; of a histogram [labels, [[upper bound, count], ...], sum]
+    sample             [labels, value]; for a histogram [labels, [[upper bound, count], ...], sum]
 
-Everything is counted anyway, or looked up at once; nothing is asked of others. Taken between two
-steps, at most once a second however many ask, in about half a millisecond.
+All values are local. They are collected between two steps, at most once per second, which takes
+about half a millisecond.
 
-Labels are few and their values bounded: whoever runs a thousand nodes must not get a series per
-pair of them. A counter that has not counted yet is there all the same, as 0, so that a rate of it
-begins with its first event.
+Label cardinality is bounded, so a large ring does not produce a series per pair of nodes. Counters
+are exported from 0, so that a rate includes their first event.
 """
 
 from __future__ import annotations
@@ -38,32 +37,54 @@ OTHERS = "others"
 STATES = ("up", "suspect", "down")
 # Why frames or requests were refused, as the loop, the guard and the core count them.
 REFUSALS = (
-    "short", "foreign", "version", "checksum", "body", "cluster", "kind", "shape", "parts",
-    "stranger", "of_strangers", "own_name", "names", "keys_of_peers", "keys_of_clients", "requests",
-)  # fmt: skip
+    "short",
+    "foreign",
+    "version",
+    "checksum",
+    "body",
+    "cluster",
+    "kind",
+    "shape",
+    "parts",
+    "stranger",
+    "of_strangers",
+    "own_name",
+    "names",
+    "keys_of_peers",
+    "keys_of_clients",
+    "requests",
+)
 # Counters of the core and the loop that stand for themselves: name -> where it counts, and help.
 COUNTERS = {
-    "hints_created": ("hints_created", "Hints taken for nodes that were away"),
-    "hints_delivered": ("hints_delivered", "Hints that their homes have on disk"),
-    "hints_refused": ("hints_refused", "Hints refused: the window or the byte cap was reached"),
-    "read_repairs": ("read_repairs", "Owners that a read brought up to date"),
-    "repair_bytes": ("exchange_bytes", "Bytes of rows that comparing brought here or gave away"),
-    "transfer_bytes": ("copied_bytes", "Bytes of rows copied here because owners changed"),
-    "overloaded": ("overloaded", "Requests shed because too many were under way"),
-    "expired": ("expired", "Messages that came too late for anybody to wait for an answer"),
-    "frames_lost": ("frames_lost", "Frames to other nodes that could not be handed over"),
-    "ports_shut": ("ports_shut", "Times that a port took no more connections for a while"),
-    "tombstones_collected": ("rows_collected", "Deleted and expired keys that were erased"),
+    "hints_created": ("hints_created", "Hints stored for unreachable replicas"),
+    "hints_delivered": (
+        "hints_delivered",
+        "Hints delivered to their target replica and stored there",
+    ),
+    "hints_refused": (
+        "hints_refused",
+        "Hints refused because the hint window or size limit was reached",
+    ),
+    "read_repairs": ("read_repairs", "Stale replicas updated by read repair"),
+    "repair_bytes": ("exchange_bytes", "Bytes of rows sent or received by anti-entropy"),
+    "transfer_bytes": ("copied_bytes", "Bytes of rows received during rebalancing"),
+    "overloaded": ("overloaded", "Requests rejected because the node was overloaded"),
+    "expired": ("expired", "Messages dropped because they arrived after their deadline"),
+    "frames_lost": ("frames_lost", "Frames that could not be sent to other nodes"),
+    "ports_shut": (
+        "ports_shut",
+        "Times a port stopped accepting connections to conserve file descriptors",
+    ),
+    "tombstones_collected": ("rows_collected", "Tombstones and expired keys that were purged"),
     "damaged_records": ("records_corrupt", "Records that failed their checksum when read"),
-    "unreadable_ranges": ("ranges_lost", "Ranges of rows that the disk could not read, and lost"),
+    "unreadable_ranges": ("ranges_lost", "Key ranges lost because they were unreadable on disk"),
 }
 
 
 def build() -> str:
-    """Which program nodes run here: two that differ in a line differ in this.
+    """A fingerprint of the installed source code, with a suffix if modules are compiled.
 
-    Versions tell releases apart, and not what lies in a checkout between two of them. One with
-    compiled modules says so at the end.
+    Unlike the version, it distinguishes checkouts between two releases.
     """
     root = Path(__file__).parent.parent
     found = 0
@@ -74,7 +95,7 @@ def build() -> str:
 
 
 class Figures:
-    """All families of one node."""
+    """Collects the metrics of one node."""
 
     def __init__(self, settings: Settings, node: Node, timing: Timing) -> None:
         self._settings = settings
@@ -86,7 +107,7 @@ class Figures:
         self._report: dict[str, Any] = {}
 
     def report(self) -> dict[str, Any]:
-        """Whether the node serves, why not, and all figures; up to a second old."""
+        """Return readiness, the reason if not ready, and all metrics, up to a second old."""
         now_s = time.monotonic()
         if now_s - self._taken_s >= FRESH_S:
             self._taken_s = now_s
@@ -104,9 +125,10 @@ class Figures:
     def _why_not(self, status: dict[str, Any]) -> str:
         closed = self._node.cluster.closed
         if closed is not None:
-            return closed[1]
+            _, reason = closed
+            return reason
         if not status["ready"]:
-            return f"{self._settings.name} is still comparing its rows with the other owners"
+            return f"{self._settings.name} is still syncing with the other replicas"
         return ""
 
     def _families(self, status: dict[str, Any], ready: bool) -> Iterable[Family]:
@@ -114,11 +136,13 @@ class Figures:
         about = {"node": settings.name, "cluster": settings.cluster.name}
         about |= {"version": VERSION, "durability": settings.durability}
         about |= {"door": settings.door}
-        yield _gauge("node_info", "Which node this is; always 1", [[about, 1]])
-        yield _gauge("ready", "1 if the node serves, and counts in every read", int(ready))
-        text = (
-            "Number of this life of the node; it grows, also while the node runs, and never falls"
+        yield _gauge("node_info", "Node identity and settings as labels; always 1", [[about, 1]])
+        yield _gauge(
+            "ready",
+            "1 if the node is serving requests and counts toward all read quorums",
+            int(ready),
         )
+        text = "Boot counter of the node; never decreases, and can increase while it is running"
         yield _gauge("boot_number", text, status["boot"])
         yield from self._requests(status)
         yield from _hints(status)
@@ -127,7 +151,7 @@ class Figures:
         yield from self._ring(status)
         clocks = self._node.detector.clocks
         ahead_ms = clocks.ahead_ms(self._node.turn.now_ms, status["wall_ms"])
-        text = "How far this node's clock is ahead of the median of the ring's clocks"
+        text = "Offset of this node's clock from the ring's median; positive if ahead"
         yield _gauge("clock_ahead_seconds", text, [] if ahead_ms is None else ahead_ms / 1000)
         stats = self._node.stats
         refused = [[{"reason": reason}, stats[f"refused_{reason}"]] for reason in REFUSALS]
@@ -143,52 +167,62 @@ class Figures:
             [{"kind": kind, "outcome": outcome}, count]
             for (kind, outcome), count in timing.outcomes().items()
         ]
-        yield _counter("requests", "Requests of clients that this node answered", answers)
+        yield _counter(
+            "requests", "Client requests completed by this node, by kind and outcome", answers
+        )
         spans = [_spans({"kind": kind}, found) for kind, found in timing.durations().items()]
-        text = "From the sending of a request to its answer; every 16th is timed"
+        text = "Latency from sending a request to its response, sampled every 16th request"
         yield "dynamo_request_duration_seconds", "histogram", text, spans
-        text = "Turns of the node's loop: take in, handle, commit"
+        text = "Duration of event loop iterations: receive, handle and commit"
         yield "dynamo_turn_duration_seconds", "histogram", text, [_spans({}, timing.turns)]
-        yield _gauge("requests_pending", "Requests under way", status["pending"])
+        yield _gauge("requests_pending", "Requests in flight", status["pending"])
 
     def _replicas(self, status: dict[str, Any]) -> Iterable[Family]:
         exchange = self._node.exchange
         sums = exchange.peer_progress.sums(self._node.turn.now_ms)
-        yield _gauge("keys", "Keys that this node holds, deleted ones included", status["keys"])
-        text = "Since when the arc that waits longest was not found equal with another owner"
+        yield _gauge("keys", "Keys stored on this node, including tombstones", status["keys"])
+        text = "Longest time since a partition was verified as equal to another replica"
         yield _gauge("oldest_unverified_arc_age_seconds", text, sums["oldest_ms"] / 1000)
-        text = "Keys that differed when their arc was last compared, until it is found equal"
+        text = "Keys that differed in the last anti-entropy run, in partitions not yet in sync"
         yield _gauge("differing_keys", text, sums["differed"])
-        text = "Arcs in which this node does not count toward R yet"
+        text = "Partitions for which this node does not yet count toward read quorums"
         yield _gauge("unsynced_arcs", text, len(exchange.sync_status.open))
-        text = "Keys set aside as damaged, of which no good copy has come"
+        text = "Corrupt keys in quarantine that have not been repaired from another replica"
         yield _gauge("damaged_keys", text, status["corrupt"])
-        text = "Keys that the disk has lost: other nodes bring them back, or nobody has them"
+        text = "Keys lost from disk, by state: healing from replicas, or gone permanently"
         lost = [[{"state": state}, gaps["keys"]] for state, gaps in status["gaps"].items()]
         yield _gauge("lost_keys", text, lost)
 
     def _ring(self, status: dict[str, Any]) -> Iterable[Family]:
         states = list(status["peers"].values())
         peers = [[{"state": state}, states.count(state)] for state in STATES]
-        yield _gauge("peers", "Other nodes, by what this one thinks of them", peers)
+        yield _gauge("peers", "Other nodes, by their state in this node's failure detector", peers)
         yield from _links(status)
-        yield _gauge("ring_version", "Grows with every change of owners", status["ring"]["version"])
+        yield _gauge(
+            "ring_version",
+            "Ring version; increases whenever partition ownership changes",
+            status["ring"]["version"],
+        )
         moving = self._node.inspection.transfers()["transfers"]
         waiting = sum(item["stalled"] for item in moving)
         states = [[{"state": "moving"}, len(moving) - waiting], [{"state": "waiting"}, waiting]]
-        yield _gauge("transfers", "Arcs that this node moves, and those that stand still", states)
+        yield _gauge(
+            "transfers",
+            "Partition transfers driven by this node, by state: moving or waiting",
+            states,
+        )
 
 
 def _links(status: dict[str, Any]) -> Iterable[Family]:
     """Of each node that is up, or of the worst one where there are many."""
     up = {name: told for name, told in status["links"].items() if status["peers"][name] == "up"}
-    trips = {name: told[0] / 1000 for name, told in up.items() if told[0] >= 0}
-    text = "Usual time from a probe of another node to its answer, of the latest ones"
+    trips = {name: trip_ms / 1000 for name, (trip_ms, *_) in up.items() if trip_ms >= 0}
+    text = "Typical round-trip time of recent probes to a peer"
     yield _gauge("probe_round_trip_seconds", text, _worst("peer", trips))
-    lost = {name: round(told[3] / told[2], 3) for name, told in up.items() if told[2]}
-    text = "Share of the latest probes of another node without an answer, or with a late one"
+    lost = {name: round(missed / sent, 3) for name, (_, _, sent, missed, *_) in up.items() if sent}
+    text = "Fraction of recent probes to a peer that got a late response or none"
     yield _gauge("probes_lost_ratio", text, _worst("peer", lost))
-    text = "How late this node comes to what is due, one time in four at least"
+    text = "Event loop lag in seconds, 75th percentile"
     yield _gauge("late_seconds", text, status["late_ms"] / 1000)
 
 
@@ -200,9 +234,11 @@ def _worst(label: str, values: dict[str, float]) -> list[list[Any]]:
 
 
 def _hints(status: dict[str, Any]) -> Iterable[Family]:
-    yield _gauge("hints", "Hints kept for a node", _named("home", status["hints"]))
+    yield _gauge("hints", "Pending hints, by target replica", _named("home", status["hints"]))
     yield _gauge(
-        "hint_bytes", "Bytes of hints kept for a node", _named("home", status["hint_bytes"])
+        "hint_bytes",
+        "Bytes of pending hints, by target replica",
+        _named("home", status["hint_bytes"]),
     )
 
 
@@ -216,9 +252,15 @@ def _named(label: str, counts: dict[str, int]) -> list[list[Any]]:
 def _tombstones(deleted: dict[str, Any]) -> Iterable[Family]:
     keys = deleted["keys"]
     age_s = max(0.0, time.time() - deleted["since_wall_ms"] / 1000) if keys else 0
-    yield _gauge("tombstones", "Deleted and expired keys that this node is to erase", keys)
-    yield _gauge("oldest_tombstone_age_seconds", "Age of the oldest of them", round(age_s, 3))
-    text = "1 for a node that keeps tombstones from being erased"
+    yield _gauge(
+        "tombstones", "Tombstones and expired keys that this node is responsible for purging", keys
+    )
+    yield _gauge(
+        "oldest_tombstone_age_seconds",
+        "Age of the oldest tombstone waiting to be purged",
+        round(age_s, 3),
+    )
+    text = "1 for each node that is blocking the purge of tombstones"
     yield _gauge(
         "tombstones_kept_by", text, _named("blocker", dict.fromkeys(deleted["kept_by"], 1))
     )
@@ -229,20 +271,32 @@ def _disk(path: Path) -> Iterable[Family]:
         disk = shutil.disk_usage(path)
     except OSError:  # a node that keeps everything in memory has none
         return
-    yield _gauge("disk_free_bytes", "Free space where the node keeps its data", disk.free)
-    yield _gauge("disk_size_bytes", "Size of that file system", disk.total)
+    yield _gauge(
+        "disk_free_bytes", "Free space on the file system of the data directory", disk.free
+    )
+    yield _gauge("disk_size_bytes", "Size of the file system of the data directory", disk.total)
 
 
 def _process(began_s: float) -> Iterable[Family]:
     """What every Prometheus client tells of its process, under the names that all use."""
-    yield "process_start_time_seconds", "gauge", "When it started, Unix time", [[{}, began_s]]
+    yield (
+        "process_start_time_seconds",
+        "gauge",
+        "Start time of the process, in seconds since the Unix epoch",
+        [[{}, began_s]],
+    )
     yield "process_cpu_seconds", "counter", "User and system CPU time", [[{}, time.process_time()]]
     with suppress(OSError, ValueError, IndexError):
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         memory = pages * os.sysconf("SC_PAGE_SIZE")
         yield "process_resident_memory_bytes", "gauge", "Resident memory", [[{}, memory]]
-        yield "process_open_fds", "gauge", "Open descriptors", [[{}, open_descriptors()]]
-    yield "process_max_fds", "gauge", "Descriptors that may be open", [[{}, descriptor_limit()]]
+        yield "process_open_fds", "gauge", "Open file descriptors", [[{}, open_descriptors()]]
+    yield (
+        "process_max_fds",
+        "gauge",
+        "Maximum number of open file descriptors",
+        [[{}, descriptor_limit()]],
+    )
 
 
 def open_descriptors() -> int:

@@ -1,6 +1,6 @@
-"""Keys at the start of a node: its own, those that a ring is founded with, and what goes without.
+"""Startup checks of access keys: the node's key, the ring's initial keys, and running without.
 
-What cannot work raises ValueError with a sentence for people.
+An invalid setup raises ValueError with a message for the operator.
 """
 
 from __future__ import annotations
@@ -23,48 +23,53 @@ def is_loopback(host: str) -> bool:
 
 
 def own_key(me: str, path: Path) -> KeyPair:
-    """The key in a node's file, which must be its own."""
+    """Read a node's key file and check that it belongs to that node."""
     check_library()
     name, key = read_key(path)
     if name != me:
-        raise ValueError(f"{path} is the key of {name}, and this is {me}: each has its own")
+        raise ValueError(
+            f"{path} is the key of {name}, but this node is {me}: each node needs its own access "
+            "key"
+        )
     return key
 
 
 def check_loopback(me: Member, founders: list[Member]) -> None:
-    """Without keys everybody who reaches a port can read and write everything."""
+    """Require a loopback address, because an unauthenticated port gives full access to the data."""
     if is_loopback(me.host):
         return
     make = f"init --join FILE --hosts {me.host}"
     if founders:
         make = f"init secured --hosts {','.join(member.host for member in founders)}"
     raise ValueError(
-        f"{me.name} has no keys, and {me.host} can be reached from other machines: anybody there "
-        "could read and change everything. This writes files with keys, and says what to copy "
-        f"where:\n  dynamo config {make}\n"
-        "Where nobody else can reach that network: dynamo node start --insecure"
+        f"{me.name} has no authentication, and {me.host} can be reached from other machines, "
+        "which could read and change all data. To create configuration files with access keys, "
+        f"run:\n  dynamo config {make}\nIf the network is fully trusted, run: dynamo node start "
+        "--insecure"
     )
 
 
 def first_keys(
     nodes: Mapping[str, str], admin: str, me: str, own: KeyPair | None
 ) -> dict[str, Key]:
-    """The keys that a ring is founded with: those of its nodes, and one that may give others.
+    """The initial access keys of a ring: one per node, and an admin key that can add others.
 
-    `nodes`: the founders' public keys by name, "" for none.
+    `nodes` maps each initial member to its public key, or to "" if it has none.
     """
     if not any(nodes.values()) and (own is None or not nodes):
         return {}
     if own is None:
-        raise ValueError("the members have keys: name the one of this node in node.key_file")
+        raise ValueError("[[members]] lists access keys: set node.key_file to this node's key file")
     given = {f"key of member {name}": public for name, public in nodes.items()}
     given["cluster.admin_key"] = admin
     for what, public in given.items():
         if len(public) != PUBLIC_CHARS:
             raise ValueError(f"{what} must be a public key, {PUBLIC_CHARS} characters long")
     if len(dict.fromkeys(given.values())) < len(given) or FIRST_ADMIN in nodes:
-        raise ValueError(f"each member needs a key of its own, and none is called {FIRST_ADMIN}")
+        raise ValueError(
+            f"each member needs a key of its own, and no member may be named {FIRST_ADMIN}"
+        )
     if own.public != nodes[me]:
-        raise ValueError(f"the key in node.key_file is not the one that [[members]] has for {me}")
+        raise ValueError(f"the key in node.key_file does not match the key of {me} in [[members]]")
     keys = {name: Key(1, (public,), ((NODE, "", ""),)) for name, public in nodes.items()}
     return keys | {FIRST_ADMIN: Key(1, (admin,), _EVERYTHING)}

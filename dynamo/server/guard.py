@@ -1,19 +1,18 @@
-"""The doors of a node with keys: CURVE on both ports, and who is let in (ZAP, RFC 27).
+"""Authentication and authorization: CURVE on both ports, with a ZAP handler (RFC 27).
 
-    peers    domain "peer"     the key of a node of the ring; then only under that node's name
-    clients  domain "client"   a key with any role of a client; then only what it was given for
+    peers    domain "peer"     needs a node's key, and may send only under that node's name
+    clients  domain "client"   needs a key with a client role, and is limited to its roles
 
-ZeroMQ asks whether a key may connect by a socket inside the process. The server's own loop answers,
-between two steps: a loop that is busy lets people wait, and one that has ended lets nobody in.
-`ZAP_ENFORCE_DOMAIN` makes it so. (Measured with libzmq 4.3.5: without it a handler that is missing
-or was stopped means that everybody is let in.)
+ZeroMQ sends authentication requests over an in-process socket, which the event loop serves between
+steps. A busy loop delays new connections, and a stopped loop admits none. This relies on
+`ZAP_ENFORCE_DOMAIN`: without it, libzmq 4.3.5 admits every connection if the handler is missing.
 
-A key is looked up again with every frame, so one that was revoked, or a node that was removed, is
-no better off for having connected before.
+The key is checked again for every frame, so revoking a key or removing a node also affects existing
+connections.
 
-Whoever is refused is told so. A client has somebody who waits for the reason, and a node must not
-go on serving by itself (`refusals`). ZeroMQ never tries again after that, so the node does: the key
-of one that joins may be a moment slower than the node.
+Rejections are explicit: a client must report the reason, and a rejected node must stop serving
+(`refusals`). ZeroMQ does not reconnect after a rejection, so the node does, because a joining
+node's key may not have reached all members yet.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ IN = int(zmq.POLLIN)
 
 
 def serve(socket: zmq.Socket[bytes], pair: KeyPair, domain: str) -> None:
-    """Let a socket that is about to be bound take only keys that the ZAP handler knows."""
+    """Require authentication on a socket. Call this before binding it."""
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret.encode())
     socket.setsockopt(zmq.ZAP_DOMAIN, domain.encode())
@@ -50,7 +49,7 @@ def serve(socket: zmq.Socket[bytes], pair: KeyPair, domain: str) -> None:
 
 
 class Guard:
-    """Answers ZeroMQ's questions, and says what each frame's sender may."""
+    """Handles ZAP requests and authorizes the sender of each frame."""
 
     def __init__(
         self,
@@ -60,7 +59,7 @@ class Guard:
         cluster: ClusterState,
         stats: Counter[str],
     ) -> None:
-        """Must exist before any port is bound."""
+        """Create the guard before binding any port."""
         self._own = own
         self._ports = {port: port_pair(ring_secret, port) for port in (PEER, CLIENT)}
         self._access = Access(cluster)
@@ -75,7 +74,7 @@ class Guard:
         serve(socket, self._ports[domain], domain)
 
     def present(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
-        """For a socket that is about to connect to another node's peer port."""
+        """Set this node's credentials on a socket before it connects to a peer port."""
         self._own.show(socket, self._ports[PEER].public)
         socket.setsockopt(zmq.HANDSHAKE_IVL, PEER_RETRY_MS)
         self.refusals.watch(socket, endpoint)
@@ -83,18 +82,18 @@ class Guard:
     # --- who may connect --------------------------------------------------------------------------
 
     def answer(self, now_ms: int) -> None:
-        """Answer every question of ZeroMQ that waits."""
+        """Respond to all pending ZAP requests."""
         while int(self.zap.getsockopt(zmq.EVENTS)) & IN:
             question = self.zap.recv_multipart(NOW)
             self.zap.send_multipart(self._judged(question, now_ms), NOW)
 
     def _judged(self, question: list[bytes], now_ms: int) -> list[bytes]:
-        # version, request, domain, address, identity, mechanism, credentials
-        request = question[1] if len(question) > 1 else b""
-        if len(question) != 7 or question[0] != b"1.0" or question[5] != b"CURVE":
-            return [b"1.0", request, REFUSED, b"keys are needed here", b"", b""]
-        domain, address = question[2].decode("utf-8", "replace"), question[3].decode("latin-1")
-        public = z85.encode(question[6]).decode()
+        # The fields of RFC 27, padded so that a short request can be rejected.
+        version, request, realm, host, _, mechanism, key, *_ = [*question, *[b""] * 7]
+        if len(question) != 7 or version != b"1.0" or mechanism != b"CURVE":
+            return [b"1.0", request, REFUSED, b"authentication is required", b"", b""]
+        domain, address = realm.decode("utf-8", "replace"), host.decode("latin-1")
+        public = z85.encode(key).decode()
         if self._lets_in(domain, public):
             return [b"1.0", request, LET_IN, b"", public.encode(), b""]
         self._stats[f"refused_keys_of_{'peers' if domain == PEER else 'clients'}"] += 1
@@ -112,7 +111,7 @@ class Guard:
     # --- what a frame may say ---------------------------------------------------------------------
 
     def speaks_for(self, public: str, sender: str, now_ms: int) -> bool:
-        """Whether a frame of this key may come from the node `sender`."""
+        """Whether this access key may send frames as the node `sender`."""
         if self._access.speaks_for(public, sender):
             return True
         self._stats["refused_names"] += 1
@@ -124,11 +123,11 @@ class Guard:
         return False
 
     def holder(self, public: str) -> Rights | None:
-        """Who sent a frame to the client port; None: whose key was revoked since it connected."""
+        """The holder of a client's access key, or None if the key has been revoked."""
         return self._access.holder(public)
 
     def refusal(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Failed | None:
-        """The answer to a request that its client may not make; None if it may."""
+        """The error response for an unauthorized request, or None if it is allowed."""
         role = holder.lacks(message) if holder is not None else "any"
         name = holder.name if holder is not None else "a revoked key"
         if not role:
@@ -137,7 +136,7 @@ class Guard:
             return None
         self._stats["refused_requests"] += 1
         self._quiet.say("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
-        text = f"the key of {name} is not given for this: it needs the role {role!r}"
+        text = f"the access key of {name} does not permit this request: it needs the role {role!r}"
         if holder is None:
             text = "this client's key was revoked"
         return m.Failed(message.req, DENIED, text)
@@ -151,11 +150,11 @@ class Guard:
             verb, body = "faults", str(message.blocked)[:300]
         about = {"by": name, "verb": verb, "body": body}
         if about["verb"] != "plan":
-            audit.info("a change of the ring was asked for", extra={"data": about})
+            audit.info("a ring change was requested", extra={"data": about})
 
 
 def sent_by(frame: zmq.Frame) -> str:
-    """The public key of whoever sent a frame."""
+    """The public key of a frame's sender."""
     try:
         return str(frame.get("User-Id"))
     except zmq.ZMQError:

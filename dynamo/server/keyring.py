@@ -1,11 +1,11 @@
-"""The secrets of a node: the one that its ring shares, and the key that is its own.
+"""The ring's shared secret, and the access keys of nodes and clients.
 
-    cluster.secret   of all nodes: the random id of the ring, and what contexts are sealed with.
-                     The keys of the two ports follow from it, so whoever has it knows both
-    n1.key           of n1 alone: the key by which others know that it is n1
-    admin.key        of a client: a key of its own, and the public one of the client port
+    cluster.secret   shared by all nodes: the ring's random id and the secret that authenticates
+                     contexts. The server keys of both ports are derived from it
+    n1.key           the key with which n1 authenticates to other nodes
+    admin.key        a client's key, and the public key of the client port
 
-The files are `storage.secretfile`s. What is in them is in no log and in no repr.
+The files are written by `storage.secretfile`. Their contents never appear in a log or repr.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ PEER, CLIENT = "peer", "client"  # the two ports, and domains of keys
 
 
 def check_library() -> None:
-    """Raises ValueError where ZeroMQ cannot be trusted with keys."""
+    """Raise ValueError if the installed ZeroMQ cannot authenticate securely."""
     # Before 4.3.3 a server could be overrun by whoever connects, CURVE or not: CVE-2019-13132,
     # CVE-2020-15166.
     if zmq.zmq_version_info() < (4, 3, 3) or not zmq.has("curve"):
         raise ValueError(
-            f"keys need libzmq 4.3.3 or later with CURVE, and this is {zmq.zmq_version()}: pip "
-            "install --upgrade pyzmq brings one"
+            f"authentication needs libzmq 4.3.3 or later with CURVE, but {zmq.zmq_version()} is "
+            "installed: run pip install --upgrade pyzmq"
         )
 
 
 def new_pair() -> KeyPair:
-    """A key that nobody has."""
+    """Generate a key pair."""
     public, secret = zmq.curve_keypair()
     return KeyPair(public.decode(), secret.decode())
 
 
 def port_pair(ring_secret: bytes, port: str) -> KeyPair:
-    """The key of all ports of one kind, PEER or CLIENT, of a ring.
+    """Derive the server key for a ring's PEER or CLIENT ports.
 
-    One for all nodes, so that whoever may speak to the ring at all can reach any of them by its
-    address alone. Who speaks is told by the other side's key. Clients are given the public key of
-    the client port; that of the peer port only nodes can know.
+    All nodes share it, so an address is enough to connect to any of them. The connecting side is
+    identified by its own key. Clients get the public key of the client port. Only nodes know the
+    key of the peer port.
     """
     label = f"dynamo {port}".encode()
     secret = z85.encode(blake2b(key=ring_secret, digest_size=32, person=label).digest())
@@ -64,9 +64,9 @@ def port_pair(ring_secret: bytes, port: str) -> KeyPair:
 
 
 def write_key(path: Path, name: str, pair: KeyPair, server: str = "") -> None:
-    """Write a key file; `server`: the public key of the client port, in that of a client."""
+    """Write a key file. For a client, `server` is the public key of the client port."""
     if not write_secret(path, _fields(name, pair, server)):
-        raise SecretFileError(f"{path} exists already: a key is never overwritten")
+        raise SecretFileError(f"{path} already exists, and a key file is never overwritten")
 
 
 def _fields(name: str, pair: KeyPair, server: str) -> dict[str, str]:
@@ -75,10 +75,12 @@ def _fields(name: str, pair: KeyPair, server: str) -> dict[str, str]:
 
 
 def read_key(path: Path) -> tuple[str, KeyPair]:
-    """The name and the key in the file of a node. Raises SecretFileError."""
+    """Read the name and key from a node's key file. Raises SecretFileError."""
     found = read_secret(path, ("name", "public", "secret"))
     if found is None or not _is_pair(found["public"], found["secret"]):
-        raise SecretFileError(f"{path} is no key file: `dynamo config init` and `dynamo keys` make")
+        raise SecretFileError(
+            f"{path} is not a key file: create one with `dynamo config init` or `dynamo keys`"
+        )
     return found["name"], KeyPair(found["public"], found["secret"])
 
 
@@ -90,7 +92,7 @@ def _is_pair(public: str, secret: str) -> bool:
 
 
 class RingSecret(NamedTuple):
-    """What is in the secret file of a ring, in hex."""
+    """The contents of a ring's secret file, in hex."""
 
     id: str
     secret: str
@@ -99,19 +101,21 @@ class RingSecret(NamedTuple):
         return f"RingSecret({self.id!r})"
 
     def write(self, path: Path, replace: bool = False) -> None:
-        """Raises SecretFileError. Nothing happens if there is a file, unless it is to `replace`."""
+        """Write the file. An existing one is kept unless `replace` is set. Raises
+        SecretFileError.
+        """
         write_secret(path, self._asdict(), replace)
 
 
 def make_ring_secret(path: Path) -> None:
-    """Write the secret of a new ring, unless another node is faster."""
+    """Create the secret of a new ring, unless another node has just created it."""
     RingSecret(os.urandom(ID_BYTES).hex(), os.urandom(SECRET_BYTES).hex()).write(path)
 
 
 def replace_ring_secret(path: Path, client_files: Iterable[Path]) -> None:
-    """Give a ring that is stopped another secret, and its clients' files the new port's key.
+    """Rotate the secret of a stopped ring, and update the server key in client key files.
 
-    Its id stays: by that the nodes' data directories know it.
+    The ring id is kept, because the data directories refer to it.
     """
     clients = [(file, read_client_key(file)) for file in client_files]
     ident = read_ring_file(path).id
@@ -122,9 +126,9 @@ def replace_ring_secret(path: Path, client_files: Iterable[Path]) -> None:
 
 
 def read_ring_file(path: Path, private: bool = True) -> RingSecret:
-    """What is in the secret file of a ring. Raises SecretFileError, also if others may read it.
+    """Read a ring's secret file. Raises SecretFileError, also if other users can read it.
 
-    Unless it need not be `private`: one in a backup has the modes of its medium.
+    `private=False` skips the permission check, for backup media that do not preserve modes.
     """
     found = RingSecret(**(read_secret(path, ("id", "secret"), private) or {"id": "", "secret": ""}))
     try:
@@ -133,8 +137,8 @@ def read_ring_file(path: Path, private: bool = True) -> RingSecret:
         sizes = []
     if sizes != [ID_BYTES, SECRET_BYTES]:
         raise SecretFileError(
-            f"{path} is not a secret file: copy the one of another member, or, for a new ring "
-            "only, delete it and a new one is made"
+            f"{path} is not a secret file: copy it from another member. For a new ring only, you "
+            "can delete it to have a new one created"
         )
     return found
 

@@ -1,8 +1,8 @@
-"""Why nodes do not answer, as far as a connection to their ports tells.
+"""Diagnoses unresponsive nodes by opening a TCP connection.
 
-A machine that is there refuses a connection to a port on which nobody listens, at once. One that is
-off says nothing, and neither does a firewall that drops. And the kernel takes connections for a
-process that is stopped or hangs.
+A refused connection means that the machine is up and the node is not running. A timeout means that
+the machine is down or a firewall drops packets. An accepted connection can mean that the process is
+paused or hung, because the kernel accepts on its behalf.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ NAMES_AGE_MS = 10_000
 
 
 def knock(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
-    """Name -> what became of a connection to its host:port within `wait_s` seconds.
+    """Map each name to the outcome of connecting to its host:port within `wait_s` seconds.
 
-    Nothing is sent. Those of which nothing can be said are left out.
+    No data is sent. Inconclusive results are omitted.
     """
     found: dict[str, str] = {}
     with ExitStack() as opened:

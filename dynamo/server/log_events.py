@@ -1,8 +1,7 @@
-"""What a node's log says of the ring: events of the core, and who came, moved and went.
+"""Log messages for core events and membership changes.
 
-The core notes what happens as plain tuples. What it is told by others it does not note one by one,
-but keeps in its cluster state; so here that is looked at after it has changed, and what is other
-than before is said once.
+The core records events as plain tuples. Changes learned through gossip have no events, so this
+module compares successive cluster states and logs each difference once.
 """
 
 from __future__ import annotations
@@ -20,81 +19,82 @@ INFO, WARNING = logging.INFO, logging.WARNING
 # event -> level, sentence, the name of what it is about
 SENTENCES: dict[str, tuple[int, str, str]] = {
     "up": (INFO, "peer is up", "peer"),
-    "suspect": (WARNING, "peer is suspect: it does not answer", "peer"),
+    "suspect": (WARNING, "peer is suspect: it is not responding", "peer"),
     "down": (WARNING, "peer is down: its writes are kept as hints", "peer"),
-    "ready": (INFO, "every own arc is synced", ""),
+    "ready": (INFO, "all partitions of this node are synced", ""),
     "listed and no member": (
         WARNING,
-        "a node in [[members]] is not in the ring, which that list only founded. To take it in: "
-        "start it with seeds in place of [[members]], then dynamo cluster join, plan, commit",
+        "a node in [[members]] is not in the ring, because that list is used only to create the "
+        "ring. To add the node, start it with seeds instead of [[members]], then run dynamo "
+        "cluster join, plan and commit",
         "node",
     ),
     "another ring: settings differ": (
         WARNING,
-        "a node has other settings of what all must agree on, and nothing of it is taken: n, r, w "
-        "and partitions must be the ring's",
+        "ignoring a node with different settings: n, r, w and partitions must be the same on all "
+        "nodes",
         "node",
     ),
     "refused what a node tells of the ring": (
         WARNING,
-        "a node told something about the ring that cannot be, and that was left out",
+        "ignored invalid cluster state from another node",
         "node",
     ),
     "namesake": (
         WARNING,
-        "another process uses the name of this node, and the ring takes one for the other: stop it,"
-        " and give it a name and a directory of its own",
+        "another process uses the name of this node, and the ring cannot tell them apart: stop "
+        "it, and give it its own name and data directory",
         "peer",
     ),
     "began empty": (
         WARNING,
-        "the data directory is empty, and the ring knows this node as one that had data: if its "
-        "disk is merely not mounted, stop the node, mount it and start again; else the other nodes "
-        "refill it",
+        "the data directory is empty, but this node had data before. If its disk is not mounted, "
+        "stop the node, mount the disk and restart. Otherwise, the other replicas will restore "
+        "the data",
         "node",
     ),
     "runs twice": (
         WARNING,
-        "another process has the name of this node, from a copy of its directory: one of the two "
-        "will serve nobody",
+        "another process is running under this node's name from a copy of its data directory: "
+        "one of the two will stop serving requests",
         "addresses",
     ),
-    "ring change": (INFO, "a change of the ring was committed here", "task"),
-    "left the ring": (INFO, "everything is handed over: this node has left the ring", "node"),
-    "left": (INFO, "everything is handed over: this node has left the ring", ""),
-    "dropped": (INFO, "what others own by now was handed over, and is gone here", "what"),
+    "ring change": (INFO, "this node committed a ring change", "task"),
+    "left the ring": (INFO, "all data has been transferred: this node has left the ring", "node"),
+    "left": (INFO, "all data has been transferred: this node has left the ring", ""),
+    "dropped": (INFO, "transferred rows to their new replicas and deleted them locally", "what"),
     "discarded": (WARNING, "removed with --discard: all rows of this node were erased", "rows"),
     "rolled back": (
         WARNING,
-        "the data directory is an old copy: others know of a later life of this node. It "
-        "compares everything again, and counts anew",
+        "the data directory is an old copy: other nodes know of a later boot of this node. It "
+        "will resync all partitions and advance its boot counter",
         "lives",
     ),
-    "actor retired": (INFO, "a generation of dots was retired", "arc"),
+    "actor retired": (INFO, "retired a vector clock actor; new writes use a new one", "arc"),
     "set aside": (
         WARNING,
-        "deleted rows of an arc were erased without this disk: what it had of the arc is kept for "
-        "people (dynamo aside), and asked of others anew",
+        "this node missed a tombstone purge: its rows in the partition are quarantined (see "
+        "dynamo aside), and will be fetched again from other replicas",
         "arc, rows, hints",
     ),
-    "hint corrupt": (WARNING, "a hint was damaged, and is gone", "key"),
+    "hint corrupt": (WARNING, "dropped a corrupt hint", "key"),
     "rows lost": (
         WARNING,
-        "the disk could not read some rows, and they are gone from it; what other nodes have of "
-        "them comes back. If this happens again, replace the disk",
+        "some rows were unreadable on disk and have been dropped; they will be restored from "
+        "other replicas where possible. If this happens again, replace the disk",
         "what",
     ),
-    "rows back": (INFO, "what the disk had lost is back from other nodes", "where"),
+    "rows back": (INFO, "rows lost from disk have been restored from other replicas", "where"),
     "rows gone": (
         WARNING,
-        "the disk has lost keys that no other node has: they are gone. dynamo status names them "
-        "until somebody says: dynamo repair accept",
+        "keys lost from disk have no other replica and cannot be restored. dynamo status reports "
+        "them until you run dynamo repair accept",
         "what",
     ),
 }
 _STATUSES = {
-    OUT: "a node is known that does not belong to the ring",
-    IN: "a node belongs to the ring",
+    OUT: "discovered a node that is not a ring member",
+    IN: "a node has joined the ring",
     LEAVING: "a node is leaving the ring",
     LEFT: "a node has left the ring",
     REMOVED: "a node was removed from the ring",
@@ -104,7 +104,7 @@ Line = tuple[int, str, dict[str, Any]]  # level, sentence, fields
 
 
 class LogEvents:
-    """Looks at the cluster state, and says what is new since it last did."""
+    """Reports the changes in the cluster state since the previous call."""
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
@@ -122,23 +122,26 @@ class LogEvents:
         }
 
     def news(self) -> Iterator[Line]:
-        """Lines for the log."""
+        """Yield a log line for each change."""
         if self._cluster.closed is not self._closed:
             yield from self._open_or_closed()
         if self._cluster.people == self._people:
             return
         known, self._known = self._known, self._look()
         for name, (status, place) in self._known.items():
-            before = known.get(name)
-            if before is None or before[0] != status:
+            old_status, old_place = known.get(name, (None, None))
+            if old_status != status:
                 yield INFO, _STATUSES[status], {"node": name}
-            elif before[1] != place:
-                yield INFO, "a node has moved", {"node": name, "peer": place}
+            elif old_place != place:
+                yield INFO, "a node has changed its address", {"node": name, "peer": place}
 
     def _open_or_closed(self) -> Iterator[Line]:
         before, self._closed = self._closed, self._cluster.closed
         if self._closed is None:
-            yield INFO, "requests of clients are served", {}
-        elif before is None or before[1] != self._closed[1]:
-            level = WARNING if self._closed[0] == NOT_A_MEMBER else INFO
-            yield level, f"no requests of clients are served: {self._closed[1]}", {}
+            yield INFO, "serving client requests", {}
+            return
+        code, reason = self._closed
+        _, old_reason = before or (None, None)
+        if reason != old_reason:
+            level = WARNING if code == NOT_A_MEMBER else INFO
+            yield level, f"not serving client requests: {reason}", {}

@@ -1,10 +1,10 @@
-"""Structured log lines on stderr: `text` for people, `json` for programs.
+"""Structured logging to stderr, in `text` or `json` format.
 
     2026-11-24T11:20:03.123Z WARNING n1 server: refused a frame reason=checksum count=3
     {"at": "2026-11-24T11:20:03.123Z", "level": "warning", "node": "n1", "part": "server", ...}
 
-A record's fields are passed as `extra={"data": {...}}`. Values of keys and secrets are never
-logged. Stdout carries nothing but the ready line.
+Pass a record's fields as `extra={"data": {...}}`. Stored values and secrets are never logged.
+Stdout carries only the ready line.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ AUDIT = "dynamo.audit"
 
 
 def setup(node: str, form: str, level: str, stream: TextIO | None = None) -> None:
-    """Send everything under `dynamo.*` to stderr in the given form, and nowhere else."""
+    """Send all `dynamo.*` loggers to stderr only, in the given format."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_Json(node) if form == "json" else _Text(node))
     root = logging.getLogger(ROOT)
@@ -33,9 +33,9 @@ def setup(node: str, form: str, level: str, stream: TextIO | None = None) -> Non
 
 
 def keep_audit(path: Path, node: str) -> None:
-    """Write who changed the ring, and who was refused, to a file of its own, too.
+    """Also write ring changes and denied access to an audit log.
 
-    Five files of 10 MB are kept. What repeats itself is counted, not written (`Quiet`).
+    Five files of 10 MB are kept. Repeated events are counted rather than written (`Quiet`).
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     handler = RotatingFileHandler(path, maxBytes=10 << 20, backupCount=4, encoding="utf-8")
@@ -89,23 +89,24 @@ def _plain(value: object) -> str:
 
 
 class Quiet:
-    """Says the first of a kind at once, then at most one line per `every_ms` with the count.
+    """Rate-limits log lines: logs the first of a kind, then one per `every_ms` with a count.
 
-    (Why: a client of another version sends a thousand bad frames a second, and the log that should
-    explain it fills the disk.)
+    Otherwise, an incompatible client sending a thousand bad frames per second would fill the disk.
     """
 
     def __init__(self, log: Callable[..., None], every_ms: int = 10_000) -> None:
         self._log = log
         self._every_ms = every_ms
-        self._seen: dict[str, list[int]] = {}  # reason -> [last said, unsaid since]
+        self._seen: dict[str, tuple[int, int]] = {}  # reason -> (last logged, skipped since)
 
     def say(self, text: str, reason: str, now_ms: int, **data: object) -> None:
-        """`reason` must come from a fixed set: each costs memory for good."""
-        last = self._seen.get(reason)
-        if last is not None and now_ms - last[0] < self._every_ms:
-            last[1] += 1
+        """Log or count a line. `reason` must come from a fixed set, because each is kept
+        forever.
+        """
+        logged_ms, skipped = self._seen.get(reason, (now_ms - self._every_ms, 0))
+        count = skipped + 1
+        if now_ms - logged_ms < self._every_ms:
+            self._seen[reason] = (logged_ms, count)
             return
-        count = 1 + (last[1] if last else 0)
-        self._seen[reason] = [now_ms, 0]
+        self._seen[reason] = (now_ms, 0)
         self._log(text, extra={"data": {"reason": reason, "count": count, **data}})

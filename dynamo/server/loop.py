@@ -1,23 +1,22 @@
-"""The loop: poll, drain, `Node.step`, flush. One thread, one step at a time.
+"""The single-threaded event loop: poll, drain, `Node.step`, flush.
 
     ROUTER  clients ──▶ drain ┐                     ┌─▶ one frame per client
     PULL    peers   ──▶ drain ┴─▶ step (commits) ───┴─▶ one frame per peer, over a PUSH each
 
-A turn takes whatever has arrived, up to a bound, and answers all of it at once: a busy node forms
-larger batches by itself, and both the commit and the frames are paid once per batch. How much of
-what clients ask is done in one turn, and what is refused, `admission` decides.
+One iteration, called a turn, handles all messages that have arrived, up to a limit. Batches
+therefore grow with load, and share the cost of the commit and the frames. `admission` decides which
+client requests run in a turn and which are rejected.
 
-Nothing that arrives can end the process. Bytes that are no frame of this cluster are counted by
-reason and dropped; so are frames of earlier processes of a peer:
+No input may crash the process. Invalid frames are counted by reason and dropped.
 
-  A frame that n2 sent before it was killed may be read after frames of its next life. Frames carry
-  the sender's start counter, and a lower one than the highest seen is a ghost - until the higher
-  one has been silent for `suspicion_ms`: a node that starts over with an empty disk counts from 1.
-  One that is lower than what the ring knows (see `rollback`) is a ghost for ever. Questions about
-  the ring are answered all the same: the answer tells it how far to count.
+A frame that a peer sent before a restart can arrive after newer ones. Such a "ghost" frame is
+recognized by its lower boot counter, and dropped. The check lapses once the higher counter has been
+silent for `suspicion_ms`, because a node with an empty disk counts from 1 again. A counter below
+the one in the cluster state (see `rollback`) is always a ghost. Its queries about the ring are
+still served, so that the sender can learn the right counter.
 
-Frames that waited in a buffer, through a SIGSTOP or a long commit, are told by their age (`Ages`)
-and the core drops what is past its deadline.
+`Ages` estimates how long a frame was buffered, for example during a SIGSTOP or a long commit, so
+the core can drop messages that are past their deadline.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ CLIENTS_BACKLOG_BYTES = 256 << 20
 SOCKETS_MAX = 8_192  # ZeroMQ's own limit is 1,023, and there is one per peer
 SLOW_RETRY_MS = 20  # so often the socket of a client is tried that does not read
 STEP_SLOW_MS = 1_000
-OPEN_DOOR = "--insecure: whoever reaches this node may read and change everything"
+OPEN_DOOR = "--insecure: any host that can reach this node can read and change all data"
 
 IN = int(zmq.POLLIN)
 MORE = int(zmq.RCVMORE)
@@ -82,11 +81,11 @@ NO_TAG = bytes(8)  # a client that has not yet learnt its ring
 
 
 class StartError(Exception):
-    """The node cannot start; the sentence says why and what to do."""
+    """The node cannot start. The message says why and what to do."""
 
 
 class Core(Protocol):
-    """What the loop needs of a node."""
+    """The interface of a node as the event loop uses it."""
 
     cluster: ClusterState
     detector: FailureDetector
@@ -116,7 +115,7 @@ def monotonic_ms() -> int:
 
 
 class Server:
-    """The sockets of one node and the loop over them. `turn` is one round, `run` is all of them."""
+    """A node's sockets and event loop. `turn` runs one iteration, and `run` repeats it."""
 
     def __init__(
         self,
@@ -126,10 +125,9 @@ class Server:
         backup: Callable[[str], Finish] = no_backup,
         timing: Timing | None = None,
     ) -> None:
-        """`watch`: file descriptors that the loop waits for too, and what to call when readable.
+        """`watch` maps extra file descriptors to callbacks that run when they are readable.
 
-        `backup` begins to write down the store in a directory, between two steps. `timing` is told
-        what is asked and answered.
+        `backup` starts a backup between two steps. `timing` records requests and responses.
         """
         self._settings = settings
         self._node = node
@@ -227,11 +225,13 @@ class Server:
                 socket.connect(f"tcp://{address}")
         except zmq.ZMQError:
             # A record may name any host; one that cannot be is as good as one where nobody lives.
-            self._quiet.say("a node has an address that is none", "address", monotonic_ms())
+            self._quiet.say(
+                "cannot connect to a peer: its address is invalid", "address", monotonic_ms()
+            )
         return socket
 
     def open(self) -> None:
-        """Bind both ports. Raises StartError if one cannot be had."""
+        """Bind both ports. Raises StartError if one is unavailable."""
         settings = self._settings
         for what, socket, address, share in (
             ("client", self._router, settings.client, CLIENTS_SHARE),
@@ -242,27 +242,26 @@ class Server:
             except zmq.ZMQError as error:
                 if error.errno == zmq.EADDRINUSE:
                     raise StartError(
-                        f"{what} port {address} is in use by another process: stop that one, or "
-                        f"choose another port for node.{what}, and in [[members]] if the file has "
-                        "them"
+                        f"{what} port {address} is in use by another process: stop that process, "
+                        f"or choose another port in node.{what} and in [[members]], if present"
                     ) from None
                 raise StartError(f"cannot listen on {address}: {error.strerror}") from None
             self._doors.add(what, address.port, share)
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close all sockets, giving answers that are on their way `linger_ms` to leave."""
+        """Close all sockets, waiting up to `linger_ms` for queued responses to be sent."""
         self._doors.close()
         self._context.destroy(linger=linger_ms)
 
     # --- the loop ---------------------------------------------------------------------------------
 
     def run(self, is_over: Callable[[int], bool] = lambda now_ms: False) -> None:
-        """Turn until `stop`, or until it `is_over`. What the core raises goes through."""
+        """Run until `stop` is called or `is_over` is true. Exceptions from the core propagate."""
         while self._running and not is_over(monotonic_ms()):
             self.turn()
 
     def stop(self) -> None:
-        """End `run` after the turn under way."""
+        """Make `run` return after the current turn."""
         self._running = False
 
     def turn(self, wait_ms: int | None = None) -> None:
@@ -298,7 +297,7 @@ class Server:
         sent_ms = monotonic_ms()
         self._timing.turns.add(sent_ms - now_ms)
         if sent_ms - now_ms > STEP_SLOW_MS:
-            self._quiet.say("a step was slow", "slow", sent_ms, ms=sent_ms - now_ms)
+            self._quiet.say("slow event loop iteration", "slow", sent_ms, ms=sent_ms - now_ms)
         if self._saver.answers:
             self._replies.append(self._saver.answers.popleft())
         if self._replies:
@@ -334,7 +333,7 @@ class Server:
                 budget -= len(frame) + FRAME_COST
                 if socket.get(MORE):
                     budget -= self._skip_parts(socket)
-                    self._refuse("peer", "parts", "a frame of several parts", now_ms)
+                    self._refuse("peer", "parts", "multipart frames are not supported", now_ms)
                 else:
                     self._take_from_peer(frame, public, inbox, now_ms)
                 if not zmq.zmq_poll(alone, 0):
@@ -352,7 +351,7 @@ class Server:
                 budget -= len(frame) + FRAME_COST
                 if socket.get(MORE):
                     budget -= self._skip_parts(socket)
-                    self._refuse("client", "parts", "a frame of several parts", now_ms)
+                    self._refuse("client", "parts", "multipart frames are not supported", now_ms)
                 else:
                     self._take_from_client(client, frame, public, inbox, now_ms)
                 if not zmq.zmq_poll(alone, 0):
@@ -383,7 +382,9 @@ class Server:
             return
         claims = only_claims(messages)
         if not claims and not self._peers.may_speak(sender):
-            self._refuse("peer", "stranger", f"sender {sender[:64]!r} is no other node", now_ms)
+            self._refuse(
+                "peer", "stranger", f"sender {sender[:64]!r} is not a valid peer name", now_ms
+            )
             return
         if self._guard is not None and not self._guard.speaks_for(public, sender, now_ms):
             return
@@ -457,7 +458,7 @@ class Server:
             log.warning("faults set", extra={"data": {"blocked": sorted(blocked)}})
             self._replies.append((client, m.StatusIs(req, b"{}")))
         else:
-            text = "this node takes no faults: they need [node] faults = true"
+            text = "fault injection is disabled on this node: set [node] faults = true"
             self._replies.append((client, m.Failed(req, INVALID, text, 0, 0, [], [], 0, 0)))
 
     # --- out --------------------------------------------------------------------------------------
@@ -466,7 +467,7 @@ class Server:
         """Answer those for whom there is no time, before the work of this turn."""
         refused, self._intake.refused = self._intake.refused, []
         self._stats["overloaded"] += len(refused)
-        text = f"{self._name} has more to do than it can"
+        text = f"{self._name} is overloaded"
         self._flush(
             [
                 (client, m.Failed(message.req, OVERLOADED, text, retry_after_ms=RETRY_AFTER_MS))
@@ -510,7 +511,12 @@ class Server:
             frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, batch)
             if len(frame) > PEER_FRAME_BYTES_MAX:
                 # The receiver would close the connection, and lose innocent frames with this one.
-                self._quiet.say("dropped a frame beyond the limit", "huge", now_ms, peer=name)
+                self._quiet.say(
+                    "dropped an outgoing frame that exceeds the size limit",
+                    "huge",
+                    now_ms,
+                    peer=name,
+                )
             elif not queue.send(frame, now_ms):
                 if not queue.told:
                     queue.told = True

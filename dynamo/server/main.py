@@ -1,19 +1,21 @@
-"""One node process, from its configuration file to its exit code.
+"""Runs one node process, from its configuration file to its exit code.
 
-Exit codes: 0 stopped as asked (SIGTERM, SIGINT, SIGHUP) · 1 what may pass by itself: a disk that is
-full or fails, a directory or a port in use, a bug · 2 what only people can mend: the configuration,
-a data directory that is damaged or another's. `troubles` tells them apart.
+Exit codes (see `troubles`):
+
+    0  stopped by SIGTERM, SIGINT or SIGHUP
+    1  possibly temporary failure: a full or failing disk, a directory or port in use, a bug
+    2  needs an operator: invalid configuration, or a corrupt or foreign data directory
 
 Stdout carries one line, once both ports are bound and the first step has run:
 
     {"ready": true, "node": "n1", "client": "127.0.0.1:7001", "peer": "127.0.0.1:7101", "pid": 4711}
 
-(and "metrics", if there is that port). It means that the node answers. It may still be comparing
-arcs with its peers, and does not count toward R for those until it has; or it may not belong to a
-ring yet, and refuses clients. STATUS tells ("ready" and "closed" there).
+It includes "metrics" if that port is configured. The line means only that the node responds. It may
+still be syncing partitions, for which it does not count toward R, or it may not have joined a ring
+yet and reject clients. The "ready" and "closed" fields of STATUS report this.
 
-After a failed commit memory is ahead of the disk, so the process ends at once: no frame leaves, no
-destructor runs, and the next start reads what the disk really holds.
+After a failed commit, memory is ahead of the disk. The process then exits immediately, without
+sending frames or running destructors, and the next start reads the actual state from disk.
 """
 
 from __future__ import annotations
@@ -67,15 +69,15 @@ def start(
     insecure: bool = False,
     open_metrics: bool = False,
 ) -> int:
-    """Run the node until it is told to stop; return the exit code.
+    """Run the node until it is stopped, and return the exit code.
 
-    `join`: peer addresses of a ring to join, in place of the seeds in the file.
-    `exit_with_stdin`: stop when stdin ends, that is, when the process that holds its other end is
-    gone, however it went. `insecure`: take everybody who reaches a port, from wherever;
-    `open_metrics`: the HTTP port alone.
+    `join` gives the peer addresses of a ring to join, replacing the seeds in the file.
+    `exit_with_stdin` stops the node when stdin closes, as it does when the parent process exits.
+    `insecure` allows unauthenticated access from other machines. `open_metrics` allows that for the
+    HTTP port only.
     """
     if not __debug__:
-        return _refuse("a node does not run under python -O: its assertions guard the data")
+        return _refuse("a node cannot run under python -O, because its assertions protect the data")
     wake = _catch_signals()
     where = path
     try:
@@ -102,7 +104,7 @@ def _serve(settings: Settings, path: Path, wake: int, exit_with_stdin: bool, tri
         except StartError as error:
             if not tries or not is_of_addresses(error):
                 raise
-            log.error(f"{error}. Trying again; Ctrl-C ends that")
+            log.error(f"{error}. Trying again; press Ctrl-C to stop")
         if not ports.wait(places, wake, lambda: _told_to_stop(wake)):
             return STOPPED
 
@@ -158,7 +160,10 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
     server.run(is_over)
     outlasted = is_over(monotonic_ms())
     log.info(
-        "the other process of this name is gone: start this one again" if outlasted else "stopping"
+        "the other process with this node's name has stopped: exiting; restart this node to "
+        "resume service"
+        if outlasted
+        else "stopping"
     )
     _tell_manager("STOPPING=1")
     if scrapes is not None:
@@ -263,10 +268,12 @@ def _end(error: Exception, where: Path) -> int:
     """Say why the node cannot start, and return the exit code; if it ran, end the process here."""
     trouble = disk_trouble(error)
     if isinstance(error, StoreFailed):
-        _die("the store failed; nothing of the last step was sent", error, where, trouble)
+        _die(
+            "the store failed; the uncommitted writes were not acknowledged", error, where, trouble
+        )
     if not isinstance(error, ConfigError | StartError | StoreError):
-        bug = "a bug: the node ends rather than go on in an unknown state"
-        _die("the node cannot go on" if trouble else bug, error, where, trouble)
+        bug = "internal error (a bug): exiting because the node's state is unknown"
+        _die("the node cannot continue" if trouble else bug, error, where, trouble)
     return _refuse(f"cannot use {where}: {trouble}" if trouble else str(error), exit_code(error))
 
 

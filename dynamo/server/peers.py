@@ -1,28 +1,24 @@
-"""Whom this node speaks with: queues that follow the cluster state, and whose frames are taken in.
+"""Peer connections: send queues that follow the cluster state, and checks on incoming frames.
 
-Nodes come, move to other addresses, and go while the loop runs. Every node of the cluster state
-that is not gone for good has a queue. Beyond those a queue is opened when there is something to
-say, and closed when it has not been used for `VISIT_MS`: to a seed, of which only the address is
-known, and to a node that was removed and asks why nobody answers it.
+Nodes join, change address and leave while the loop is running. Every current node in the cluster
+state has a queue. Other queues, to seeds and to removed nodes, are opened on demand and closed
+after `VISIT_MS` without use.
 
-A node with the tag of the cluster and a name may speak, member or not. What strangers may say, and
-what those hear that were removed, the core decides message by message: a removed node under load
-has a REPLICATE in every frame, and refused as a whole none of them would tell it of its removal.
+Frames are accepted from any sender with the cluster's tag and a valid name. The core filters
+non-members message by message: a removed node under load has a REPLICATE in every frame, and would
+never learn of its removal if whole frames were rejected.
 
-  PC1 Queues beyond the cluster state are few, and so are the lives remembered of strangers: a
-      process with the secret can invent names, and must not be able to fill the memory with them.
-  PC2 A blocked node is blocked under its name and under its address, before and after it joins.
-  PC3 A peer that answers no probe is reached anew every `REOPEN_MS`, whether the socket takes
-      frames or not, and also if the peer is heard. ZeroMQ gives up for ever on a peer whose
-      greeting it does not understand, for which one flipped bit on the wire is enough. And
-      something in between may keep a connection open and have lost its other end; heartbeats,
-      which would tell, are out of the question (see `loop`).
-  PC4 A peer that speaks in a new life is reached at once, and not with the past. ZeroMQ tries a
-      node that was away once a second only. Meanwhile the others take it for up, since they hear
-      it; what they send it would wait, answers to its own questions included, and then come in one
-      long step, with writes that have long got their stand-ins.
-  PC5 A host name is looked up beside the loop and beside ZeroMQ, whose only I/O thread would stand
-      still for it. One that leads elsewhere later is followed by PC3.
+  PC1 Queues and boot counters kept for non-members are bounded, so a process that has the secret
+      cannot exhaust memory by inventing names.
+  PC2 A blocked node is blocked by name and by address, before and after it joins.
+  PC3 A peer that fails probes is reconnected every `REOPEN_MS`, even if the socket accepts frames
+      or the peer's frames arrive. ZeroMQ gives up permanently after a corrupt greeting, and a
+      middlebox can keep a half-open connection. ZeroMQ heartbeats cannot be used (see `loop`).
+  PC4 A restarted peer is reconnected immediately, and its backlog is dropped. ZeroMQ retries only
+      once per second. Until then the peer would appear up while frames to it piled up, and it
+      would then process them in one long step, including writes already sent to fallback nodes.
+  PC5 Host names are resolved outside the loop and outside ZeroMQ, whose only I/O thread would
+      block. PC3 picks up later DNS changes.
 """
 
 from __future__ import annotations
@@ -67,10 +63,10 @@ class _Life:
         self.heard_ms = 0
 
     def is_ghost(self, boot: int, now_ms: int, suspicion_ms: int) -> bool:
-        """Whether a frame comes from a process before the one heard last.
+        """Whether a frame comes from an earlier boot than the latest one seen.
 
-        Only while that one is still heard: a node whose disk was lost counts from 1 again, and the
-        ring may not know yet that it had ever counted further.
+        This applies only while the latest boot is still sending: a node that lost its disk counts
+        from 1 again, and the ring may not know its previous counter yet.
         """
         earlier = boot >> LIFE_BITS < self.boot >> LIFE_BITS
         return earlier and now_ms - self.heard_ms < suspicion_ms
@@ -87,7 +83,7 @@ class _Visit:
 
 
 class Peers:
-    """Queues by addressee, lives by sender."""
+    """The send queue and latest boot counter of each peer."""
 
     def __init__(
         self,
@@ -119,7 +115,7 @@ class Peers:
     # --- queues ----------------------------------------------------------------------------------
 
     def follow(self) -> None:
-        """Make queues and names those of the cluster state, if it has changed."""
+        """Update the queues and names if the cluster state has changed."""
         if self._followed == self._cluster.people:
             return
         self._followed = self._cluster.people
@@ -181,9 +177,9 @@ class Peers:
         queue.socket.close(linger=0)
 
     def queue(self, addressee: str, now_ms: int) -> PeerQueue | None:
-        """The way to a node, by name, or to a seed, by "@host:port".
+        """The queue for a node name, or for a seed given as "@host:port".
 
-        None if it is blocked, or nobody knows where it is.
+        Returns None if the peer is blocked or its address is unknown.
         """
         if addressee.startswith(SEED):
             addressee = self._names.get(addressee[len(SEED) :], addressee)
@@ -228,18 +224,18 @@ class Peers:
     # --- what waits -------------------------------------------------------------------------------
 
     def wait(self, queue: PeerQueue) -> None:
-        """A frame did not get through: the loop polls for when the next one may."""
+        """Poll a queue's socket for writability after a send did not succeed."""
         if queue.socket not in self._waiting:
             self._waiting[queue.socket] = queue
             self._poll_again()
 
     def retry(self, socket: zmq.Socket[bytes], now_ms: int) -> None:
-        """A polled socket takes frames again, unless it was replaced since the poll (PC4)."""
+        """Resume sending on a writable socket, unless it was replaced since the poll (PC4)."""
         if socket in self._waiting:
             self._waiting[socket].retry(now_ms)
 
     def tidy(self, now_ms: int) -> None:
-        """Forget frames that waited too long, and queues that lead nowhere or are not used."""
+        """Drop expired frames, and close dead or idle queues."""
         if self._named:
             self._find()
         if now_ms >= self._look_ms:
@@ -260,7 +256,7 @@ class Peers:
         self.polled = [(socket, OUT) for socket in self._waiting]
 
     def block(self, names: frozenset[str]) -> None:
-        """Nothing goes to these, and nothing of theirs is taken in, until told otherwise (PC2)."""
+        """Drop all traffic to and from these peers until the next call (PC2)."""
         self.blocked = names
         for queue in self._waiting.values():
             if queue.name in names:
@@ -269,11 +265,11 @@ class Peers:
     # --- senders ----------------------------------------------------------------------------------
 
     def may_speak(self, sender: str) -> bool:
-        """Whether a sender can be another node at all."""
+        """Whether the sender's name is valid for a peer."""
         return sender != self._cluster.name and NAME.fullmatch(sender) is not None
 
     def is_ghost(self, sender: str, boot: int, now_ms: int) -> bool:
-        """Note that a sender was heard, in this life; True for a frame of an earlier one."""
+        """Record a sender's boot counter. Returns True if the frame is from an earlier boot."""
         life = self._lives.get(sender)
         if life is None:
             life = self._life_of(sender)

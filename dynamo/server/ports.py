@@ -1,8 +1,8 @@
-"""Waits until this machine has a node's addresses, and nobody else its ports.
+"""Waits until a node's addresses exist on this machine and its ports are free.
 
-The network of a machine may be up after its services, and the port of a process that was just ended
-free a moment later. The node itself does not exist meanwhile: it counts from its first moment on
-how long the others have not answered (`rollback`), so it is made once they can.
+The network may come up after the service, and a previous process may hold a port briefly. The node
+is created only afterwards, because it measures from its creation how long peers have been
+unresponsive (`rollback`).
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ LOOK_S = 0.25
 
 
 def wait(places: Sequence[Address], wake: int, told_to_stop: Callable[[], bool]) -> bool:
-    """Until all can be listened on, for at most WAIT_S; False if the node was told to stop.
+    """Wait up to WAIT_S until all addresses can be bound. Returns False if asked to stop.
 
-    `wake`: a descriptor that is readable when there is something to be told.
+    `wake` is a descriptor that becomes readable when a signal arrives.
     """
     poll = select.poll()
     poll.register(wake, select.POLLIN)

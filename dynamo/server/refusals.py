@@ -1,26 +1,25 @@
-"""Notices that the other nodes refuse this node's key, and closes it to clients.
+"""Stops serving clients when the other nodes reject this node's access key.
 
-A key that was revoked is refused where a connection begins, and frames under it are dropped
-(`guard`). Its node would go on for itself: serve old values, and take writes that the ring never
-gets. So connections to other nodes are watched, and what they are told counts:
+Peers reject connections and frames that use a revoked key (`guard`). If the node kept serving, it
+would return stale values and accept writes that never reach the ring. It therefore monitors the
+handshakes of its outgoing connections:
 
-    accepted   by half of those that have answered, or more: the node serves. (One may be behind.)
-    refused    by most: see `bar`. It knocks again every PEER_RETRY_MS, since the key of a node
-               that joins may be a moment slower than the node
-    nothing    a connection that fails, or hangs, tells nothing. A node that nobody answers cannot
-               know, and serves
+    accepted   by at least half of the peers that responded: the node serves (a peer may lag)
+    rejected   by a majority: see `bar`. The node retries every PEER_RETRY_MS, because a joining
+               node's key may not have reached all members yet
+    no result  a failed or hung connection is inconclusive, so an isolated node serves
 
-Nodes whose own keys were revoked have no say: they take the keys of their like, and no new ones.
+Peers whose own keys are revoked are not counted, because their key lists are out of date.
 
-A node that runs hears of it sooner: the list of keys is part of the ring, and comes to it over the
-connections of the others. If that fails, they answer nothing that it asks, so it reaches them anew
-(`peers`, PC3), and is told then.
+A running node usually learns of its revocation sooner, through gossip. Otherwise its probes fail,
+it reconnects (`peers`, PC3), and the handshake is rejected.
 
-After a start the node is closed until the first answer is there, for a bounded time and only while
-one may still come. Mostly it would not serve before that anyway (`rollback`).
+At startup the node waits a bounded time for the first handshake, as long as one can still succeed.
+It would rarely be ready before that anyway (`rollback`).
 
-The refusal itself has no seal (libzmq takes an ERROR in place of any answer), so whoever can answer
-at the addresses of most other nodes can close this one. He could cut it off as well.
+Rejections are not authenticated (libzmq accepts an ERROR in place of any response). An attacker who
+controls the addresses of most peers can thus stop this node from serving, but could isolate it
+anyway.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class _Knock:
     __slots__ = ("_endpoint", "_news", "_retry_ms", "accepted", "refused", "socket", "state")
 
     def __init__(self, socket: zmq.Socket[bytes], endpoint: str, refused: bool) -> None:
-        """`refused`: by the node at that address, when it was last asked."""
+        """`refused` says whether the last handshake with this address was rejected."""
         self.socket = socket
         self.state = 0  # the last event, 0 while it tries for the first time
         self.accepted = False
@@ -73,7 +72,7 @@ class _Knock:
         self._news.connect(place)
 
     def look(self, now_ms: int) -> None:
-        """Take in what has happened, and try again if it is time."""
+        """Process monitor events, and reconnect if a retry is due."""
         while int(self._news.getsockopt(EVENTS)) & IN:
             self.state = struct.unpack_from("=H", self._news.recv_multipart()[0])[0]
             if self.state == ACCEPTED:
@@ -88,7 +87,7 @@ class _Knock:
             self.socket.connect(self._endpoint)  # ZeroMQ gives up on whoever refuses a key
 
     def may_answer(self, age_ms: int) -> bool:
-        """Whether an answer may still come, so long after the start."""
+        """Whether a handshake result can still be expected this long after startup."""
         if self.state == CONNECTED:
             return age_ms < ANSWER_MS
         return not self.state and age_ms < REACH_MS
@@ -100,7 +99,7 @@ class _Knock:
 
 
 class Refusals:
-    """Watches connections, and bars the node that is refused. `due_ms`: when to `look`."""
+    """Monitors handshakes and blocks clients if peers reject the node. Call `look` at `due_ms`."""
 
     __slots__ = ("_began_ms", "_cluster", "_knocks", "due_ms")
 
@@ -111,7 +110,7 @@ class Refusals:
         self.due_ms = 0
 
     def watch(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
-        """Hear what becomes of a socket that is about to connect to another node."""
+        """Monitor a socket that is about to connect to another node."""
         before = self._knocks.pop(endpoint, None)
         if before is not None:
             before.close()
@@ -120,7 +119,7 @@ class Refusals:
             self._knocks[endpoint] = _Knock(socket, endpoint, refused)
 
     def look(self, now_ms: int) -> None:
-        """See what others say to this node's key, and let it serve or not."""
+        """Decide from the handshake results whether the node may serve clients."""
         if self._began_ms < 0:
             self._began_ms = now_ms
         for endpoint, knock in list(self._knocks.items()):
@@ -138,22 +137,22 @@ class Refusals:
         name = self._cluster.name
         key = self._cluster.keys.get(name)
         if key is not None and not key.publics:
-            return f"the key of {name} was revoked: ask another node"
+            return f"the key of {name} was revoked: use another node"
         thrown_out = self._thrown_out()
         heard = [knock for place, knock in self._knocks.items() if place not in thrown_out]
         refused = sum(knock.refused for knock in heard)
         accepted = sum(knock.accepted for knock in heard)
         if refused > accepted:
             return (
-                f"the other nodes refuse the key of {name}, which was revoked or is not given yet "
-                "(dynamo keys list): ask another node"
+                f"the other nodes refuse the key of {name}, which was revoked or has not been "
+                "added yet (see dynamo keys list): use another node"
             )
         if refused or accepted:
             return ""
         if age_ms < HOLD_MS and self._cluster.closed is not None and BAR not in self._cluster.bars:
             return ""  # it serves nobody as it is
         if any(knock.may_answer(age_ms) for knock in heard):
-            return f"{name} has just started, and no other node has taken its key yet"
+            return f"{name} has just started, and has not authenticated with another node yet"
         return ""
 
     def _thrown_out(self) -> set[str]:

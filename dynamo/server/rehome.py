@@ -1,15 +1,15 @@
-"""Which ring a copy of a node's data belongs to: the one that it was made of, or one of its own.
+"""Decides whether restored data belongs to its original ring or to a separate one.
 
-A ring is told by its secret file, which has a random id, and a secret that no other ring has. So
+A ring is identified by its secret file, which contains a random id and a unique secret:
 
-    the secret of both is the same                                  the ring of the backup
-    there is no secret file yet, or one of the same id (whose
-    secret was replaced since), and the addresses are the same      that ring, come back
-    all else                                                        a ring of its own
+    same secret as the backup                                       the original ring
+    same addresses, and either no secret file or one with the
+    same id (the secret was rotated)                                the original ring
+    anything else                                                   a separate ring
 
-A ring of its own gets other members' addresses (see `ownring`), and where it has no secret yet
-one that follows from the old one and from who its members are. So nodes that are restored one by
-one, on several machines, have the same; and from the new one nobody learns the old.
+A separate ring gets new member addresses (see `ownring`). If it has no secret yet, one is derived
+from the old secret and the member list. Nodes restored on different machines thus get the same
+secret, and the old one cannot be recovered from it.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from dynamo.storage.secretfile import SecretFileError
 
 CONNECT_S = 1.0
 CONNECTS_MAX = 32  # at once
-ELSE = "; or make any ring, and take the keys there with `dynamo export` and `dynamo import`"
+ELSE = "; or create a new ring and move the data with `dynamo export` and `dynamo import`"
 
 
 class Unfit(ValueError):
-    """Why a copy cannot become the node that is wanted; the sentence says what to do."""
+    """The data cannot be restored as the requested node. The message says what to do."""
 
 
 def derived(secret: RingSecret, *of: object) -> RingSecret:
-    """That of another ring: the same for all who name the same, and no way back from it."""
+    """Derive the secret of a separate ring. The derivation is deterministic and one-way."""
     key = bytes.fromhex(secret.id + secret.secret)
     size = ID_BYTES + SECRET_BYTES
     made = blake2b(msgspec.json.encode(of), key=key, digest_size=size, person=b"dynamo copy")
@@ -50,7 +50,7 @@ def derived(secret: RingSecret, *of: object) -> RingSecret:
 
 
 def read(path: Path) -> RingSecret | None:
-    """The secret in a file, whoever may read it; None if there is none. Raises Unfit."""
+    """Read a secret file regardless of its mode. Returns None if it is missing. Raises Unfit."""
     try:
         return read_ring_file(path, private=False) if path.exists() else None
     except SecretFileError as error:
@@ -58,14 +58,14 @@ def read(path: Path) -> RingSecret | None:
 
 
 def secret_of_copy(settings: Settings, ours: Path, theirs: Path, file: Path) -> RingSecret | None:
-    """The secret of the ring of its own that a backup becomes; None for the ring that it is of.
+    """The secret for restoring into a separate ring, or None for the original ring.
 
-    `ours`: the secret file of the node that it is restored for; `theirs`, `file`: the secret and
-    the node's file in the backup. Raises Unfit.
+    `ours` is the target node's secret file. `theirs` and `file` are the secret and configuration
+    files in the backup. Raises Unfit.
     """
     before, now = read(theirs), read(ours)
     if before is None:
-        raise Unfit(f"{theirs} is missing, by which the ring of a backup is told")
+        raise Unfit(f"{theirs} is missing, so the ring of this backup cannot be identified")
     if now == before:
         return None
     if (now is None or now.id == before.id) and not has_moved(settings, file):
@@ -77,8 +77,8 @@ def secret_of_copy(settings: Settings, ours: Path, theirs: Path, file: Path) -> 
         return now
     if settings.key is not None:
         raise Unfit(
-            f"there is no secret file {ours}, and with keys it cannot be made anew, as those of "
-            "clients belong to it: copy that of another node of the new ring there first"
+            f"there is no secret file {ours}, and it cannot be regenerated because client access "
+            "keys depend on it: first copy it from another node of the new ring"
         )
     return made
 
@@ -95,9 +95,9 @@ def _check_not_lived_in(settings: Settings) -> None:
         ]
     if running:
         raise Unfit(
-            f"the backup is of another ring, and {', '.join(running)} of this one already runs: "
-            "take one of this ring, or, to replace all that it holds, stop all nodes, restore each "
-            "of them, and start them then"
+            "the backup is from another ring, and this ring has running nodes "
+            f"({', '.join(running)}). Use a backup of this ring. To replace all its data instead, "
+            "stop all nodes, restore each one, and then start them"
         )
 
 
@@ -110,7 +110,7 @@ def _runs(member: Member) -> bool:
 
 
 def has_moved(settings: Settings, file: Path) -> bool:
-    """Whether a node's file names other addresses than the one in its backup."""
+    """Whether a node's configured addresses differ from those in its backup."""
     return _addresses(settings) != _addresses_in(file)
 
 
@@ -141,12 +141,12 @@ def _addresses_in(file: Path) -> list[Any]:
             client, peer = (parse_address(key, entry[key]) for key in ("client", "peer"))
             members.append((entry["name"], client.host, client.port, peer.port))
     except (OSError, ValueError, KeyError, ConfigError) as error:
-        raise Unfit(f"{file} is no file of a node: {error}") from None
+        raise Unfit(f"{file} is not a node configuration file: {error}") from None
     return [raw.get("cluster", {}).get("name", "dynamo"), *ours, sorted(members)]
 
 
 class Shape(NamedTuple):
-    """Of a ring: what the data of all its nodes has to agree with."""
+    """The ring parameters that the data of every node must match."""
 
     members: Sequence[Member]
     partitions: int
@@ -154,29 +154,29 @@ class Shape(NamedTuple):
 
 
 def shape_of(settings: Settings) -> Shape:
-    """Raises Unfit for a node that joins a ring: it has no say about who belongs to it."""
+    """The shape of the configured ring. Raises Unfit if the node has seeds instead of members."""
     if not settings.members:
         raise Unfit(
-            "a copy becomes a ring of its own, and that is founded by its nodes: list all of them "
-            f"in [[members]] of each file{ELSE}"
+            "restoring into a separate ring needs its initial members: list all of them in "
+            f"[[members]] of each configuration file{ELSE}"
         )
     return Shape(settings.members, settings.config.partitions, settings.config.n)
 
 
 def weights(data: Path) -> dict[str, int]:
-    """Which share of its ring each node was to have, says the data of one."""
+    """The member weights recorded in one node's data."""
     return ownring.weights(look(data, RING)[1])
 
 
 def check(data: Path, me: str, shape: Shape) -> None:
-    """Raise Unfit if the data of a node cannot be that of `me` in a ring of this shape."""
+    """Raise Unfit unless the data can be used by node `me` in a ring of this shape."""
     _changes(look(data, RING)[1], me, shape)
 
 
 def rehome(data: Path, me: str, shape: Shape, relabel: Callable[[str], str]) -> None:
-    """Make a copy of a node's data that of the same node in another ring. Raises Unfit.
+    """Convert a copy of a node's data for the same node in another ring. Raises Unfit.
 
-    `relabel`: the label of that ring (see `Settings`), of that of the old one.
+    `relabel` maps the old ring's label (see `Settings`) to the new one.
     """
     cluster, rows = look(data, RING)
     forgotten = dict.fromkeys(ownring.FORGOTTEN)
@@ -187,4 +187,4 @@ def _changes(rows: dict[bytes, bytes], me: str, shape: Shape) -> dict[bytes, byt
     try:
         return ownring.settle(rows, me, *shape)
     except ownring.Unfit as error:
-        raise Unfit(f"the copy becomes a ring of its own: {error}{ELSE}") from None
+        raise Unfit(f"cannot restore into a separate ring: {error}{ELSE}") from None

@@ -1,15 +1,14 @@
-"""The node's side of its HTTP port: a process of its own that answers, and asks for figures.
+"""Manages the process that serves a node's HTTP port, and supplies it with metrics.
 
-    Prometheus ──▶ web (a process) ── "?" ──▶ loop of the node, between two steps
+    Prometheus ──▶ web (a process) ── "?" ──▶ the node's loop, between two steps
                                    ◀─ JSON ──
 
-Why no thread: it could not say that the node hangs. A commit that the disk holds up may hold
-Python's lock, too (measured: for 3 of 10 s), and a node that was stopped has no threads. And a
-thread takes its time from the loop's: nobody who reaches this port may slow the node down.
+A thread could not report a hung node: a stalled commit can hold the GIL (measured: 3 s of 10), and
+SIGSTOP pauses all threads. A thread would also let HTTP clients take CPU time from the loop.
 
-The port is bound here, so that one in use is found at the start, and handed on. The process has
-none of the node's secrets. It ends with the node, however that went: then its socket ends. If it
-ends before, it is started again.
+The port is bound here, so that a conflict is detected at startup, and passed to the process. That
+process has none of the node's secrets. It exits when its socket to the node closes, and is
+restarted if it exits earlier.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ RESTART_S = 2.0
 
 
 class Scrapes:
-    """Starts the process, and answers it. `descriptor` is readable when it asks."""
+    """Runs the HTTP process. `descriptor` becomes readable when it requests metrics."""
 
     def __init__(self, name: str, address: Address) -> None:
-        """Raises StartError if there is no package to write the figures with."""
+        """Raises StartError if prometheus-client is not installed."""
         if why := missing():
-            raise StartError(f"node.metrics is set, and {why}. Or take that setting out")
+            raise StartError(f"node.metrics is set, but {why}. Alternatively, remove that setting")
         self._name = name
         self._address = address
         self._mine, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -63,7 +62,7 @@ class Scrapes:
         """Bind the port and start the process. Raises StartError."""
         self._listener = self._bind()
         if not is_loopback(self._address.host):
-            log.warning(f"whoever reaches {self._address} may read the node's figures")
+            log.warning(f"metrics at {self._address} can be read without authentication")
         self._keeper.start()
 
     def _bind(self) -> socket.socket:
@@ -80,7 +79,7 @@ class Scrapes:
                 time.sleep(0.05)
 
     def answer(self, report: dict[str, Any]) -> None:
-        """Between two steps: give the process what it asked for."""
+        """Send a report to the HTTP process. Call this between two steps."""
         with suppress(OSError):  # it does not read, and will ask again
             self._mine.recv(16)
             self._mine.send(msgspec.json.encode(report))
@@ -92,7 +91,7 @@ class Scrapes:
         while process := self._start():
             code = process.wait()
             if not self._ended.is_set():
-                log.error("the process of the metrics port ended", extra={"data": {"code": code}})
+                log.error("the metrics HTTP process exited", extra={"data": {"code": code}})
                 self._ended.wait(RESTART_S)
 
     def _start(self) -> subprocess.Popen[bytes] | None:
@@ -107,7 +106,7 @@ class Scrapes:
             return self._process
 
     def close(self) -> None:
-        """End the process, and let go of the port."""
+        """Stop the process and release the port."""
         with self._starts:
             self._ended.set()
             if self._process is not None:

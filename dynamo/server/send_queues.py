@@ -1,16 +1,15 @@
-"""What is on its way out: frames that ZeroMQ would not take yet, counted in bytes and in time.
+"""Queues for outgoing frames that ZeroMQ cannot accept yet, bounded in bytes and in time.
 
-ZeroMQ's own limit counts messages, so a thousand of them may be a gigabyte, and a frame that it
-took may still be lost without a word. Hence here:
+ZeroMQ's own limit counts messages, a thousand of which can be a gigabyte, and it can silently lose
+frames that it has accepted.
 
-  SQ1 Every send is non-blocking, and every receiver has a backlog bounded in bytes. Past the bound
-      new frames are dropped and counted: their senders have deadlines, and the oldest frames, which
-      are next to go, are not worth less than the newest.
-  SQ2 A frame waits at most a bounded time. What an unreachable peer gets when it comes back must
-      not be the past.
-  SQ3 Frames leave in the order in which they were given.
+  SQ1 Sends never block, and each receiver's backlog is bounded in bytes. Beyond the bound, new
+      frames are dropped and counted: requests have deadlines, and older frames matter as much.
+  SQ2 Frames expire, so a peer that becomes reachable again does not receive stale messages.
+  SQ3 Frames are sent in order.
 
-Nothing here is retried beyond that: answers, deadlines, hints and exchange cover every loss.
+There is no retransmission. Acknowledgements, deadlines, hinted handoff and anti-entropy cover
+losses.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ GONE = zmq.EHOSTUNREACH
 
 
 def _values(message: m.WithValues) -> int:
-    return sum([len(value[1]) for value in message.values])
+    return sum([len(payload) for _, payload, *_ in message.values])
 
 
 # The bulk that a message carries; kinds that are not here have none.
@@ -59,7 +58,7 @@ _BULK: dict[type[Message], Callable[[Any], int]] = {
 
 
 def batches(messages: list[Message]) -> Iterator[list[Message]]:
-    """`messages` in order, in lists of about BATCH_BYTES, or of one message that is larger."""
+    """Split `messages` into lists of about BATCH_BYTES. A larger message gets its own list."""
     if len(messages) == 1:
         yield messages
         return
@@ -75,7 +74,7 @@ def batches(messages: list[Message]) -> Iterator[list[Message]]:
 
 
 class Backlog:
-    """Frames for one receiver, oldest first, with the time each was given."""
+    """The frames queued for one receiver, oldest first, with their enqueue times."""
 
     __slots__ = ("bytes_held", "bytes_max", "frames", "hold_ms", "stats")
 
@@ -87,7 +86,7 @@ class Backlog:
         self.frames: deque[tuple[int, bytes]] = deque()
 
     def add(self, frame: bytes, now_ms: int) -> None:
-        """Keep a frame, or drop it if there is no room (SQ1)."""
+        """Queue a frame, or drop it if the backlog is full (SQ1)."""
         self.expire(now_ms)
         if self.bytes_held + len(frame) > self.bytes_max and self.frames:
             self.stats["frames_dropped_full"] += 1
@@ -96,7 +95,7 @@ class Backlog:
         self.bytes_held += len(frame)
 
     def expire(self, now_ms: int) -> None:
-        """Drop what has waited too long (SQ2)."""
+        """Drop expired frames (SQ2)."""
         while self.frames and now_ms - self.frames[0][0] > self.hold_ms:
             self.pop()
             self.stats["frames_dropped_late"] += 1
@@ -110,7 +109,7 @@ class Backlog:
 
 
 class PeerQueue:
-    """The way to one peer: its PUSH socket, and what that does not take."""
+    """One peer's PUSH socket and backlog."""
 
     __slots__ = ("backlog", "name", "since_ms", "socket", "told")
 
@@ -123,7 +122,7 @@ class PeerQueue:
         self.since_ms = -1  # when it was opened, or a little later; -1: not looked at yet
 
     def send(self, frame: bytes, now_ms: int) -> bool:
-        """Hand a frame over; False if it has to wait, or was dropped."""
+        """Send a frame. Returns False if it was queued or dropped."""
         if not self.backlog.frames:
             try:
                 self.socket.send(frame, NOW)
@@ -136,7 +135,7 @@ class PeerQueue:
         return False
 
     def retry(self, now_ms: int) -> None:
-        """Send what waits, as far as the socket takes it."""
+        """Send queued frames until the socket would block."""
         backlog = self.backlog
         backlog.expire(now_ms)
         while backlog.frames:
@@ -149,9 +148,9 @@ class PeerQueue:
 
 
 class ClientQueues:
-    """The way to all clients: one ROUTER, and a backlog for each client that does not read.
+    """The ROUTER socket for clients, with a backlog for each slow client.
 
-    A slow client costs at most `bytes_max`, all slow clients together `total_bytes_max`.
+    Each backlog is limited to `bytes_max`, and their sum to `total_bytes_max`.
     """
 
     def __init__(
@@ -171,7 +170,7 @@ class ClientQueues:
         self.slow: dict[bytes, Backlog] = {}
 
     def full(self, client: bytes) -> bool:
-        """Whether it is not even worth encoding for this client."""
+        """Whether a frame for this client would be dropped, so that encoding can be skipped."""
         backlog = self.slow.get(client)
         return backlog is not None and (
             backlog.bytes_held >= self._bytes_max or self.bytes_held >= self._total_bytes_max
@@ -193,7 +192,9 @@ class ClientQueues:
         self.slow[client].add(frame, now_ms)
 
     def retry(self, now_ms: int) -> None:
-        """Send what slow clients take; forget those that are gone or have nothing waiting."""
+        """Send queued frames, and discard backlogs that are empty or whose client has
+        disconnected.
+        """
         for client, backlog in list(self.slow.items()):
             backlog.expire(now_ms)
             while backlog.frames:

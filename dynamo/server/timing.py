@@ -1,12 +1,12 @@
-"""What clients asked, what became of it and how long it took; and how long turns of the loop last.
+"""Request counts, outcomes and latencies, and the duration of event loop iterations.
 
-Counted where frames come in and go out, so that every answer counts once, at the node that the
-client talks to, whoever had to do with it. From the clocks that the loop reads anyway, in whole
-milliseconds: one duration is up to 1 ms too short or too long, their sum is right.
+Requests are counted where client frames enter and leave, so each counts once, at the node that the
+client contacted. Times come from the loop's millisecond clock: a single duration can be off by 1
+ms, but sums are accurate.
 
-An answer that says FAILED does not say what was asked, so requests are remembered until they are
-answered: all but gets, which are many. Every 16th request is timed. Cost of all this, measured
-beside `python -m bench micro --only step`: 0.5 to 1 % of a step.
+A FAILED response does not name the kind of request, so requests other than gets are tracked until
+they complete. Every 16th request is timed. The overhead is 0.5 to 1 % of a step, compared with
+`python -m bench micro --only step`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ ASKED_MAX = 100_000
 
 
 class Durations:
-    """How many took how long."""
+    """A histogram of durations."""
 
     __slots__ = ("buckets", "total_ms")
 
@@ -80,12 +80,12 @@ class _Asked:
 
 
 class Timing:
-    """Fed by the loop, read by `figures`."""
+    """Request statistics, updated by the loop and read by `figures`."""
 
     __slots__ = ("_asked", "_before", "_counts", "_gets", "_hold_ms", "_puts", "requests", "turns")
 
     def __init__(self, timeout_ms_max: int) -> None:
-        """`timeout_ms_max`: nobody waits longer for an answer."""
+        """`timeout_ms_max` is the longest time a request can stay in flight."""
         self._hold_ms = timeout_ms_max
         self._asked = self._before = _Asked(0)
         self._gets = self._puts = 0  # answered well
@@ -94,7 +94,7 @@ class Timing:
         self.requests = {kind: Durations() for kind in KINDS}
 
     def asked(self, client: bytes, messages: list[Any], born_ms: int, now_ms: int) -> None:
-        """Requests of a client have arrived, which sent them at `born_ms`."""
+        """Record requests that a client sent at `born_ms`."""
         asked = self._asked
         if now_ms - asked.since_ms > self._hold_ms or asked.count > ASKED_MAX:
             self._before, self._asked = asked, _Asked(now_ms)
@@ -110,7 +110,7 @@ class Timing:
                 asked.times[client, message.req] = (type(message), born_ms)
 
     def answered(self, client: bytes, messages: list[Any], now_ms: int) -> None:
-        """These answers are about to leave."""
+        """Record responses that are about to be sent."""
         kinds = None
         for message in messages:
             if isinstance(message, m.GetOk):
@@ -137,21 +137,23 @@ class Timing:
 
     def _time(self, request: tuple[bytes, int], now_ms: int) -> None:
         found = self._asked.times.pop(request, None) or self._before.times.pop(request, None)
-        if found is not None and found[0] in KINDS:
-            self.requests[found[0]].add(now_ms - found[1])
+        if found is not None:
+            kind, born_ms = found
+            if kind in KINDS:
+                self.requests[kind].add(now_ms - born_ms)
 
     @property
     def remembered(self) -> int:
-        """Requests that may yet be answered, gets left out."""
+        """The number of tracked requests, which excludes gets."""
         both = {id(asked): asked for asked in (self._before, self._asked)}
         return sum(len(kinds) for asked in both.values() for kinds in asked.kinds.values())
 
     def durations(self) -> dict[str, Durations]:
-        """By kind; of one request in 16."""
+        """Latency histograms by request kind, sampled from every 16th request."""
         return {KINDS[kind]: found for kind, found in self.requests.items()}
 
     def outcomes(self) -> dict[tuple[str, str], int]:
-        """(kind, outcome) -> answers since the start, for all that there can be."""
+        """Response counts since startup, for every possible (kind, outcome)."""
         self._counts[m.Get, OK], self._counts[m.Put, OK] = self._gets, self._puts
         return {
             (word, outcome): self._counts[kind, outcome]

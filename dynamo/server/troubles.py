@@ -1,10 +1,9 @@
-"""With which exit code a node ends that cannot start, or cannot go on.
+"""Chooses the exit code of a node that cannot start or continue.
 
-A service manager starts it again after 1, and leaves it down after 2 (`deploy/dynamo@.service`). So
-2 is only for what stays wrong until people change something about this very node: its file, its
-keys, what lies in its data directory. A disk without room, one that does not answer at the moment,
-an address that the machine does not have yet, a directory that the process before still holds: all
-of that may be over a minute later, and nobody shall have to come for it.
+A service manager restarts the node after code 1, but not after code 2 (`deploy/dynamo@.service`).
+Code 2 is therefore reserved for problems that need an operator: the node's configuration, access
+keys or data directory contents. A full or unresponsive disk, an address that is not up yet, or a
+directory still locked by the previous process may recover without intervention.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from dynamo.storage import StoreError, StoreUnusable
 
 STOPPED, FAILED, REFUSED = 0, 1, 2
 
-# What the system says of a trouble that may pass, and what people can do about it meanwhile.
+# Errors that may be temporary, with advice for the operator.
 _OF_DISKS = {
-    errno.ENOSPC: "the disk is full: make room",
-    errno.EDQUOT: "the quota of this user is used up: make room, or raise it",
-    errno.EROFS: "the file system is read-only at the moment: mount it to be written",
-    errno.EIO: "the disk does not answer as it should: look at the system's log, and replace it",
-    errno.ESTALE: "the file system of the data is gone: mount it again",
-    errno.EMFILE: "too many files are open: raise the limit (LimitNOFILE of the unit)",
+    errno.ENOSPC: "the disk is full: free some space",
+    errno.EDQUOT: "this user's disk quota is exhausted: free some space, or raise the quota",
+    errno.EROFS: "the file system is read-only: remount it read-write",
+    errno.EIO: "the disk reported an I/O error: check the system log, and replace the disk",
+    errno.ESTALE: "the data file system has a stale file handle: remount it",
+    errno.EMFILE: "too many files are open: raise the limit (ulimit -n, or LimitNOFILE)",
     errno.ENFILE: "too many files are open on this machine: raise fs.file-max",
 }
 _OF_ADDRESSES = (errno.EADDRINUSE, errno.EADDRNOTAVAIL)
@@ -38,9 +37,9 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def disk_trouble(error: BaseException) -> str:
-    """What is wrong with the disk, if that is what an error came of; else "".
+    """Describe the disk problem that caused an error, or return "" if there was none.
 
-    RocksDB tells it in words only, which are the system's.
+    RocksDB reports no errno, so its messages are searched for the system's error text.
     """
     for cause in _chain(error):
         number = getattr(cause, "errno", None)
@@ -53,12 +52,12 @@ def disk_trouble(error: BaseException) -> str:
 
 
 def is_of_addresses(error: BaseException) -> bool:
-    """Whether a port is taken, or this machine has not the address: both may pass."""
+    """Whether a port is in use or an address is not available. Both can be temporary."""
     return any(getattr(cause, "errno", None) in _OF_ADDRESSES for cause in _chain(error))
 
 
 def exit_code(error: Exception) -> int:
-    """Of a start that failed with a sentence for people."""
+    """The exit code for an expected startup error."""
     if disk_trouble(error) or is_of_addresses(error):
         return FAILED
     # Else locked, or not to be written by this user, as a directory is before its disk is mounted.

@@ -1,12 +1,12 @@
-"""The HTTP port of a node: /healthz and /metrics, in a process beside it (see `scrapes`).
+"""Serves a node's /healthz and /metrics from a separate process (see `scrapes`).
 
-    GET /healthz    200 {"ready": true, ...} if the node serves and is ready, else 503 and why
-    GET /metrics    figures as Prometheus' text; 503 while the node's loop does not answer
-    anything else   404, 405; 400 for what is no HTTP
+    GET /healthz    200 {"ready": true, ...} if the node is ready, otherwise 503 with the reason
+    GET /metrics    Prometheus text; 503 while the node's event loop is unresponsive
+    anything else   404 or 405; 400 for invalid HTTP
 
-A connection takes one request, of at most `REQUEST_BYTES`, and is closed after its answer. It has
-`PATIENCE_S` for all of that, and there are at most `CONNECTIONS_MAX`: the oldest makes room for a
-new one, so that those who connect and say nothing keep nobody out.
+Each connection carries one request of at most `REQUEST_BYTES`, and must complete within
+`PATIENCE_S`. At `CONNECTIONS_MAX` the oldest connection is closed, so idle connections cannot lock
+out new ones.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _REASONS = {
 
 
 class Hangs(Exception):
-    """The node's loop does not answer."""
+    """The node's event loop is not responding."""
 
 
 class Answer(NamedTuple):
@@ -58,7 +58,7 @@ class Answer(NamedTuple):
 
 
 class Reports:
-    """The node's latest report; asked for anew when somebody wants one and it is old."""
+    """Caches the node's latest report and refreshes it on demand."""
 
     def __init__(self, name: str, node: socket.socket) -> None:
         self._name = name
@@ -69,7 +69,7 @@ class Reports:
         self._came = asyncio.Event()
 
     def receive(self) -> None:
-        """The node has answered, or is gone; then so is this process."""
+        """Read a report from the node. If the node has exited, this process exits too."""
         packet = self._node.recv(REPORT_BYTES_MAX)
         if not packet:
             os._exit(0)
@@ -78,7 +78,7 @@ class Reports:
         self._came.set()
 
     async def latest(self) -> dict[str, Any]:
-        """At most a second old. Raises Hangs."""
+        "Return a report that is at most a second old. Raises Hangs."
         if self._report and time.monotonic() - self._taken_s < FRESH_S:
             return self._report
         if not self._asked_s:
@@ -92,12 +92,14 @@ class Reports:
                 await self._came.wait()
         except TimeoutError:
             silent_s = time.monotonic() - asked_s
-            raise Hangs(f"{self._name} hangs: no step has ended for {silent_s:.1f} s") from None
+            raise Hangs(
+                f"{self._name} is stalled: its event loop has not responded for {silent_s:.1f} s"
+            ) from None
         return self._report
 
 
 class Door:
-    """Takes connections, one request each."""
+    """Accepts connections and serves one request on each."""
 
     def __init__(self, reports: Reports, name: str) -> None:
         self._reports = reports
@@ -124,17 +126,17 @@ class Door:
             self._open.pop(transport, None)
 
     async def _answer(self, reader: asyncio.StreamReader) -> tuple[Answer, bool]:
-        """What to say, and whether with its body."""
+        "Return the response, and whether to send its body."
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             method, target, protocol = head.partition(b"\r\n")[0].decode("ascii").split(" ")
         except (asyncio.LimitOverrunError, ValueError):
-            return Answer(400, f"no HTTP request of at most {REQUEST_BYTES} bytes\n"), True
+            return Answer(400, f"expected an HTTP request of at most {REQUEST_BYTES} bytes\n"), True
         if not protocol.startswith("HTTP/1."):
-            return Answer(400, "this port speaks HTTP/1.1\n"), True
+            return Answer(400, "expected an HTTP/1.1 request\n"), True
         path = target.partition("?")[0]
         if path not in ("/healthz", "/metrics"):
-            return Answer(404, "there are /healthz and /metrics\n"), method != "HEAD"
+            return Answer(404, "not found: use /healthz or /metrics\n"), method != "HEAD"
         if method not in ("GET", "HEAD"):
             return Answer(405, "only GET and HEAD\n"), True
         return await (self._health() if path == "/healthz" else self._metrics()), method == "GET"
@@ -157,7 +159,7 @@ class Door:
 
 
 async def run(name: str, listener: socket.socket, node: socket.socket) -> None:
-    """Answer until the node is gone."""
+    "Serve requests until the node exits."
     node.setblocking(False)
     reports = Reports(name, node)
     asyncio.get_running_loop().add_reader(node, reports.receive)

@@ -1,7 +1,7 @@
-"""Storage: one contract, two engines. Read `contract` first, then `rocks`, then `memory`.
+"""The storage engines: `rocks` on disk and `memory`. Start reading at `contract`.
 
-`open_store` picks the engine by the durability named in the configuration. The core is handed a
-store and never imports this package.
+`open_store` picks the engine from the configured durability. The core receives a store and never
+imports this package.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ def open_store(
     monotonic: Callable[[], float] | None = None,
     reserve_bytes: int | None = None,
 ) -> Store:
-    """The store of `node` in `cluster`: RocksDB at `path`, or a new MemoryStore for "memory".
+    """Open the store of `node` in `cluster`: RocksDB at `path`, or a MemoryStore for "memory".
 
-    `interval_ms` and `monotonic` (seconds, as `time.monotonic`) matter at "interval" only, which
-    needs the clock. `reserve_bytes`: free disk space below which `free_ok` says no; by default
-    64 MiB, or 2 % of the disk if that is less. Raises StoreError and its kinds; ValueError for
-    what no store could be opened with.
+    `interval_ms` and `monotonic` (a clock in seconds) are needed only for "interval" durability.
+    `reserve_bytes` is the free disk space below which `free_ok` returns False. It defaults to 1
+    GiB, or 5 % of the disk if that is less. Raises StoreError or a subclass, and ValueError for
+    invalid arguments.
     """
     if durability not in DURABILITIES:
         raise ValueError(f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}")
@@ -67,8 +67,8 @@ def open_store(
         if error.name != "rocksdict":
             raise
         raise StoreUnusable(
-            f'durability "{durability}" needs RocksDB: pip install rocksdict, with a Python that '
-            'it is made for, or choose durability = "memory"'
+            f'durability "{durability}" needs RocksDB: run pip install rocksdict on a Python '
+            'version that it supports, or choose durability = "memory"'
         ) from None
 
     return RocksStore(path, durability, cluster, node, interval_ms, monotonic, reserve_bytes)

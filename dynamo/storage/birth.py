@@ -1,8 +1,7 @@
-"""Which file this is: no copy of it, nor one that is put back in its place, has the same answer.
+"""File identity, used to distinguish a file from a copy or a restored version of it.
 
-A file's inode stays with it when it is renamed, linked, or given another owner or mode, and so does
-the time at which it was made. A copy has another inode, or, once the original is gone and its
-number is free again, at least a later birth.
+The inode and creation time survive renaming, linking, chown and chmod. A copy has a different inode
+or, if the number was reused, a later creation time.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _MASK_AT, _BTIME_AT, _MNT_ID_AT = 0, 80, 144
 
 
 def birth_of(path: Path) -> list[int]:
-    """Inode, and time of birth in nanoseconds; 0 where the file system or the kernel tells none."""
+    """The inode and creation time in nanoseconds. The time is 0 if it is not available."""
     found = path.stat()
     if sys.platform != "linux":
         return [found.st_ino, int(getattr(found, "st_birthtime", 0) * 1_000_000_000)]
@@ -32,16 +31,15 @@ def birth_of(path: Path) -> list[int]:
 
 
 def is_same(noted: list[int], found: list[int]) -> bool:
-    """Whether both are of one file. A time that is missing on either side says nothing."""
-    if noted[0] != found[0]:
-        return False
-    return 0 in (noted[1], found[1]) or noted[1] == found[1]
+    """Whether two identities are of the same file. A missing creation time is ignored."""
+    (old_inode, old_ns), (inode, born_ns) = noted, found
+    return old_inode == inode and (0 in (old_ns, born_ns) or old_ns == born_ns)
 
 
 def mount_of(path: Path) -> int:
-    """Which mount the path is on: the kernel gives no other one the same number until it ends.
+    """The id of the mount that contains the path, unique until the next reboot.
 
-    0 where it tells none, as before Linux 6.8.
+    Returns 0 if it is not available, as before Linux 6.8.
     """
     told = _tell(path, _STATX_MNT_ID_UNIQUE)
     return 0 if told is None else int(struct.unpack_from("=Q", told, _MNT_ID_AT)[0])

@@ -1,26 +1,25 @@
-"""What a node asks of its disk: an ordered byte map with one open batch, and errors that say why.
+"""The storage contract: an ordered byte map with one open batch, and its errors.
 
-    put, delete, delete_range   join the open batch; later reads of this store see them
-    commit                      all of the batch becomes durable, as far as the level promises
-    write                       its first half, where the second one waits for the disk
-    get, scan                   committed rows below, the open batch above
+    put, delete, delete_range   add to the open batch; later reads of this store see them
+    commit                      makes the batch as durable as the durability level promises
+    write                       the first half of a commit, without waiting for the disk
+    get, scan                   read committed rows, overlaid with the open batch
 
-A store is synchronous and belongs to one thread of one process. Keys and values are `bytes` and
-nothing else: a `bytearray` kept in the batch could change between put and commit.
+A store is synchronous and belongs to one thread of one process. Keys and values must be `bytes`,
+because a `bytearray` could change between put and commit.
 
 Invariants
-  S1  A batch is atomic: after any crash all of it is there, or nothing.
-  S2  What `commit` confirmed at level "fsync" survives the power cord; at "interval" it survives
-      the death of the process, and the power cord once `interval_ms` and a further commit passed.
-  S3  A commit or read that fails ends the store: every later call raises StoreFailed. Damage that
-      the store can mend, by dropping the rows that cannot be read, is no failure; damage in META
-      or RING always is.
-  S4  A row whose bytes cannot be read is never quietly absent: before a call answers without it,
-      its range is told as lost (`report_losses`).
+  S1  A batch is atomic across any crash.
+  S2  At "fsync", a commit survives a power failure. At "interval", it survives a process crash, and
+      also a power failure once `interval_ms` has passed and another commit has run.
+  S3  A failed commit or read stops the store: every later call raises StoreFailed. Corruption that
+      can be repaired by dropping unreadable rows is not a failure, except in META or RING.
+  S4  An unreadable row is never silently missing: its range is reported as lost (`report_losses`)
+      before any call returns without it.
 
-Why S3: after a failed fsync the kernel may mark the lost pages clean, so that the next commit
-reports success although its predecessors never reached the disk ("fsyncgate", 2018). Only a new
-process that reads the disk again can tell what is there.
+S3 is needed because after a failed fsync the kernel may mark the lost pages clean, so the next
+commit succeeds although earlier ones never reached the disk ("fsyncgate", 2018). Only a new process
+that rereads the disk can know its contents.
 """
 
 from __future__ import annotations
@@ -45,11 +44,11 @@ Page = tuple[list[Row], bytes | None]
 
 
 class StoreError(Exception):
-    """The store cannot be opened or used; the sentence says what was found and what to do."""
+    """The store cannot be opened or used. The message says why and what to do."""
 
 
 class StoreFailed(StoreError):
-    """A commit or a read failed: acknowledge nothing of the batch, and end the process."""
+    """A commit or read failed. The node must exit without acknowledging the batch."""
 
 
 class StoreLocked(StoreError):
@@ -57,7 +56,7 @@ class StoreLocked(StoreError):
 
 
 class StoreUnusable(StoreError):
-    """It stays so until people change something: the directory, or what is installed."""
+    """The store cannot be used until an operator fixes the directory or the installation."""
 
 
 class StoreMismatch(StoreUnusable):
@@ -65,21 +64,21 @@ class StoreMismatch(StoreUnusable):
 
 
 class StoreDamaged(StoreUnusable):
-    """The log or the tables fail their checksums: the disk is suspect, beyond a torn last write."""
+    """The log or tables are corrupt beyond a torn last write, so the disk may be failing."""
 
 
 class Store(CoreStore, Protocol):
     """The storage interface of the core, plus the file operations that the server needs."""
 
     def checkpoint(self, path: Path) -> None:
-        """Make `path`, which does not exist, a copy of what is committed. Raises StoreError."""
+        """Copy the committed state to the new directory `path`. Raises StoreError."""
         ...
 
 
 def pages(read: Callable[[bytes, int], Page], start: bytes, limit: int | None) -> Iterator[Row]:
     """The rows of `read(start, rows_max) -> (rows, where the next page starts)`, up to `limit`.
 
-    Both engines scan through here, so that a scan beside writes sees the same rows in the
+    Both engines scan through here, so that a scan interleaved with writes sees the same rows in the
     simulator as on disk.
     """
     left = limit if limit is not None else PAGE_ROWS

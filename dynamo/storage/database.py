@@ -1,4 +1,4 @@
-"""A RocksDB database in a directory: how it is tuned, opened, and looked into."""
+"""Tuning, opening and inspecting a RocksDB database."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ PAST_FAULTS = DBRecoveryMode.skip_any_corrupted_record()
 
 
 def connect(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -> Rdict:
-    """Open the database in `path`, created if absent. Raises what rocksdict does."""
+    """Open or create the database in `path`. Exceptions from rocksdict propagate."""
     options = tuned()
     options.set_wal_recovery_mode(log)
     # The families' options are passed by name: otherwise rocksdict takes those which it finds in
@@ -68,7 +68,7 @@ def connect(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -
 
 
 def is_free(path: Path) -> bool:
-    """Whether a database that exists is in use by nobody."""
+    """Whether an existing database is not locked by any process."""
     options = tuned()
     options.set_error_if_exists(True)  # looked at after the lock was had, and before all else
     try:
@@ -80,9 +80,9 @@ def is_free(path: Path) -> bool:
 
 @contextmanager
 def view(path: Path, instead: Mapping[str, Path] | None = None) -> Iterator[Rdict]:
-    """The database in `path`, to be read; nothing there is written or locked.
+    """Open the database in `path` read-only, without writing or locking anything there.
 
-    `instead`: files to be taken in place of some; then the log is left out, too.
+    `instead` maps file names to substitutes. If it is given, the write-ahead log is ignored.
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
         for file in path.iterdir():

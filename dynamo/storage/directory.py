@@ -1,18 +1,18 @@
-"""The directory of a store: create it, lock it, open what is in it, and say what is wrong with it.
+"""Creates, locks and opens a data directory, and explains why that failed.
 
-rocksdict reports every failure as a bare Exception, so the kinds are told apart by the text that
-RocksDB 9 writes; an unknown text becomes a plain StoreError that carries it.
+rocksdict raises a bare Exception for every failure, so errors are classified by the text that
+RocksDB 9 produces. Unrecognized text becomes a plain StoreError.
 
-Damage costs what cannot be read, and never the rest. What is tried, one after the other:
+Corruption loses only the unreadable data. These recovery modes are tried in order:
 
-    as it is            the end of the log may be torn: a write that nobody was told of. Single
-                        flipped bits in tables are set right
-    up to a fault       of the log, if the machine ended under the last run: pages that no sync had
-                        covered may be missing anywhere in it
-    past all faults     of the log
-    repair              without the manifest, and without tables whose index cannot be read
+    normal              tolerates a torn, unacknowledged write at the end of the log, and corrects
+                        single flipped bits in tables
+    up to a fault       replays the log up to its first fault. Used after a machine crash, when
+                        unsynced pages may be missing anywhere in the log
+    past all faults     skips corrupt log records
+    repair              rebuilds the manifest, without tables whose index is unreadable
 
-Blocks of tables are read later, and `mending` is for those.
+Corrupt table blocks are found later, when they are read, and handled by `mending`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ log = logging.getLogger("dynamo.storage")
 
 
 class Opened(NamedTuple):
-    """A database, and what has been given up since a run could note it (`repairing.settle`)."""
+    """An open database, and recovery losses that are not yet recorded (`repairing.settle`)."""
 
     database: Rdict
     log_was_cut: bool  # confirmed writes may be missing
@@ -51,9 +51,9 @@ class Opened(NamedTuple):
 
 
 def open_database(path: Path, log_may_end: bool) -> Opened:
-    """The database in `path`, created if absent and locked to this process, or why not.
+    """Open or create the database in `path` and lock it. Raises StoreError.
 
-    `log_may_end`: pages of the log may be missing that no sync had covered.
+    `log_may_end` says that unsynced pages of the write-ahead log may be missing.
     """
     _prepare_directory(path)
     why = repairing.reason(path)
@@ -88,7 +88,7 @@ def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
                     return database, ""
                 database.close()
                 repairing.put_back(path, left)
-                return _repair(path, "the manifest does not name the latest tables"), ""
+                return _repair(path, "the manifest does not list the latest tables"), ""
         try:
             if not set_right(path, why):
                 break
@@ -98,7 +98,7 @@ def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
 
 
 def open_again(path: Path) -> Rdict:
-    """A database that was open until now. Raises StoreError if something had to be given up."""
+    """Reopen a database that was just closed. Raises StoreError if recovery lost data."""
     database, why = _open_as_it_is(path)
     if database is not None and not repairing.given_up(path):
         return database
@@ -130,29 +130,34 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
                 set_log_right(draft, leave_out=True)
                 draft.replace(log_file)
     except OSError as error:
-        raise StoreError(f"cannot keep the damaged log of {path}: {error.strerror}") from error
+        raise StoreError(
+            f"cannot save a copy of the corrupt write-ahead log in {path}: {error.strerror}"
+        ) from error
     try:
         database = connect(path, mode)
     except Exception:
         for log_file in kept:
             log_file.replace(path / log_file.name)  # it is not at fault
         return None
-    log.error("the log is damaged, and was read without", extra={"data": {"why": why}})
+    log.error(
+        "the write-ahead log is corrupt: skipped the unreadable records",
+        extra={"data": {"why": why}},
+    )
     return database
 
 
 def opening_error(path: Path, found: str) -> StoreError:
-    """What kind of trouble RocksDB's words `found` are, and what to do about it."""
+    """Classify the RocksDB error text `found`, and add advice."""
     if "lock hold by current process" in found or "While lock file" in found:
         return StoreLocked(
-            f"{path} is in use by another node{_owner(path)}. "
-            "Two nodes cannot share a data directory: stop that one, or choose another directory."
+            f"{path} is in use by another node{_owner(path)}. Two nodes cannot share a data "
+            "directory: stop that node, or choose another directory."
         )
     if found.startswith("Corruption") or "No such file" in found:
         return StoreDamaged(
-            f"{path} is damaged, and cannot be repaired: {found}. Keep it, and see what "
-            f"`dynamo salvage {path}` can read of it. Where other nodes have the same keys, an "
-            "empty directory in its place is refilled by them."
+            f"{path} is corrupt and cannot be repaired: {found}. Keep it, and run `dynamo salvage "
+            f"{path}` to see what is readable. If other replicas have the data, you can start the "
+            "node with an empty directory to restore it from them."
         )
     if "comparator" in found:
         return StoreMismatch(

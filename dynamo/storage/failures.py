@@ -1,14 +1,13 @@
-"""What becomes of a store whose disk fails: what the next process is told, and what passes.
+"""Records disk failures for the next process, and recognizes transient ones.
 
-A file system that failed and is mounted again lacks what no sync had covered, and the machine has
-not been started anew meanwhile. The process that saw the failure may have been unable to note it
-there, or may have been killed before it saw anything. So two things tell the next one that writes
-may be missing:
+A file system that failed and was remounted loses unsynced writes without a reboot. The process may
+have been unable to record the failure on that disk, or may have been killed before it noticed. The
+next process therefore checks two other signs that writes may be missing:
 
-  - A note in memory, named by the run that failed.
-  - The mount. A file system that was not taken down since the last run has all that was written to
-    it. Each container, and each start under systemd, sees it through mounts of its own; so where
-    the kernel shows an entry for the file system itself, that is compared instead.
+  * A marker file in shared memory, named after the failed run.
+  * The mount identity. A file system that stayed mounted has all its writes. Containers and systemd
+    services get their own mounts, so the kernel's entry for the file system itself is compared
+    where one exists.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ ROOM_S = 1.0
 
 
 def begin(path: Path) -> dict[str, Any]:
-    """What a run notes in its store, for the next one to ask about."""
+    """The run and mount identifiers to store for the next run."""
     return {"run": secrets.token_hex(8), "mount": _mounted(path)}
 
 
 def note(run: dict[str, Any]) -> None:
-    """The disk failed under this run."""
+    """Record that the disk failed during this run."""
     with contextlib.suppress(OSError):
         _drop_oldest()
     with contextlib.suppress(OSError):
@@ -48,16 +47,16 @@ def note(run: dict[str, Any]) -> None:
 
 
 def forget(last: dict[str, Any]) -> None:
-    """Whoever came after that run has noted it in the store."""
+    """Remove the previous run's marker, once its failure is recorded in the store."""
     if "run" in last:
         with contextlib.suppress(OSError):
             _note_of(last).unlink()
 
 
 def may_lack(last: dict[str, Any], path: Path) -> bool:
-    """Whether a disk failed under the run that left this, or was taken down since.
+    """Whether the disk failed during the previous run or has been remounted since.
 
-    False where nothing tells.
+    Returns False if that is unknown.
     """
     if "run" not in last:
         return False
@@ -66,10 +65,10 @@ def may_lack(last: dict[str, Any], path: Path) -> bool:
 
 
 def is_over(why: str, path: Path) -> bool:
-    """Whether a write was refused for want of room, and there is some now; waits a little for it.
+    """Whether a write failed on a full disk that has space again. Waits briefly for space.
 
-    A compaction may fill the disk, fail, and let go of all that it wrote. Nothing that was
-    confirmed is in doubt then, as nothing was appended; a sync that failed is another matter (S3).
+    A compaction can fill the disk, fail, and delete its output. A failed append does not endanger
+    acknowledged writes, unlike a failed sync.
     """
     if "While appending" not in why or os.strerror(errno.ENOSPC) not in why:
         return False

@@ -1,14 +1,13 @@
-"""Set flipped bits right, by the checksums that RocksDB keeps.
+"""Corrects single flipped bits using RocksDB's checksums.
 
-CRC-32C is linear: how far the checksums of two blocks differ depends on where the blocks do, and
-not on what is in them. So the difference that a flipped last bit makes is moved forward, bit by
-bit, until it is the one that was found. In 4 KB, damage of another kind passes for a flipped bit
-once in 100,000 times; rows have checks of their own against that (`records`).
+CRC-32C is linear: the difference between two checksums depends only on which bits differ. The
+search starts with the difference caused by the last bit, and moves it forward until it matches. In
+a 4 KB block, other corruption is mistaken for a flipped bit once in 100,000 times, which row
+checksums then detect (`records`).
 
-The write-ahead log and the manifest are of one format, in blocks of 32 KiB, and no record crosses
-the end of one:
+The write-ahead log and the manifest share one format. Records never cross a 32 KiB block:
 
-    checksum, 4 bytes | bytes of content, 2 | type, 1 | content          checked: type and content
+    checksum, 4 bytes | content length, 2 | type, 1 | content          checked: type and content
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ _HEAD = struct.Struct("<IHB")
 
 
 def masked(checksum: int) -> int:
-    """A CRC-32C as RocksDB stores it: rotated, and with something added."""
+    """A CRC-32C as RocksDB stores it: rotated, plus a constant."""
     return (checksum >> 15 | checksum << 17) + 0xA282_EAD8 & _WORD
 
 
 def flipped_bit(stored: int, computed: int, size: int) -> tuple[int, int] | None:
-    """Which byte of `size` has the flipped bit, and its mask; None if more is wrong than that."""
+    """The byte offset and mask of the flipped bit, or None if no single bit explains the error."""
     wanted = stored ^ computed
     difference = 1
     for at in range(size - 1, -1, -1):
@@ -41,10 +40,10 @@ def flipped_bit(stored: int, computed: int, size: int) -> tuple[int, int] | None
 
 
 def set_log_right(file: Path, last_only: bool = False, leave_out: bool = False) -> int:
-    """Set right what has flipped in a log, one bit to a record; how many there were.
+    """Correct up to one flipped bit per log record, and return the number corrected.
 
-    `last_only`: in its last block, where RocksDB takes damage for a write that was cut short.
-    `leave_out`: have other damaged records passed over, and not all that follows them in a block.
+    `last_only` checks only the last block, where RocksDB mistakes corruption for a torn write.
+    `leave_out` makes RocksDB skip just a corrupt record rather than the rest of its block.
     """
     data = bytearray(file.read_bytes())
     found = 0
@@ -67,7 +66,7 @@ def set_log_right(file: Path, last_only: bool = False, leave_out: bool = False) 
 
 
 def is_cut(file: Path) -> bool:
-    """Whether a log ends in the middle of a record, or in nothing."""
+    """Whether a log is empty or ends in the middle of a record."""
     data = bytearray(file.read_bytes())
     at = 0
     while at < len(data):
@@ -100,7 +99,8 @@ def _set_right(data: bytearray, at: int, end: int) -> bool:
             return True
         flipped = flipped_bit(unmasked(stored), computed, size + 1)
         if flipped is not None:
-            data[content - 1 + flipped[0]] ^= flipped[1]
+            offset, mask = flipped
+            data[content - 1 + offset] ^= mask
             return True
     for bit in range(16):
         struct.pack_into("<H", data, at + 4, size ^ 1 << bit)
@@ -139,7 +139,7 @@ _TABLE = _table()
 
 
 def crc32c(data: bytearray) -> int:
-    """CRC-32C, at 5 MB/s: fast enough for what is done once."""
+    """CRC-32C in pure Python. At 5 MB/s, it is fast enough for recovery."""
     table, crc = _TABLE, _WORD
     for byte in data:
         crc = table[(crc ^ byte) & 0xFF] ^ crc >> 8

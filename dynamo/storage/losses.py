@@ -1,7 +1,7 @@
-"""Which rows damage has cost a store: noted in a file until the core has drawn its conclusions.
+"""Records key ranges lost to corruption in a file, until the core has handled them.
 
-The note is on the disk before the table without these rows is. So whatever happens, they are never
-taken for rows that have not been there.
+The record is synced before the repaired table replaces the original, so lost rows are never
+mistaken for rows that did not exist.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Range = tuple[int, bytes, bytes | None]  # space, and start <= key < end in it
 
 
 class Losses:
-    """The gaps of one store that no commit of the core has followed."""
+    """The lost ranges that the core has not yet acknowledged with a commit."""
 
     __slots__ = ("_mended", "_path", "gaps")
 
@@ -41,9 +41,9 @@ class Losses:
             self.gaps = [Gap(b"", b"\xff", [])]
 
     def prepare(self, database: Rdict, why: str, near: bytes) -> tuple[str, Gap | None]:
-        """Set a copy of the table right that an error is about, and note what that costs.
+        """Repair a copy of the table named in an error, and record any lost range.
 
-        Gives its name, and what is lost. Raises Unmendable, or what the disk says.
+        Returns the table's name and that range. Raises Unmendable or an I/O error.
         """
         table = damaged_table(why)
         if not table or self._mended >= MENDED_MAX:
@@ -55,7 +55,7 @@ class Losses:
         return table, gap
 
     def add(self, gap: Gap) -> None:
-        """Note a gap, before the table that has it is in its place."""
+        """Record a lost range. Call this before installing the repaired table."""
         self.gaps.append(gap)
         told = [
             [gap.start.hex(), gap.end.hex(), [key.hex() for key in gap.stale]] for gap in self.gaps
@@ -63,13 +63,13 @@ class Losses:
         write_synced(self._path / NOTE, json.dumps(told))
 
     def settle(self) -> None:
-        """What followed from them is on the disk."""
+        """Forget the ranges, once the core's reaction to them is on disk."""
         self.gaps.clear()
         (self._path / NOTE).unlink(missing_ok=True)
 
 
 def ranges(gap: Gap) -> Iterator[Range]:
-    """A gap by the spaces that it touches."""
+    """Split a lost range by key space."""
     for space in spaces.ALL:
         first, beyond = bytes([space]), bytes([space + 1])
         if gap.start < beyond and gap.end > first:

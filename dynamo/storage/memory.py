@@ -1,14 +1,13 @@
-"""The store without a disk: simulator, caches, tests.
+"""The in-memory store, for the simulator, caches and tests.
 
-Rows live in one dict per space. Every write notes what it replaced, so that `crash` can undo the
-open batch. Keys are sorted only when somebody scans: a key that comes or goes is noted in `moved`,
-and a scan settles the notes first (an insert into a sorted structure costs 4 us, a note 0.05 us).
+Each space is a dict. Every write records the previous value, so that `crash` can undo the open
+batch. Keys are sorted lazily: inserts and deletes are listed in `moved` and applied by the next
+scan (a sorted insert costs 4 us, listing it 0.05 us).
 
-Cost: put 0.3 us, get 0.2 us, scan 0.7 us a row.
+Cost: put 0.3 us, get 0.2 us, scan 0.7 us per row.
 
-The simulator plays faults on it: `crash`, `snapshot` and `restore` (an old copy of the disk comes
-back), `damage` (rows of a range cannot be read any more), `disk_fails` (the next commit raises),
-`disk_full`, and by setting `unclean`.
+The simulator injects faults through `crash`, `snapshot` and `restore` (disk rollback), `damage` (an
+unreadable range), `disk_fails` (the next commit raises), `disk_full` and `unclean`.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ MOVED_SLACK = 1024
 
 
 class Damage(NamedTuple):
-    """A range that cannot be read, and what lay there: whatever is written later is sound."""
+    """An unreadable range and the rows it contained. Later writes are not affected."""
 
     loss: Loss
     rows: Rows
@@ -75,7 +74,7 @@ class MemoryStore:
 
     def _refuse(self) -> NoReturn:
         if self._failed:
-            raise StoreFailed("a commit of this store failed: it is stopped, restart the node")
+            raise StoreFailed("the store stopped after a failed commit: restart the node")
         raise StoreError("this store is closed")
 
     def get(self, space: int, key: bytes) -> bytes | None:
@@ -205,9 +204,9 @@ class MemoryStore:
     # --- For the simulator ---------------------------------------------------------------------
 
     def crash(self) -> None:
-        """The process died: the open batch is gone, and the store is as a restart would find it.
+        """Simulate a process crash and restart, which drops the open batch.
 
-        Also the way to open it again after `close` or a failed commit.
+        This also reopens the store after `close` or a failed commit.
         """
         self._roll_back(self._rows)
         for space, key, _ in self._undo:
@@ -216,7 +215,7 @@ class MemoryStore:
         self._reopen()
 
     def damage(self, space: int, start: bytes, end: bytes | None) -> None:
-        """What lies in a range now cannot be read any more: whoever touches it finds that out."""
+        """Make the current rows in a range unreadable. The next access detects it."""
         committed = self.snapshot()[space]
         rows = {
             key: value
@@ -237,7 +236,7 @@ class MemoryStore:
         return False
 
     def compact(self) -> None:
-        """Read everything, as a database does behind a commit: all that is damaged is found."""
+        """Simulate a background compaction, which detects all corruption."""
         for damage in self._damaged[:]:
             self._mend(damage)
 
@@ -267,7 +266,7 @@ class MemoryStore:
         return copy
 
     def restore(self, snapshot: list[Rows]) -> None:
-        """The disk is replaced by an older copy of itself. `snapshot` may be restored again."""
+        """Roll the store back to a snapshot, which remains reusable."""
         self._undo.clear()
         self._damaged.clear()
         self._losses.clear()

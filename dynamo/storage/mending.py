@@ -1,15 +1,15 @@
-"""A table of RocksDB of which one block cannot be read, without that block.
+"""Removes an unreadable block from a RocksDB table.
 
-Rows lie in tables of up to 64 MiB, which are checked in blocks of some 4 KB. RocksDB can drop a
-table that is damaged, and no block of it: a compaction that meets one fails, and then the database
-takes no writes. So the table is copied, and in the copy a block takes the place of the damaged one
-that has no rows, in the format that all blocks have had since LevelDB:
+Tables are up to 64 MiB, with a checksum for each block of about 4 KB. RocksDB can drop a corrupt
+table but not a single block, and it rejects all writes once a compaction hits one. This module
+copies the table and replaces the corrupt block with one that has no rows, in the LevelDB block
+format:
 
-    0 | bytes of key | bytes of value | key, 0 (a deletion, of sequence 0) | value: zeros
-    0 | 1                       where the only run of entries begins, and that it is the only one
-    0 | checksum                not compressed; depends on how and where the table was written
+    0 | key length | value length | key, 0 (a deletion with sequence 0) | value: zeros
+    0 | 1                       the offset of the only restart point, and the restart count
+    0 | checksum                uncompressed; depends on how and where the table was written
 
-RocksDB tells what the checksum has to be, in the words with which it refuses another one.
+The required checksum is taken from RocksDB's error message for a wrong one.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ _CRC32C = 1  # as types of checksums are numbered in that
 
 
 class Unmendable(Exception):
-    """It is not a block of rows, or the copy cannot be read, either."""
+    """The corruption is not in a data block, or the repaired copy is also unreadable."""
 
 
 class Block(NamedTuple):
-    """What RocksDB says of a block that fails its check."""
+    """The details of a checksum mismatch reported by RocksDB."""
 
     table: str
     offset: int
@@ -60,7 +60,7 @@ class Block(NamedTuple):
 
     @property
     def off_by(self) -> int:
-        """What the stored checksum lacks."""
+        """The difference between the computed and stored checksums."""
         stored, computed = self.stored, self.computed
         if self.type == _CRC32C:
             stored, computed = masked(stored), masked(computed)  # which it does not tell so
@@ -68,9 +68,9 @@ class Block(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Keys on disk, start <= key < end, of which rows are lost.
+    """A range of storage keys, start <= key < end, in which rows were lost.
 
-    `stale` are keys in it that have a row again, an older one: the latest was in the block.
+    `stale` lists keys whose latest version was lost, exposing an older one.
     """
 
     start: bytes
@@ -79,22 +79,22 @@ class Gap(NamedTuple):
 
 
 def damaged_table(error: str) -> str:
-    """The table of which something could not be read; "" for an error about anything else."""
+    """The name of the unreadable table in an error, or "" for any other error."""
     found = _TABLE.search(error)
     return "" if found is None else found[1]
 
 
 def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
-    """Write a copy of the table that an error told of, as DRAFT, with its bad blocks set right.
+    """Write a repaired copy of the table named in an error to DRAFT.
 
-    Those that have more than one flipped bit are left out, and what that costs is returned. `near`:
-    where a read began that failed, b"" if that is not known. Other blocks are looked for beside the
-    first one only. Raises Unmendable, or what the disk says.
+    Blocks with more than one flipped bit are dropped, and the lost range is returned. `near` is the
+    key at which the failed read started, or b"" if unknown. Only blocks adjacent to the first
+    corrupt one are checked. Raises Unmendable or an I/O error.
     """
     table = damaged_table(told)
     about = next((t for t in database.live_files() if t["name"].endswith(table)), None)
     if about is None:
-        raise Unmendable(f"{table} is no table of the store")
+        raise Unmendable(f"{table} is not a table of this store")
     low, high = bytes(about["start_key"]), bytes(about["end_key"]) + b"\0"
     draft = path / DRAFT
     copy_readable(path / table, draft)
@@ -130,7 +130,7 @@ def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
 
 
 def set_right(path: Path, why: str) -> bool:
-    """Correct flipped bits because of which a closed database does not open."""
+    """Correct flipped bits that prevent a database from opening."""
     block = _block(why)
     if block is None:
         return sum(map(set_log_right, (*path.glob("*.log"), *path.glob("MANIFEST-*")))) > 0
@@ -142,7 +142,7 @@ def set_right(path: Path, why: str) -> bool:
 
 
 def put_in_place(path: Path, table: str) -> None:
-    """Exchange a table of a closed database for its mended copy, and keep it for people."""
+    """Replace a table of a closed database with its repaired copy, and keep the original."""
     old = path / f"{table}.bad"
     old.unlink(missing_ok=True)
     try:
@@ -154,7 +154,7 @@ def put_in_place(path: Path, table: str) -> None:
 
 
 def copy_readable(source: Path, target: Path) -> None:
-    """Copy a file, with zeros for what the disk does not give."""
+    """Copy a file, filling unreadable parts with zeros."""
     try:
         shutil.copyfile(source, target)
         return
@@ -254,7 +254,8 @@ def _set_right(table: Path, block: Block) -> bool:
         flipped = flipped_bit(block.stored, block.computed, block.size + 1)
         if flipped is None:
             return False
-        at, bit = block.offset + flipped[0], flipped[1]
+        offset, bit = flipped
+        at = block.offset + offset
         file.seek(at)
         byte = file.read(1)[0]
         file.seek(at)

@@ -1,17 +1,16 @@
-"""Where host names lead, and why nobody answers there: found out while others go on.
+"""Resolves host names and diagnoses connection failures in the background.
 
-ZeroMQ looks a name up in the one thread that does all its work, so a name server that is slow, or
-gone, stops every connection of the process. Here each search has a thread of its own, for which
-nobody waits, and ZeroMQ is given addresses.
+ZeroMQ resolves names in its only I/O thread, so a slow DNS server would stall every connection of
+the process. Here each lookup has its own thread, and ZeroMQ receives only IP addresses.
 
- DNS1 `look` never blocks. It tells what is known, and whoever needs more calls it again.
- DNS2 There is one search at a time for an address, and an answer is shared by the whole process.
- DNS3 A search cannot be cancelled. One that takes longer than `PATIENCE_MS` is told as a failure,
-      and no longer keeps others from beginning; what it finds in the end still counts.
- DNS4 A forked child has none of its parent's threads, and begins with nothing.
+  DNS1 `look` never blocks. It returns the current result, and callers poll it.
+  DNS2 An address has at most one lookup in progress, and the whole process shares the result.
+  DNS3 A lookup cannot be cancelled. After `PATIENCE_MS` it is reported as failed and stops
+       delaying other lookups, but a late result is still used.
+  DNS4 A forked child starts with no lookups or results, because it inherits no threads.
 
-A name may have several addresses, of which not all may answer: `localhost` is often ::1 as well. So
-they are tried, all at once, and the first that takes a connection is the one.
+A name can have several addresses, such as 127.0.0.1 and ::1 for `localhost`. All are tried in
+parallel, and the first to accept a connection is used.
 """
 
 from __future__ import annotations
@@ -33,17 +32,19 @@ KNOCK_MS = 2_000  # for a machine to take a connection or to refuse it
 PLACES_MAX = 8  # of one name that are tried
 
 _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
-_SILENT = "no answer, as from a machine that is off, or behind a firewall"
+_SILENT = "no response: the machine may be down or behind a firewall"
 _TROUBLES = {
-    0: "something answers, but has no connection for this client: it is no client port of a node, "
-    "or its ring asks for another key, or for one",
-    errno.ECONNREFUSED: "nobody listens on this port (connection refused)",
+    0: (
+        "the port is open, but the handshake failed: it is not a node's client port, or the "
+        "access key is missing or wrong"
+    ),
+    errno.ECONNREFUSED: "nothing is listening on this port (connection refused)",
     errno.ETIMEDOUT: _SILENT,
 }
 
 
 class Lead:
-    """What a search for one host:port has found."""
+    """The result of looking up one host:port."""
 
     __slots__ = (
         "began_ms",
@@ -83,7 +84,7 @@ def is_name(address: str) -> bool:
 
 
 class Names:
-    """What is known of addresses, and the searches under way."""
+    """Cached lookup results, and the lookups in progress."""
 
     def __init__(self) -> None:
         self.pid = os.getpid()
@@ -92,10 +93,10 @@ class Names:
         self._searches: dict[str, Lead] = {}
 
     def look(self, address: str, age_ms: int, knocks: bool = False) -> Lead:
-        """What is known of host:port from a search that ended at most `age_ms` ago.
+        """Return a result for host:port that is at most `age_ms` old.
 
-        If there is none, one begins, and what is returned is not `done`. With `knocks` it also says
-        why nobody answers.
+        If there is none, start a lookup and return a result that is not `done`. With `knocks`, the
+        result also explains why connections fail.
         """
         since_ms = _now_ms() - age_ms
         with self._lock:
@@ -144,7 +145,7 @@ _of_process: list[Names] = []
 
 
 def shared() -> Names:
-    """The one of this process."""
+    """The process-wide instance."""
     # Some fork without Python's hooks.
     if not _of_process or _of_process[0].pid != os.getpid():
         _of_process[:] = [Names()]
@@ -184,7 +185,7 @@ def _find(address: str, lead: Lead) -> None:
     except (OSError, ValueError) as error:  # ValueError: too long, or two dots side by side
         lead.knocks = True
         lead.unknown = isinstance(error, ValueError)
-        lead.trouble = f"{host!r} cannot be a host name" if lead.unknown else str(error)
+        lead.trouble = f"{host!r} is not a valid host name" if lead.unknown else str(error)
         return
     places = {_shown(where): (family, where) for family, _, _, _, where in found}
     lead.places = tuple(places)
@@ -192,7 +193,7 @@ def _find(address: str, lead: Lead) -> None:
     if lead.knocks or len(places) > 1:
         lead.place, number = _knock(dict(list(places.items())[:PLACES_MAX]))
         lead.open = number == 0
-        lead.trouble = _TROUBLES.get(number) or f"out of reach ({os.strerror(number).lower()})"
+        lead.trouble = _TROUBLES.get(number) or f"unreachable ({os.strerror(number).lower()})"
 
 
 def _shown(where: tuple[Any, ...]) -> str:

@@ -1,4 +1,4 @@
-"""A store that no node has open: look into it, read what is left of it, or give it to a ring."""
+"""Offline access to a store: inspect it, salvage its rows, or assign it to another ring."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _LEFT_OUT = (".part", ".bad")  # what was being written, and what has been repla
 
 
 def look(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
-    """To which cluster a store belongs, and all rows of a space. Nothing in `path` is written."""
+    """Return a store's cluster label and all rows of one space, without modifying `path`."""
     try:
         with view(path) as database:
             return _cluster(path, database), _rows(database, space)
@@ -53,10 +53,10 @@ def look(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
 def hand_over(
     path: Path, cluster: str, node: str, rows: Mapping[int, Mapping[bytes, bytes | None]]
 ) -> None:
-    """Write the name of another cluster on a store, and these rows, by space, in one synced batch.
+    """Write a new cluster label and the given rows, by space, in one synced batch.
 
-    None deletes a row. Whoever opens it next is told that it may be old: it has seen nothing that
-    its node did since.
+    A value of None deletes the row. The store is marked as possibly out of date, because it lacks
+    the node's later writes.
     """
     database = open_database(path, log_may_end=True).database
     try:
@@ -81,10 +81,10 @@ def hand_over(
 def _cluster(path: Path, database: Rdict) -> str:
     found = database.get(_IDENTITY)
     if found is None:
-        raise StoreError(f"{path} holds no node's data")
+        raise StoreError(f"{path} is not a node's data directory")
     identity: dict[str, Any] = json.loads(found)
     if identity["format"] > FORMAT:
-        raise StoreError(f"{path} was written by a newer version: use that one")
+        raise StoreError(f"{path} was written by a newer version of dynamo: use that version")
     return str(identity["cluster"])
 
 
@@ -102,7 +102,7 @@ def _rows(database: Rdict, space: int) -> dict[bytes, bytes]:
 
 
 class Missing(NamedTuple):
-    """Rows of a space that cannot be read, between two keys that can; None: at an end."""
+    """An unreadable range between two readable keys. None means the start or end of the space."""
 
     space: int
     after: bytes | None
@@ -110,7 +110,7 @@ class Missing(NamedTuple):
 
 
 def is_store(path: Path) -> bool:
-    """Whether there are files of a database, whole or not."""
+    """Whether a directory contains database files, even incomplete ones."""
     with suppress(OSError):
         return any(
             file.name.startswith(("CURRENT", "MANIFEST-")) or file.suffix == ".sst"
@@ -120,15 +120,15 @@ def is_store(path: Path) -> bool:
 
 
 class Remains:
-    """All that can be read of a store that may be damaged, without a change to it.
+    """Reads the recoverable rows of a possibly corrupt store without modifying it.
 
-    What a node does to go on with damaged files is done in `draft`, a directory that is the
-    caller's: links stand there for tables, and a copy for each one that has to be mended. Raises
-    StoreError, StoreLocked if a node has the store open; none can open it meanwhile.
+    Recovery runs in `draft`, a directory owned by the caller, on links to the tables and on copies
+    of those that need repair. The store stays locked meanwhile. Raises StoreError, or StoreLocked
+    if a node has it open.
     """
 
     def __init__(self, path: Path, draft: Path, older: bool = False) -> None:
-        """`older`: whether rows are given whose latest version cannot be read."""
+        """With `older`, return an older version of rows whose latest version is unreadable."""
         self.path = path
         self._older = older
         self._draft = draft
@@ -179,8 +179,8 @@ class Remains:
         why = getattr(error, "strerror", None) or str(error)
         if getattr(error, "errno", 0) == errno.ENOSPC or "No space left" in why:
             return StoreError(
-                f"there is no room in {self._draft.parent} for what has to be written to read "
-                f"{self.path}: name another directory in TMPDIR"
+                f"not enough space in {self._draft.parent} for the temporary files needed to read "
+                f"{self.path}: set TMPDIR to another directory"
             )
         return StoreError(f"cannot read {self.path}: {why}")
 
@@ -188,12 +188,12 @@ class Remains:
 
     @property
     def stale(self) -> set[bytes]:
-        """Keys on disk of which an older row is there, and the latest cannot be read."""
+        """Storage keys whose latest version is unreadable, but which have an older one."""
         return {key for gap in self.gaps for key in gap.stale}
 
     @property
     def identity(self) -> dict[str, Any]:
-        """Whose store it is: `cluster` and `node`; {} if that is lost."""
+        """The store's `cluster` and `node`, or {} if that record is lost."""
         with suppress(ValueError):
             found = self.get(spaces.META, _IDENTITY[1:])
             return dict(json.loads(found or b"{}"))
@@ -201,14 +201,14 @@ class Remains:
 
     @property
     def count(self) -> int:
-        """How many rows there are, more or less."""
+        """The approximate number of rows."""
         return int(self._database.property_value("rocksdb.estimate-num-keys") or 0)
 
     def get(self, space: int, key: bytes) -> bytes | None:
         return next((value for found, value in self.rows(space, key, 1) if found == key), None)
 
     def rows(self, space: int, start: bytes = b"", limit: int | None = None) -> Iterator[Row]:
-        """The rows of a space in order; past those that cannot be read, which `gaps` tells."""
+        """The readable rows of a space, in order. `gaps` lists the skipped ranges."""
         return pages(partial(self._page, space), start, limit)
 
     def _page(self, space: int, start: bytes, rows_max: int) -> Page:
@@ -266,7 +266,7 @@ class Remains:
     # --- what is lost -----------------------------------------------------------------------------
 
     def count_lost(self) -> int:
-        """How many rows could not be read of tables that were mended, older ones included."""
+        """The number of unreadable rows in repaired tables, including old versions."""
         return sum(max(0, had - self._count(table)) for table, had in self._entries.items())
 
     def _count(self, table: str) -> int:
@@ -303,16 +303,19 @@ class Remains:
     # --- a new one --------------------------------------------------------------------------------
 
     def write(self, target: Path, told: Callable[[int], None]) -> int:
-        """Make a store of all rows in `target`, which does not exist; how many keys it has.
+        """Write all rows to a new store at `target`, and return its key count.
 
-        Whoever opens it is told that it may be old, and which rows are missing. It is made in the
-        draft, which has to be on the same file system. `told` hears how many rows are written.
+        The new store records the lost ranges and is marked as possibly out of date. It is built in
+        the draft directory, which must be on the same file system. `told` is called with the number
+        of rows written.
         """
         made = self._draft.with_name("made")
         try:
             keys = self._write(made, told)
             if target.exists():
-                raise StoreError(f"{target} exists by now, and is left as it is")
+                raise StoreError(
+                    f"{target} was created in the meantime, and has not been overwritten"
+                )
             made.rename(target)
             sync(target.parent)
         except StoreError:

@@ -1,17 +1,16 @@
-"""A table of RocksDB that has lost its index, or its end: the same rows under a new index.
+"""Rebuilds the index of a RocksDB table that is truncated or has a corrupt index.
 
-A table begins with its blocks of rows, in the order of keys, and says at its end where they are.
-So they are read one after the other. Each tells where it ends: a compressed one by the length that
-comes out of it, another one by its entries.
+A table starts with its data blocks in key order, so they can be read sequentially. The end of a
+compressed block follows from its uncompressed length, and that of any other block from its entries.
 
-    block       entries | offsets of restarts, 4 bytes each | how many, 4 bytes
-    entry       bytes shared with the key before | bytes of its own | bytes of value | those two
-    behind it   how it is compressed (0: not, 4: LZ4) | checksum, 4 bytes
+    block       entries | restart offsets, 4 bytes each | restart count, 4 bytes
+    entry       shared key length | unshared key length | value length | unshared key | value
+    trailer     compression (0: none, 4: LZ4) | checksum, 4 bytes
 
-A CRC-32C has a number of the table and the place of its block added to it. The number is lost with
-the end, and follows from any two blocks. So a flipped bit is set right here, too, and where more is
-damaged the next block that is what it was is looked for. In the new table nothing is checked until
-a compaction writes the rows anew; rows have checks of their own (`records`).
+Each CRC-32C is combined with the block's offset and a per-table number. That number is lost with
+the footer, but can be derived from any two blocks. Single flipped bits are then corrected, and
+worse corruption is skipped up to the next intact block. The new table has no block checksums until
+a compaction rewrites it, but rows have their own (`records`).
 """
 
 from __future__ import annotations
@@ -52,10 +51,10 @@ class _Block(NamedTuple):
 
 
 def reindex(source: Path, target: Path) -> bytes | None:
-    """Write the rows of a damaged table as a table, if there are any.
+    """Write the readable rows of a corrupt table, if any, to a new table.
 
-    Behind which key rows may be missing; None if none are missing between others, and what follows
-    them is too long to be a part of a block.
+    Returns the key after which rows may be missing. Returns None if there are no gaps and the
+    remaining bytes are too long to be a partial block.
     """
     data = bytearray(source.read_bytes())
     handles: list[tuple[bytes, bytes]] = []
@@ -194,7 +193,8 @@ def _set_right(data: bytearray, at: int, behind: int, before: bytes, number: int
     flipped = flipped_bit(wanted, crc32c(data[at : end + 1]), end + 1 - at)
     if flipped is None:
         return None
-    data[at + flipped[0]] ^= flipped[1]
+    offset, mask = flipped
+    data[at + offset] ^= mask
     found = _block_at(data, at, before)
     return found if found is not None and found.size == end - at else None
 
@@ -214,7 +214,7 @@ def _number(data: Buffer, at: int) -> tuple[int, int]:
 
 
 def varint(number: int) -> bytes:
-    """A number of 7 bits to the byte, the lowest first."""
+    """Encode a little-endian base-128 integer."""
     out = bytearray()
     while number > 0x7F:
         out.append(number & 0x7F | 0x80)

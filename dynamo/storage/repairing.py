@@ -1,12 +1,12 @@
-"""A database that does not open, or opens without some of its tables: make it whole again.
+"""Repairs a database that does not open, or that opens without some of its tables.
 
-The manifest says which tables there are. One that has lost its end opens without a word, as it was
-at some earlier time, and RocksDB then removes the tables that it does not name. So they are held by
-links where a manifest ends in the middle of a record, and put back.
+The manifest lists the tables. With a truncated manifest, RocksDB silently opens an earlier state
+and deletes the unlisted tables. If the manifest ends mid-record, the tables are therefore
+hard-linked before opening, and restored afterwards.
 
-RocksDB's repair names all tables anew, and leaves out those whose index cannot be read; they get
-another one (`reindexing`). It may take a table that had been replaced, or miss one that said what
-had been deleted: then deleted rows are there again.
+RocksDB's repair rebuilds the manifest but omits tables with an unreadable index, which `reindexing`
+recovers. Repair can include an obsolete table or miss one with deletions, so deleted rows may
+reappear.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ log = logging.getLogger("dynamo.storage")
 
 
 def is_damage(why: str) -> bool:
-    """Whether RocksDB says that files are missing or fail their checks."""
+    """Whether a RocksDB error reports missing or corrupt files."""
     return why.startswith("Corruption") or "No such file" in why
 
 
 def reason(path: Path) -> str:
-    """Why a database has to be repaired before it can be opened; "" if it may do without."""
+    """Why a database needs repair before opening, or "" if no reason is known."""
     manifests = [manifest.name for manifest in path.glob("MANIFEST-*")]
     try:
         current = (path / "CURRENT").read_bytes()
@@ -51,21 +51,21 @@ def reason(path: Path) -> str:
         if len(manifests) == 1:
             (path / "CURRENT").write_text(f"{manifests[0]}\n")
         elif any(path.glob("*.sst")):
-            return "no manifest is named, and RocksDB would remove all tables"
+            return "CURRENT does not refer to a manifest, so RocksDB would delete all tables"
     with suppress(OSError):
         return (path / WANTED).read_text()
     return ""
 
 
 def ask_for(path: Path, why: str) -> None:
-    """Have a database repaired that opens, and of which a table cannot be read."""
+    """Request a repair at the next start, for a database with an unreadable table."""
     with suppress(OSError):
         (path / WANTED).write_text(why)
 
 
 @contextmanager
 def tables_held(path: Path) -> Iterator[dict[str, Path]]:
-    """Links to all tables, by name, as long as a database is opened that may forget some."""
+    """Hard-link all tables while opening a database whose manifest may omit some."""
     held: dict[str, Path] = {}
     # Of a process that died while it opened the database, which may have removed them by then.
     put_back(path, list((path / _HELD).glob("*.sst")))
@@ -86,25 +86,25 @@ def tables_held(path: Path) -> Iterator[dict[str, Path]]:
 
 
 def forgotten(held: dict[str, Path], database: Rdict) -> list[Path]:
-    """The tables that a database does not name, though it may have done so."""
+    """The tables that the manifest does not list but that may still be needed."""
     named = {Path(table["name"]).name for table in database.live_files()}
     return [table for name, table in held.items() if name not in named]
 
 
 def put_back(path: Path, tables: list[Path]) -> None:
-    """Have tables in their places again, for `repair`."""
+    """Move tables back into the database directory for `repair`."""
     for table in tables:
         with suppress(FileExistsError):
             os.link(table, path / table.name)
 
 
 def give_up(path: Path, what: str) -> None:
-    """Note that some of the "log" or of the "tables" is going to be missing."""
+    """Record that recovery is about to discard part of the "log" or the "tables"."""
     write_synced(path / GIVEN_UP, " ".join({*given_up(path), what}))
 
 
 def given_up(path: Path) -> list[str]:
-    """What was given up since a run began that could note it in its row."""
+    """The recovery losses that are not yet recorded in the store."""
     try:
         return (path / GIVEN_UP).read_text(errors="replace").split()
     except OSError:
@@ -112,18 +112,18 @@ def given_up(path: Path) -> list[str]:
 
 
 def settle(path: Path) -> None:
-    """What was given up is noted in a row."""
+    """Remove the loss marker once the store has recorded it."""
     (path / GIVEN_UP).unlink(missing_ok=True)
 
 
 def repair(path: Path, why: str) -> bytes | None:
-    """Make a database of the log and all tables that can be read. Raises what rocksdict does.
+    """Rebuild the database from the log and all readable tables. rocksdict errors propagate.
 
-    Behind which key rows may be missing; None if all tables were found.
+    Returns the key after which rows may be missing, or None if all tables were found.
     """
     size = sum(table.stat().st_size for table in path.glob("*.sst"))
     log.error(
-        "the store is damaged: reading all of it to repair it",
+        "the store is corrupt: scanning all of it to repair it",
         extra={"data": {"why": why, "mib": size >> 20}},
     )
     give_up(path, "tables")
@@ -155,7 +155,7 @@ def _give_index(path: Path, table: Path) -> bytes | None:
 
 
 def keep(path: Path, file: Path, how: str = "move") -> Path:
-    """Move, "copy" or "link" a damaged file to where people find it; the oldest ones go."""
+    """Move, "copy" or "link" a corrupt file to the quarantine folder, evicting the oldest ones."""
     kept = path / DAMAGED
     kept.mkdir(mode=0o700, exist_ok=True)
     target = kept / file.name

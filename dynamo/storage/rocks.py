@@ -1,22 +1,21 @@
-"""The durable store: RocksDB through rocksdict, one key space, one synced write per batch.
+"""The durable store: RocksDB through rocksdict, with one key space and one write per batch.
 
-    key on disk = one byte naming the space | key
+    key on disk = one byte for the space | key
 
-The open batch is a dict per space plus the ranges dropped whole (`_cuts`). It becomes one
-WriteBatch at commit: a key written five times in a step is written to the log once, and `put`
-costs a dict entry. Measured on 1 KB values: put 0.15 us, get 5 us, commit of 32 rows 0.3 ms.
+The open batch is a dict per space plus the deleted ranges (`_cuts`). It becomes one WriteBatch at
+commit, so a key written five times in a step is logged once. Measured with 1 KB values: put 0.15
+us, get 5 us, commit of 32 rows 0.3 ms.
 
-Always raw mode: rocksdict would otherwise pickle, and unpickle whatever the disk presents.
+Raw mode is always used, because rocksdict would otherwise unpickle data from disk.
 
-Damage is mended as it is met, in `get`, `scan`, `write` and `commit` (`mending`), or at the opening
-(`directory`). The iterators `items()` and `keys()` of rocksdict end silently there, as if the rows
-beyond did not exist; hence the bare iterator and `status()` in `_page`.
+Corruption is repaired when `get`, `scan`, `write` or `commit` finds it (`mending`), or on opening
+(`directory`). rocksdict's `items()` and `keys()` stop silently at corruption, so `_page` uses the
+bare iterator and checks `status()`.
 
-Two rows of META belong to the store, and their names begin with "store.": who owns the directory,
-and how the last run went (`runs`). They are there for people too, hence json. The second also says
-which directory this is, by inode and birth, and no copy has both: an old one that was put back has
-lost everything since, and calls itself unclean. (A snapshot of the whole disk is not told apart by
-this, but by the other nodes: see `rollback`.)
+The store keeps two JSON rows in META, prefixed "store.": the directory's owner, and the outcome of
+the last run (`runs`). The latter includes the directory's inode and creation time, so a restored
+copy is detected and reported as unclean. A snapshot of the whole disk preserves both, and is
+detected by the other nodes instead (see `rollback`).
 """
 
 from __future__ import annotations
@@ -354,9 +353,9 @@ class RocksStore:
         return batch
 
     def checkpoint(self, path: Path) -> None:
-        """Tables are linked where that is possible; the log is copied after a flush.
+        """Create a checkpoint: hard-link the tables if possible, and copy the log after a flush.
 
-        A copy has another `place`, and so whoever opens it knows that it may be old.
+        The copy has a different `place`, which marks it as possibly out of date.
         """
         if not self._open:
             self._refuse()
@@ -425,12 +424,12 @@ class RocksStore:
             raise self._fail(what, why if also in why else f"{why}; {also}")
         about = {"data": {"table": table, "why": why}}
         if gap is None:
-            log.warning("a flipped bit was set right", extra=about)
+            log.warning("corrected a flipped bit in a table", extra=about)
             return
-        log.error("a part of a table cannot be read, and was left out", extra=about)
+        log.error("dropped an unreadable part of a table", extra=about)
         self._drop_stale(gap)
         if self._running and _is_own(gap):
-            raise self._fail(what, f"{why}; what the store knows of itself is lost")
+            raise self._fail(what, f"{why}; the store's metadata is lost")
         if self._hear is not None:
             self._tell(gap)
 
@@ -484,9 +483,8 @@ class RocksStore:
     def _fail(self, what: str, why: str) -> StoreFailed:
         self._open = False
         self._failure = (
-            f"{what} failed in {self._path}: {why}. The store is stopped, because what the "
-            "disk holds is unknown until a new process reads it: check the disk, and start the "
-            "node again."
+            f"{what} failed in {self._path}: {why}. The store is stopped, because the state on "
+            "disk is unknown until a new process reads it. Fix the cause and restart the node."
         )
         _stopped[os.path.realpath(self._path)] = self._failure
         if self._running:
@@ -535,8 +533,9 @@ def _check_identity(path: Path, found: bytes, cluster: str, node: str) -> None:
     identity = json.loads(found)
     if identity["format"] > FORMAT:
         raise StoreMismatch(
-            f"{path} was written in format {identity['format']}, and this version reads up to "
-            f"{FORMAT}: start a newer version, or empty the directory to refill it from the others."
+            f"{path} was written in format {identity['format']}, but this version reads only up "
+            f"to {FORMAT}: run a newer version, or empty the directory to restore it from the "
+            "other replicas."
         )
     for what, ours in (("cluster", cluster), ("node", node)):
         if identity[what] != ours:

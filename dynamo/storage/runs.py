@@ -1,8 +1,8 @@
-"""How the last run of a store ended, and what this one notes for the next.
+"""Determines how the previous run of a store ended, and records this run for the next.
 
-Each run has a row in the store, which `close` replaces by one that says "clean", and two files that
-can be read before the store is open: which start of the machine it belongs to, and that the disk
-failed under it. What a disk that fails does not take is remembered elsewhere, too (`failures`).
+Each run writes a row, which `close` marks as clean. Two files can be read before the store is
+opened: the machine's boot id, and a disk failure marker. Because a failing disk may reject that
+marker, it is also kept elsewhere (`failures`).
 """
 
 from __future__ import annotations
@@ -24,14 +24,21 @@ VERDICTS = ("fresh", "unclean", "outrun", "undeleted")
 
 
 class Run:
-    """One run of a store: its verdicts about the rows that it found (`contract.Store`)."""
+    """One run of a store, with the flags that describe the data it found (see `Store`)."""
 
     __slots__ = (
-        "_about", "_last", "_path", "durability", "fresh", "outrun", "unclean", "undeleted",
-    )  # fmt: skip
+        "_about",
+        "_last",
+        "_path",
+        "durability",
+        "fresh",
+        "outrun",
+        "unclean",
+        "undeleted",
+    )
 
     def __init__(self, path: Path, durability: str, last: dict[str, Any], created: bool) -> None:
-        """`last`: the row that the run before has left."""
+        """`last` is the row left by the previous run."""
         self._path = path
         self._last = last
         self.durability = durability
@@ -48,13 +55,15 @@ class Run:
         self.undeleted = bool(last.get("undeleted"))
 
     def row(self, clean: bool, pending: bool) -> bytes:
-        """What the next run reads; `pending`: the verdicts, too, as no commit has acted on them."""
+        """The row for the next run. `pending` includes the flags, if no commit has acted
+        on them.
+        """
         verdicts = {name: pending and getattr(self, name) for name in VERDICTS}
         run = {"durability": self.durability, "clean": clean, **self._about, **verdicts}
         return json.dumps(run).encode()
 
     def begin(self) -> None:
-        """The row is on the disk: what was noted elsewhere has done its duty."""
+        """Reset the external markers, once the run's row is on disk."""
         with contextlib.suppress(OSError):
             (self._path / FAILED).unlink()
         failures.forget(self._last)
@@ -64,14 +73,14 @@ class Run:
             (self._path / SYSTEM).write_text(f"{system()}\n{json.dumps(self._about)}")
 
     def fail(self) -> None:
-        """The disk failed."""
+        """Record a disk failure."""
         with contextlib.suppress(OSError):
             (self._path / FAILED).touch()
         failures.note(self._about)
 
 
 def log_may_end(path: Path) -> bool:
-    """Whether pages of the log may be missing that no sync had covered; asked before it is read."""
+    """Whether unsynced pages of the log may be missing. Call this before opening the database."""
     try:
         known, _, about = (path / SYSTEM).read_text().partition("\n")
         lacks = known != system() or (path / FAILED).exists()
@@ -81,10 +90,9 @@ def log_may_end(path: Path) -> bool:
 
 
 def may_lack_written(path: Path, last: dict[str, Any]) -> bool:
-    """Whether the run that left this row may have lost what it had written and not synced.
+    """Whether the run that left this row may have lost unsynced writes.
 
-    The death of a process loses nothing of that; the end of the system that it ran on does, and so
-    may a disk that failed.
+    They survive a process crash, but not necessarily a machine crash or disk failure.
     """
     if last.get("outrun"):
         return True
@@ -120,7 +128,7 @@ def _is_copy(last: dict[str, Any], place: list[int], born: list[list[int]]) -> b
 
 @cache
 def system() -> str:
-    """Changes whenever the machine starts; "" where nothing tells."""
+    """The machine's boot id, or "" if it is not available."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -136,11 +144,11 @@ def _mark(path: Path) -> Path:
 
 
 def place_of(path: Path) -> list[int]:
-    """What told this directory from a copy of it in earlier versions."""
+    """The directory identity that earlier releases used to detect copies."""
     found = _mark(path).stat()
     return [found.st_ino, found.st_ctime_ns]
 
 
 def births_of(path: Path) -> list[list[int]]:
-    """What tells this directory from a copy of it."""
+    """The identity that distinguishes this directory from a copy."""
     return [birth_of(_mark(path)), birth_of(path)]

@@ -1,7 +1,7 @@
-"""Small files that hold secrets: whole or not there, readable by their owner alone.
+"""Secret files, written atomically and readable only by their owner.
 
-The ring's secret, a node's key and a client's key are such files. Their text is in no exception:
-a message may end in a log.
+They hold the ring's secret and the access keys of nodes and clients. Exceptions never include their
+contents, because messages may be logged.
 """
 
 from __future__ import annotations
@@ -15,17 +15,14 @@ from typing import Any
 
 
 class SecretFileError(ValueError):
-    """A secret that cannot be read, written or trusted; one sentence that says what to do."""
+    """A secret file cannot be read, written or trusted. The message says what to do."""
 
 
 def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -> bool:
-    """Write a new secret file, synced. False, and nothing done, if there is one by that name.
+    """Write and sync a secret file. If it exists and `replace` is false, return False instead.
 
-    `replace`: put it in the place of the one that is there.
-
-    The file appears under its name by a link, which is atomic and fails if the name is taken. (Two
-    nodes of a new ring start together: with a plain exclusive create, the second may read what the
-    first has not yet written.)
+    The file is published with a hard link, which is atomic and fails if the name exists. With an
+    exclusive create, a second node starting at the same time could read a partial file.
     """
     draft = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
     try:
@@ -51,10 +48,9 @@ def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -
 
 
 def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dict[str, str] | None:
-    """The named texts of a secret file; None if it is no such file.
+    """Read the named fields of a secret file. Returns None if its format is wrong.
 
-    Raises SecretFileError if it cannot be read, or, unless it need not be `private`, may be read by
-    others.
+    Raises SecretFileError if it is unreadable, or if `private` is set and other users have access.
     """
     try:
         mode = path.stat().st_mode
@@ -64,8 +60,8 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     if private and mode & 0o077:
         raise SecretFileError(
             f"the secret file {path} may be read or written by others (mode {mode & 0o777:o}): "
-            f"run chmod 600 {path}. Where that changes nothing the file system keeps no modes, as "
-            "Windows drives under WSL: choose a directory in your Linux home"
+            f"run chmod 600 {path}. If that has no effect, as on Windows drives under WSL, use a "
+            "directory in your Linux home"
         )
     try:
         found = json.loads(text)
@@ -77,13 +73,13 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
 
 @dataclass(frozen=True, slots=True)
 class KeyPair:
-    """A key of CURVE, both halves in Z85."""
+    """A CURVE key pair in Z85 encoding."""
 
     public: str
     secret: str = field(repr=False)
 
     def show(self, socket: Any, server: str) -> None:
-        """Let a ZeroMQ socket that is about to connect have this key, and insist on `server`."""
+        """Set this key and the expected `server` key on a ZeroMQ socket before it connects."""
         socket.curve_serverkey = server.encode()
         socket.curve_publickey = self.public.encode()
         socket.curve_secretkey = self.secret.encode()
@@ -91,7 +87,7 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class ClientKey:
-    """What a client needs for a ring with keys: its own, and the one by which it knows the ring."""
+    """A client's credentials: its own key pair and the ring's public key."""
 
     name: str
     pair: KeyPair
@@ -102,8 +98,8 @@ class ClientKey:
 
 
 def read_client_key(path: Path) -> ClientKey:
-    """The key file of a client, as `dynamo keys new` writes it. Raises SecretFileError."""
+    """Read a client key file written by `dynamo keys new`. Raises SecretFileError."""
     found = read_secret(path, ("name", "public", "secret", "server"))
     if found is None or any(len(found[part]) != 40 for part in ("public", "secret", "server")):
-        raise SecretFileError(f"{path} is no key file of a client: `dynamo keys new` makes one")
+        raise SecretFileError(f"{path} is not a client key file: create one with `dynamo keys new`")
     return ClientKey(found["name"], KeyPair(found["public"], found["secret"]), found["server"])

@@ -1,4 +1,4 @@
-"""Files that are to outlast a power cut."""
+"""File operations that survive a power failure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def sync(path: Path) -> None:
-    """Have a file, or the names in a directory, outlast a power cut."""
+    """Flush a file or a directory's entries to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -16,7 +16,7 @@ def sync(path: Path) -> None:
 
 
 def write_synced(path: Path, text: str) -> None:
-    """Write a file, whole or not at all, and its name with it."""
+    """Write a file atomically, and sync both the file and its directory."""
     draft = path.with_name(f"{path.name}.part")
     draft.write_text(text)
     sync(draft)

@@ -107,7 +107,7 @@ def test_a_set_with_an_element_that_python_cannot_have_in_one_says_so() -> None:
     kv = FakeClient()
     element = dynamo.client.calls.changes.PLAIN.encode("", {"a": 1})
     kv.set("odd")._wire.put([[[], ADD, element]])
-    with pytest.raises(dynamo.CodecError, match="an element that Python"):
+    with pytest.raises(dynamo.CodecError, match="not hashable"):
         _ = kv.set("odd").value
 
 

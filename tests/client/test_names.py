@@ -303,9 +303,9 @@ def test_each_cause_is_told_by_host(resolver: Resolver) -> None:
         stranger = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         causes = {
             "dbb.test:7001": "unknown host name",
-            f"127.0.0.1:{closed.getsockname()[1]}": "nobody listens on this port",
-            f"127.0.0.1:{full.getsockname()[1]}": "no answer, as from a machine that is off",
-            f"127.0.0.1:{stranger.getsockname()[1]}": "something answers, but",
+            f"127.0.0.1:{closed.getsockname()[1]}": "connection refused",
+            f"127.0.0.1:{full.getsockname()[1]}": "the machine may be down",
+            f"127.0.0.1:{stranger.getsockname()[1]}": "the handshake failed",
         }
         kv = stack.enter_context(dynamo.connect(f"dynamo://{', '.join(causes)}", timeout=2))
         with pytest.raises(dynamo.ConnectionFailed) as caught:

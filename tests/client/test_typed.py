@@ -149,7 +149,7 @@ def test_what_cannot_be_in_one(kv: dynamo.Client) -> None:
         kv.register("r").set(object())
     with pytest.raises(dynamo.KeyInvalid):
         kv.counter("")
-    with pytest.raises(dynamo.WrongType, match="names of type str"), kv.map("m") as p:
+    with pytest.raises(dynamo.WrongType, match="of type str"), kv.map("m") as p:
         p.counter(3)  # type: ignore[arg-type]
 
 

@@ -125,7 +125,7 @@ class Machines(Ring):
         try:
             process.await_serving()
         except NodeFailed as error:
-            if "is damaged" in str(error) or not self.may_fail(process.name):
+            if "is corrupt" in str(error) or not self.may_fail(process.name):
                 raise
 
     def let_fail(self, name: str, seconds: float = EXCUSED_S) -> None:

@@ -97,7 +97,7 @@ def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out
     assert "3 nodes backed up" in out
     assert "Next: dynamo restore" in err
     out, _ = run_text(capsys, "backup", str(saved), code=exits.UNHEALTHY)
-    assert "exists already" in out
+    assert "already exists" in out
     file = str(ring.path / "n1" / "node.toml")
     for args, said in (
         ((str(saved / "n1"), "-c", file), "n1 is running"),
@@ -114,7 +114,7 @@ def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out
 
 def test_half_a_backup_is_none(tmp_path: Path) -> None:
     (tmp_path / "n1" / "data").mkdir(parents=True)
-    with pytest.raises(backups.BackupError, match="never finished"):
+    with pytest.raises(backups.BackupError, match="not a complete backup"):
         backups.read_note(tmp_path / "n1")
     (tmp_path / "n1" / backups.NOTE).write_text(json.dumps({"node": "n1"}))
     assert backups.read_note(tmp_path / "n1") == {"node": "n1"}

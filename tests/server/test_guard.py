@@ -261,7 +261,7 @@ def test_what_a_key_is_not_given_for_never_reaches_the_core(rig: Rig) -> None:
     put = m.Put(7, 900, full, 0, 0, 0, b"", b"", 0, 0, 0, 0, 0, b"x")
     refusal = rig.answer(client, put)
     assert (refusal.req, refusal.code) == (7, m.DENIED)
-    assert "the key of shop is not given for this: it needs the role 'write'" in refusal.text
+    assert "shop does not permit this request: it needs the role 'write'" in refusal.text
     assert refusal.maybe_applied == 0, "nothing was done"
     assert rig.node.seen == []
     client.send(from_client(msgspec.structs.replace(put, key=full_key(b"carts", b"7"))))
@@ -304,7 +304,9 @@ def test_an_open_door_is_said_at_once_and_each_hour(
     finally:
         server.close()
     said = [x.getMessage() for x in caplog.records if "--insecure" in x.getMessage()]
-    assert said == ["--insecure: whoever reaches this node may read and change everything"] * 2
+    assert (
+        said == ["--insecure: any host that can reach this node can read and change all data"] * 2
+    )
 
 
 def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(

@@ -193,10 +193,10 @@ def test_after_a_start_it_waits_for_an_answer_and_not_for_ever(rig: Rig) -> None
     rig.reach_all()  # who take the connection, and say nothing: they hang
     for _ in range(40):
         rig.turn()
-        assert "no other node has taken its key yet" in rig.why_closed
+        assert "has not authenticated" in rig.why_closed
     began_ms, rig.now_ms = rig.now_ms, rig.now_ms + ANSWER_MS - 1
     rig.refusals.look(rig.now_ms)
-    assert "no other node has taken its key yet" in rig.why_closed
+    assert "has not authenticated" in rig.why_closed
     rig.refusals.look(began_ms + ANSWER_MS)
     assert rig.cluster.closed is None
     assert rig.refusals.due_ms == began_ms + ANSWER_MS + LOOK_MS
@@ -208,7 +208,7 @@ def test_a_revocation_that_was_heard_of_needs_no_refusal(rig: Rig) -> None:
     rig.reach_all()
     rig.until(lambda: rig.cluster.closed is None)
     rig.cluster.take("k/n1", (2, (), ()))
-    rig.until(lambda: rig.why_closed == "the key of n1 was revoked: ask another node")
+    rig.until(lambda: rig.why_closed == "the key of n1 was revoked: use another node")
 
 
 def test_one_that_was_accepted_is_told_when_it_reaches_the_others_anew(

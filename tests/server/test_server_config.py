@@ -102,13 +102,13 @@ def test_the_environment_beats_the_file(tmp_path: Path) -> None:
         ("127.0.0.1:7002", "7002", "must be host:port, such as 127.0.0.1:7001, not '7002'"),
         ("127.0.0.1:7002", "127.0.0.1:70000", "needs a port from 1 to 65535, not 70000"),
         ("127.0.0.1:7002", "10.0.0.2:7002", "must be on the same host"),
-        ("127.0.0.1:7002", "0.0.0.0:7002", "the IPv4 address at which the other nodes"),
-        ("127.0.0.1:7002", "[::1]:7002", "write the IPv4 address at which"),
+        ("127.0.0.1:7002", "0.0.0.0:7002", "the IPv4 address at which other nodes"),
+        ("127.0.0.1:7002", "[::1]:7002", "use the IPv4 address at which"),
         ('name = "n2"', 'name = "n1"', "both claim n1"),
         ("[cluster]", 'durability = "sync"\n[cluster]', "must be one of fsync, interval, memory"),
         ("[cluster]", 'log = "xml"\n[cluster]', "node.log must be one of text, json, not 'xml'"),
         ("[cluster]", "interval_ms = 0\n[cluster]", "node.interval_ms must be at least 1, not 0"),
-        ("[cluster]", "requests_per_s = -1\n[cluster]", "must be 0, for no limit, or more, not -1"),
+        ("[cluster]", "requests_per_s = -1\n[cluster]", "must be 0 (no limit) or more, not -1"),
         ("[cluster]", "faults = 1\n[cluster]", "node.faults must be true or false, not 1"),
         ("[cluster]", "[cluster", "is not TOML"),
     ],
@@ -125,7 +125,7 @@ def test_the_own_name_must_be_a_member_at_the_same_addresses(tmp_path: Path) -> 
     moved = GOOD.replace("127.0.0.1:7101", "127.0.0.1:7109", 1)
     assert "[[members]] says 127.0.0.1:7101 for n1" in refusal(tmp_path, moved)
     alone = GOOD[: GOOD.index("[[members]]")]
-    assert "no [[members]] and no seeds: list every node of a new ring" in refusal(tmp_path, alone)
+    assert "no [[members]] and no seeds" in refusal(tmp_path, alone)
 
 
 # --- A node that is to join -------------------------------------------------------------------
@@ -177,7 +177,7 @@ def test_seeds_on_the_command_line_and_in_the_environment_beat_the_file(tmp_path
 def test_a_joiner_never_makes_a_secret_of_its_own(tmp_path: Path) -> None:
     """It would be another ring's, and nobody would ever understand a frame of it."""
     wrong = refusal(tmp_path, JOINER)
-    assert f"there is no secret file {tmp_path}/cluster.secret: copy the one of a node" in wrong
+    assert f"there is no secret file {tmp_path}/cluster.secret: copy it from a node" in wrong
     assert not (tmp_path / "cluster.secret").exists()
     assert load(tmp_path / "node.toml", {}, make=False).cluster.secret == b""
 
@@ -187,7 +187,7 @@ def test_a_joiner_never_makes_a_secret_of_its_own(tmp_path: Path) -> None:
     [
         ("w = 3", "w = 4", "w=4 can never be met with n=3: choose 1 to 3"),
         ("127.0.0.1:7101", "127.0.0.1", "a seed must be host:port, such as"),
-        ("127.0.0.1:7101", "10.0.0.1:7101", "give all of them loopback addresses, or none"),
+        ("127.0.0.1:7101", "10.0.0.1:7101", "give all nodes loopback addresses, or none"),
         ('"127.0.0.1:7101", "localhost:7102", ', "", "the only seed is this node itself"),
         ('["127.0.0.1:7101", "localhost:7102", "127.0.0.1:7103"]', '"127.0.0.1:7101"',
          'cluster.seeds must be a list, such as ["127.0.0.1:7101"], not \'127.0.0.1:7101\''),
@@ -203,7 +203,7 @@ def test_each_mistake_of_a_joiner_gets_a_sentence(
 
 def test_members_and_seeds_do_not_go_together(tmp_path: Path) -> None:
     both = GOOD.replace("[tuning]", 'seeds = ["127.0.0.1:7109"]\n[tuning]')
-    assert "both [[members]] and seeds: a node either founds a new ring" in refusal(tmp_path, both)
+    assert "both [[members]] and seeds are set" in refusal(tmp_path, both)
     (tmp_path / "node.toml").write_text(GOOD)
     with pytest.raises(ConfigError, match="both"):
         load(tmp_path / "node.toml", {}, join=["127.0.0.1:7109"])
@@ -225,7 +225,7 @@ def test_mistakes_in_the_environment_are_named_by_their_variable(tmp_path: Path)
     assert wrong == "DYNAMO_TUNING_PROBE_MS must be a whole number, not 'soon'"
     wrong = refusal(tmp_path, DYNAMO_NODE_FAULTS="yes")
     assert wrong == "DYNAMO_NODE_FAULTS must be true or false, not 'yes'"
-    assert "write the IPv4 address" in refusal(tmp_path, DYNAMO_NODE_CLIENT="0.0.0.0:7001")
+    assert "use the IPv4 address" in refusal(tmp_path, DYNAMO_NODE_CLIENT="0.0.0.0:7001")
 
 
 def test_a_file_that_is_not_there_or_not_text_is_named(tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ def test_a_file_that_is_not_there_or_not_text_is_named(tmp_path: Path) -> None:
 def test_a_node_beyond_loopback_needs_keys_or_insecure(tmp_path: Path) -> None:
     wide = GOOD.replace("127.0.0.1", "10.0.0.1")
     wrong = refusal(tmp_path, wide)
-    assert "n1 has no keys, and 10.0.0.1 can be reached from other machines" in wrong
+    assert "n1 has no authentication, and 10.0.0.1 can be reached from other machines" in wrong
     assert "\n  dynamo config init secured --hosts 10.0.0.1,10.0.0.1\n" in wrong
     found = load(tmp_path / "node.toml", {}, insecure=True)
     assert (str(found.peer), found.door) == ("10.0.0.1:7101", "open")
@@ -268,10 +268,10 @@ def test_a_ring_is_founded_with_the_keys_of_its_nodes_and_one_admin(tmp_path: Pa
 @pytest.mark.parametrize(
     ("old", "new", "sentence"),
     [
-        ('key_file = "n1.key"', "", "the members have keys: name the one of this node"),
-        ('"n1.key"', '"n2.key"', "n2.key is the key of n2, and this is n1"),
+        ('key_file = "n1.key"', "", "set node.key_file"),
+        ('"n1.key"', '"n2.key"', "n2.key is the key of n2, but this node is n1"),
         ('"n1.key"', '"n1.toml"', "may be read or written by others"),
-        ('"n1.key"', '"cluster.secret"', "is no key file"),
+        ('"n1.key"', '"cluster.secret"', "is not a key file"),
         ('"n1.key"', '"none.key"', "cannot read the secret file"),
         ("admin_key = ", "# ", "cluster.admin_key must be a public key, 40 characters long"),
     ],
@@ -343,7 +343,7 @@ def test_what_is_not_a_secret_is_refused_without_showing_it(tmp_path: Path, text
     file = tmp_path / "cluster.secret"
     file.write_text(text)
     file.chmod(0o600)
-    assert "is not a secret file: copy the one of another member" in refusal(tmp_path)
+    assert "is not a secret file: copy it from another member" in refusal(tmp_path)
 
 
 def test_a_secret_that_cannot_be_made_is_explained(tmp_path: Path) -> None:

@@ -651,17 +651,17 @@ def test_the_log_says_once_who_came_moved_and_went_and_whether_clients_are_serve
         rig.server.turn(0)
         return [record.getMessage() for record in caplog.records]
 
-    assert said() == ["no requests of clients are served: n1 has not heard from another node of "
+    assert said() == ["not serving client requests: n1 has not heard from another node of "
                       "its ring yet"]  # fmt: skip
     cluster.confirm()
-    assert said() == ["requests of clients are served"]
+    assert said() == ["serving client requests"]
     assert said(("n/n3", record(7101))) == ["a node is known that does not belong to the ring"]
     assert said(("w/n3", (1, IN, 1, 0))) == ["a node belongs to the ring"]
     assert said(("n/n3", record(7201, 2))) == ["a node has moved"]
     assert said(("n/n3", record(7201, 3))) == []
     assert said(("w/n3", (2, REMOVED, 1, 0))) == ["a node was removed from the ring"]
     assert said(("w/n1", (2, REMOVED, 1, 0))) == [
-        "no requests of clients are served: n1 was removed from the ring: ask another node",
+        "not serving client requests: n1 was removed from the ring: ask another node",
         "a node was removed from the ring",
     ]
 
@@ -808,7 +808,7 @@ def test_a_second_process_on_the_directory_or_the_port_is_refused(
     monkeypatch.setenv("DYNAMO_NODE_DURABILITY", "memory")
     code, out, err = start("--exit-with-stdin").end()
     assert (code, out) == (1, "")
-    assert "is in use by another process: stop that one, or choose another port" in err
+    assert "is in use by another process: stop that process, or choose another port" in err
     assert "Traceback" not in err
 
 
@@ -838,7 +838,7 @@ def test_a_mistake_in_the_configuration_ends_with_its_sentence(
 def test_a_node_without_assertions_is_refused(start: Callable[..., Process]) -> None:
     code, _, err = start(command=[sys.executable, "-O", *COMMAND[1:]]).end()
     assert code == 2
-    assert "does not run under python -O" in err
+    assert "cannot run under python -O" in err
 
 
 FAILING = """
@@ -872,7 +872,7 @@ def test_a_failed_commit_ends_the_process_at_once(start: Callable[..., Process])
         client.send(from_client(put))
         code, _, err = process.end()
         assert code == 1
-        assert "the store failed; nothing of the last step was sent" in err
+        assert "the store failed; the uncommitted writes were not acknowledged" in err
         assert not client.poll(50)
 
 

@@ -159,7 +159,7 @@ def test_a_staging_ring_from_a_backup_and_production_never_hear_of_one_another(
                 assert {key: sorted(found) for key, found in site.holds().items()} == expected
                 known = site.told("status")["nodes"]
                 assert {int(node["address"].rpartition(":")[2]) for node in known} < site.ports
-        for sign in ("a node has moved", "refused a frame", "another process"):
+        for sign in ("a node has changed its address", "refused a frame", "another process"):
             assert sign not in staging.logs() + real.logs()
     finally:
         staging.stop()
@@ -294,7 +294,7 @@ def test_a_node_of_a_ring_that_runs_does_not_get_the_data_of_another_one(
         ring.stop("n2")
         argv = ["restore", str(saved / "n2"), "-c", str(ring.path / "n2" / "node.toml")]
         _, err = run_text(capsys, *argv, code=exits.REFUSED)
-        assert "the backup is of another ring, and n1, n3 of this one already runs" in err
+        assert "this ring has running nodes (n1, n3)" in err
         ring.start("n2")
         with ring.client() as kv:
             assert kv.get("greeting") is None
@@ -308,7 +308,7 @@ def test_with_keys_the_secret_of_the_new_ring_must_be_there(
     (site.folder / "cluster.secret").unlink()
     argv = ["restore", str(saved / "n1"), "-c", site.file("n1")]
     _, err = run_text(capsys, *argv, code=exits.REFUSED)
-    assert "copy that of another node of the new ring there first" in err
+    assert "copy it from another node of the new ring" in err
     assert not (site.folder / "n1").exists()
 
 

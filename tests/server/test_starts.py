@@ -273,7 +273,7 @@ def test_a_full_disk_ends_a_node_with_a_sentence_and_it_comes_back_when_there_is
     for process in (running, starting):
         _, said = process.communicate(timeout=PATIENCE_S)
         assert process.returncode == FAILED
-        assert f"{node.data}: the disk is full: make room" in said
+        assert f"{node.data}: the disk is full: free some space" in said
         assert "Traceback" not in said
     rest.unlink()
     assert '"ready": true' in line_of(node.start().stdout)

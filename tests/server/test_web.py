@@ -168,7 +168,7 @@ def test_a_node_that_stands_still_is_not_healthy_until_it_goes_on(lone: Lone) ->
     try:
         found = lone.await_health(503)
         assert found["ready"] is False
-        assert "n1 hangs: no step has ended for " in found["why"]
+        assert "n1 is stalled" in found["why"]
         assert lone.get("/metrics")[0] == 503
     finally:
         lone.process.resume()
@@ -290,7 +290,7 @@ def test_beyond_loopback_it_is_opened_only_if_somebody_insists(tmp_path: Path) -
 
     assert settings("127.0.0.1:9101").metrics == Address(HOST, 9101)
     assert settings("").metrics is None
-    with pytest.raises(ConfigError, match=r"write open_metrics = true .* 127\.0\.0\.1:9101"):
+    with pytest.raises(ConfigError, match=r"set open_metrics = true .* 127\.0\.0\.1:9101"):
         settings("10.0.0.1:9101")
     for said in (
         settings("10.0.0.1:9101", "open_metrics = true"),
@@ -298,7 +298,7 @@ def test_beyond_loopback_it_is_opened_only_if_somebody_insists(tmp_path: Path) -
         settings("10.0.0.1:9101", insecure=True),
     ):
         assert said.metrics == Address("10.0.0.1", 9101)
-    with pytest.raises(ConfigError, match="take another port"):
+    with pytest.raises(ConfigError, match="choose another port"):
         settings("127.0.0.1:7001")
 
 

@@ -187,7 +187,7 @@ def test_what_the_store_knows_of_itself_ends_a_run_and_is_known_to_the_next(
     store._db.flush()
     (table,) = tables(path)
     blot(table, table.stat().st_size // 2)
-    with pytest.raises(StoreFailed, match="knows of itself"):
+    with pytest.raises(StoreFailed, match="metadata is lost"):
         list(store.scan(META))
     store.close()
     rocks._stopped.clear()

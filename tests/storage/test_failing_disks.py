@@ -361,7 +361,7 @@ def test_a_disk_that_stays_full_ends_the_store_with_all_that_was_confirmed(
     confirmed = list(range(300))
     with pytest.raises(StoreFailed) as failed:
         put_until_it_fails(store, confirmed)
-    assert disk_trouble(failed.value) == "the disk is full: make room"
+    assert disk_trouble(failed.value) == "the disk is full: free some space"
     store.close()
     rest.unlink()
     store = reopen(disk.data)
@@ -400,7 +400,7 @@ from dynamo.server.main import start
 sys.exit(start(file))
 """
 
-BROKEN = "the disk does not answer as it should"
+BROKEN = "the disk reported an I/O error"
 
 
 def fail_tables(place: Path, how: str) -> None:

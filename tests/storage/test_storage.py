@@ -455,7 +455,9 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     identity = json.loads(store.get(META, b"store.identity") or b"")
     store.put(META, b"store.identity", json.dumps({**identity, "format": 2}).encode())
     store.close()
-    with pytest.raises(StoreMismatch, match=r"format 2, and this version reads up to 1.*newer"):
+    with pytest.raises(
+        StoreMismatch, match=r"format 2, but this version reads only up to 1.*newer"
+    ):
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 
 

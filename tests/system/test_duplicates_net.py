@@ -93,7 +93,9 @@ def test_a_copy_beside_its_original_serves_nobody_and_everybody_says_so(tmp_path
             assert f"{copy} IS NOT n3" in told
             words(capsys, "aside", "--url", f"dynamo://{copy}", code=exits.ABSENT)
             for log in (folder / "n3" / "node.log", folder / "n3-copy" / "copy.log"):
-                lines = [x for x in log.read_text().splitlines() if "another process has" in x]
+                lines = [
+                    x for x in log.read_text().splitlines() if "another process is running" in x
+                ]
                 assert len(lines) == 1
                 assert original in lines[0]
                 assert copy in lines[0]

@@ -1,10 +1,10 @@
-"""Changes of convergent values: what users call, and the flows that carry it out.
+"""CRDT operations in the client: the public methods, and the flows that run them.
 
-One class says what can be done to a type, whoever carries it out: a handle sends each change at
-once, blocking or awaited (`typed`), and the block of a map collects them for one write.
+Each type has one class of operations. A handle sends each change immediately (`typed`), while a map
+block collects its changes into one write.
 
-Increments and adds need no read. A remove takes out what its user may have seen, so it reads, and
-names the very adds that it found: an add that somebody makes meanwhile stays.
+Increments and adds need no read. A remove reads first and names the additions it found, so a
+concurrent add survives.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CHANGES_PER_MS = 100
 
 
 class Changes(Generic[R]):
-    """What can be done to a value at `path` below a key; `put` takes it from there."""
+    """Operations on the value at `path` within a key. Each passes its changes to `put`."""
 
     __slots__ = ("_path", "_put")
 
@@ -50,14 +50,14 @@ class Changes(Generic[R]):
 
 
 class CounterChanges(Changes[R]):
-    """A number that is counted up and down, anywhere, at any time."""
+    """An integer that clients can increment and decrement concurrently."""
 
     __slots__ = ()
 
     def increment(self, by: int = 1) -> R:
         """Add `by`."""
         if type(by) is not int:
-            raise WrongType(f"a counter counts by whole numbers, not {by!r:.40}")
+            raise WrongType(f"a counter can only change by whole numbers, not {by!r:.40}")
         if abs(by) > cv.SUM_MAX:
             raise ValueTooLarge(f"a counter cannot go beyond {cv.SUM_MAX:,}")
         return self._put([[self._path, cv.INCREMENT, by]])
@@ -68,21 +68,21 @@ class CounterChanges(Changes[R]):
 
 
 class SetChanges(Changes[R]):
-    """A set. Where an add and a remove of one element meet, it stays in."""
+    """A set in which an add wins over a concurrent remove of the same element."""
 
     __slots__ = ()
 
     def add(self, *elements: Hashable) -> R:
-        """Put elements in, in one write."""
+        """Add elements in one write."""
         return self._put([[self._path, cv.ADD, _element(element)] for element in elements])
 
     def discard(self, *elements: Hashable) -> R:
-        """Take elements out, if they are in. Reads first: only what can be seen is taken out."""
+        """Remove elements if present. Reads first, and removes only the additions it has read."""
         return self._put([[self._path, cv.REMOVE, element] for element in elements])
 
 
 class RegisterChanges(Changes[R]):
-    """One value of any kind. Of two written at the same time the later one is kept."""
+    """A single value of any type. If writes are concurrent, the last write wins."""
 
     __slots__ = ()
 
@@ -92,16 +92,16 @@ class RegisterChanges(Changes[R]):
 
 
 class FlagChanges(Changes[R]):
-    """On or off. Where both meet, it is on."""
+    """A boolean for which enabling wins over a concurrent disable."""
 
     __slots__ = ()
 
     def enable(self) -> R:
-        """Turn it on."""
+        """Set the flag to True."""
         return self._put([[self._path, cv.ENABLE]])
 
     def disable(self) -> R:
-        """Turn it off. Reads first, as `discard` of a set does."""
+        """Set the flag to False. Reads first, like `discard` on a set."""
         return self._put([[self._path, cv.REMOVE, None]])
 
 
@@ -116,7 +116,7 @@ class MapChanges:
 
     def _to(self, kind: int, name: str) -> Path:
         if type(name) is not str:
-            raise WrongType(f"fields of a map have names of type str, not {name!r:.40}")
+            raise WrongType(f"map field names must be of type str, not {name!r:.40}")
         return [*self._path, (kind, name)]
 
     def counter(self, name: str) -> CounterChanges[None]:
@@ -153,7 +153,7 @@ class Block:
     def _take(self, changes: list[Change]) -> None:
         if self.over:
             raise ConfigurationError(
-                "the block of this map has ended, and its changes are written: begin another one"
+                "this map's `with` block has ended: open a new block to make more changes"
             )
         self.changes += changes
 
@@ -163,7 +163,9 @@ def _element(element: Hashable) -> bytes:
     try:
         hash(PLAIN.decode("", held))
     except TypeError:
-        raise WrongType(f"{element!r:.40} comes back as what cannot be in a set") from None
+        raise WrongType(
+            f"{element!r:.40} cannot be in a set: it is not hashable when read back"
+        ) from None
     return held
 
 
@@ -177,7 +179,7 @@ _SAID = {
 
 
 def said(payload: bytes) -> list[str]:
-    """What an update asks for, for people: ["langs: add 'py'", "logins: increment 1"]."""
+    """Describe an update for display: ["langs: add 'py'", "logins: increment 1"]."""
     lines = []
     for path, verb, *rest in msgspec.msgpack.decode(payload)[1]:
         field = ".".join(name for _, name in path)
@@ -193,7 +195,7 @@ def said(payload: bytes) -> list[str]:
 def update(
     view: Operations[Any], key: Key, kind: int, changes: list[Change], ttl: Seconds | None = None
 ) -> Flow[None]:
-    """Have a node apply changes, all at once."""
+    """Send changes to a node, which applies them atomically."""
     if not changes:
         return
     full, until, context = view._full(key), view._until(None), b""
@@ -215,7 +217,7 @@ def update(
 
 
 def value(view: Operations[Any], key: Key, kind: int) -> Flow[Any]:
-    """The value of a key of that type, or what it begins with."""
+    """Read a CRDT. A missing key has the type's initial value."""
     full = view._full(key)
     memory, began = view._memory(), moment()
     stored, context = yield from _read(view, key, full, view._until(None), kind)
@@ -229,7 +231,7 @@ def _shown(key: Key, state: cv.State) -> Any:
         return cv.value(state, lambda held: PLAIN.decode(key, held))
     except TypeError:  # whoever wrote it was no Python program
         raise CodecError(
-            f"the set under {key!r} has an element that Python can have in none",
+            f"the set under {key!r} has an element that is not hashable in Python",
             key=key,
             codec=PLAIN.name,
         ) from None
@@ -292,9 +294,9 @@ class _Removes:
 
 
 def check_codec(view: Operations[Any]) -> None:
-    """Refuse buckets whose codec the user made: what it hides would be there for all to read."""
+    """Reject buckets with a custom codec, which CRDTs would bypass even if it encrypts."""
     if view._coder.is_custom:
         raise ConfigurationError(
-            f"convergent types are written with codec 'auto', and bucket {view.name!r} has "
+            f"CRDTs are written with codec 'auto', but bucket {view.name!r} uses "
             f"{view._coder.name!r}: use another bucket"
         )

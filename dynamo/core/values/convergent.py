@@ -1,36 +1,36 @@
-"""Values that merge by themselves: counter, set, register, flag, and maps of these. Pure.
+"""CRDTs: counters, sets, registers, flags, and maps of these.
 
-One causal frame serves all types (Almeida, Shoker, Baquero 2018): a *state* says which changes it
-knows, and what is left of them. A change that one side knows and does not hold was taken back.
+All types share one causal framework (Almeida, Shoker, Baquero 2018). A *state* has a version vector
+of the changes it knows, and a store of those still in effect. A change that is known but not stored
+was removed.
 
     A  {tea: (a,1)}  knows a:1            adds jam            {tea: (a,1), jam: (a,2)}  knows a:2
-    B  the same                           takes tea out       {}                        knows a:1
+    B  the same                           removes tea         {}                        knows a:1
     merged                                                    {jam: (a,2)}              knows a:2
 
-A *dot* is (actor, n, i): the i-th change that came with the row's own dot (actor, n). Row dots are
-unique for ever (D1), so a key that was deleted and created anew never meets its own past. (With
-counters of its own the new state would say (A,1) again, and an add of before would look like one
-that was taken back.) A state knows all that its row knew at the mint: whoever mints has merged
-every value that the row holds, so everything else was deleted or replaced.
+A *dot* (actor, n, i) identifies the i-th change in the write with row dot (actor, n). Row dots are
+never reused (D1), even if a key is deleted and recreated. Separate counters would restart at 1 and
+confuse old additions with removed ones. A state knows everything its row knew when it was written,
+because the coordinator first merges all values in the row.
 
     leaf      {dot: fields}             flag (), counter (sum,), register (stamp_ms, bytes)
-    SET       {element: leaf of ()}     an element is in as long as one of its adds is left
+    SET       {element: leaf of ()}     an element is present while any of its adds remains
     MAP       {(type, name): store}
 
-A counter has one running sum per actor, which only the store behind that actor continues (D3).
+A counter has one running sum per actor, which only that actor's store updates (D3).
 
-`removed` are dots that a client saw, and took out at a node that has not seen them yet. They need
-the `i`: what else came with the same row dot is still to come, and stays.
+`removed` holds dots that a client removed at a node that has not received them yet. They include
+`i`, because other changes in the same write must survive.
 
-On disk and on the wire a state is CONVERGENT and msgpack [type, [actor, n, ...], removed, store],
-everything sorted, actors of dots by their place. Equal states have equal bytes.
+On disk and on the wire, a state is CONVERGENT followed by msgpack [type, [actor, n, ...], removed,
+store]. Everything is sorted, and dots in the store refer to actors by index.
 
 This module is the specification. Nodes and clients update and merge with `packed`, which is faster.
 
 Invariants
-  T1  Merge is commutative, associative, idempotent; equal states have equal bytes.
-  T2  Whatever a state knows and does not hold was removed, replaced or deleted.
-  T3  A remove takes out what its client saw; an add at the same time wins.
+  T1  Merge is commutative, associative and idempotent. Equal states have equal bytes.
+  T2  A change that a state knows but does not store was removed, replaced or deleted.
+  T3  A remove affects only what its client has read. A concurrent add wins.
 """
 
 from __future__ import annotations
@@ -84,19 +84,19 @@ _unpack_list = msgspec.msgpack.Decoder(list[Any]).decode
 
 
 class Mismatch(Exception):
-    """Two types met under one key, or one name."""
+    """A key or map field is used with two different types."""
 
 
 class OutOfBounds(Exception):
-    """An operation that would make something larger than it may be."""
+    """An operation would exceed a limit."""
 
 
 class Unseen(Exception):
-    """A remove of what its client cannot have seen: it may be still to come (D4)."""
+    """A remove names additions that its client cannot have read (D4)."""
 
 
 class State:
-    """What is left (`store`) of the changes that are known. Not changed once it is made."""
+    """An immutable CRDT state: the `known` changes, and the `store` of those still in effect."""
 
     __slots__ = ("kind", "known", "removed", "store")
 
@@ -113,7 +113,7 @@ class State:
         self.store = store or {}
 
     def knows(self, dot: Dot) -> bool:
-        """Whether a change has happened, as far as this state can tell."""
+        """Whether this state has seen a change."""
         return dot[1] <= self.known.get(dot[0], 0) or dot in self.removed
 
 
@@ -121,7 +121,7 @@ class State:
 
 
 def merge(states: Iterable[State]) -> State:
-    """What is known when all are known (T1). Raises `Mismatch` where their types differ."""
+    """Merge states (T1). Raises `Mismatch` if their types differ."""
     return reduce(_join, states)
 
 
@@ -134,7 +134,7 @@ def _join(a: State, b: State) -> State:
 
 
 def both(a: Context, b: Context) -> Context:
-    """All that either of two contexts covers."""
+    """The union of two contexts."""
     return {actor: max(a.get(actor, 0), b.get(actor, 0)) for actor in {**a, **b}}
 
 
@@ -170,16 +170,16 @@ def join_leaves(a: State, mine: Leaf, b: State, theirs: Leaf) -> Leaf:
 
 
 def apply(state: State, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context) -> State:
-    """`state` after the operations that come with the row dot (actor, n).
+    """Return `state` after the operations of the write with row dot (actor, n).
 
-        [path, INCREMENT, amount]     [path, WRITE, bytes]      path: [[type, name], ...]; [] for
-        [path, ADD, element]          [path, ENABLE]            what the key itself is
-        [path, REMOVE, element or b"", [actor, n, i, ...]]      its dots, as the client saw them
+        [path, INCREMENT, amount]     [path, WRITE, bytes]      path: [[type, name], ...], or [] for
+        [path, ADD, element]          [path, ENABLE]            the top-level value
+        [path, REMOVE, element or b"", [actor, n, i, ...]]      the dots that the client read
 
-    A remove takes out whatever `seen` covers, which is all that its client knows. By dots alone, an
-    older add would stay that the one which the client saw has replaced.
+    A remove also drops dots covered by `seen`, the client's context. Otherwise an older add,
+    superseded by the one that the client read, could survive.
 
-    Raises `Mismatch`, `OutOfBounds`, `Unseen`, and `Malformed` for what is no operation.
+    Raises `Mismatch`, `OutOfBounds`, `Unseen`, or `Malformed` for an invalid operation.
     """
     known = {**state.known, actor: n}
     store = _copy(state.kind, state.store)
@@ -216,7 +216,7 @@ def check_depth(path: Any) -> None:
 
 
 def repeatable(ops: Any) -> bool:
-    """Whether two nodes may apply these operations, each without knowing of the other."""
+    """Whether it is safe for two nodes to apply these operations independently."""
     return all(op[1] in _REPEATABLE for op in ops)
 
 
@@ -237,7 +237,7 @@ def _find(kind: int, store: Store, path: Any) -> tuple[int, Store]:
     check_depth(path)
     for below, name in path:
         if kind != MAP or below not in NAMES or type(name) is not str:
-            raise Malformed("a path that leads nowhere")
+            raise Malformed("invalid path to a map field")
         other = next((k for k in NAMES if k != below and store.get((k, name))), None)
         if other is not None:
             raise Mismatch(f"the field {name!r} is a {NAMES[other]}, not a {NAMES[below]}")
@@ -261,7 +261,7 @@ def put_into(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"
         # the same time as both, could win over this one and have lost to the one before.
         stamp_ms = max([wall_ms, *(fields[0] + 1 for fields in store.values())])
         if stamp_ms > TIME_MAX:
-            raise OutOfBounds("nothing can be later than what the register holds: delete it first")
+            raise OutOfBounds("the register's timestamp is at its maximum: delete it first")
         store.clear()
         store[dot] = (stamp_ms, argument)
     else:
@@ -271,7 +271,7 @@ def put_into(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"
 
 
 def remove_from(leaf: Leaf, flat: list[Any], seen: Context, batch: tuple[bytes, int]) -> list[Dot]:
-    """Take out what was seen, and what came before in the same batch; return the dots."""
+    """Drop the dots that the client read or that this batch added. Returns the named dots."""
     dots = [_dot(*flat[at : at + 3]) for at in range(0, len(flat), 3)]
     for dot in list(leaf):
         if dot in dots or dot[1] <= seen.get(dot[0], 0) or dot[:2] == batch:
