@@ -97,8 +97,9 @@ class FakeStore:
         clock = self._rows.get(key, [])
         count = self.level(asked.r, CONFIG.r)
         context = seal(_SECRET, key, clock)
-        shown = as_values(self._live(key, clock, wall_ms))
-        return m.GetOk(0, context, shown, list(NAMES[:count]))
+        shown = self._live(key, clock, wall_ms)
+        identical = int(dvv.are_identical(shown))
+        return m.GetOk(0, context, as_values(shown), list(NAMES[:count]), identical=identical)
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
@@ -142,6 +143,7 @@ class FakeStore:
                 0,
                 seal(_SECRET, key, clock),
                 as_values(self._live(key, clock, wall_ms)),
+                int(dvv.are_identical(self._live(key, clock, wall_ms))),
             )
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
             value = dvv.with_flags(value, dvv.UNREAD)

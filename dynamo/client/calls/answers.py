@@ -14,6 +14,15 @@ from dynamo.core.values import convergent, packed
 STAMP, PAYLOAD, EXPIRES = range(3)  # the fields of a value in a response; the last is optional
 
 
+class Identical(list[Any]):
+    """Siblings that are plain puts of the same bytes. They read as one value."""
+
+
+def siblings_of(answer: m.WithValues) -> list[Any]:
+    """Return a response's values, as `Identical` if the node reports that they are."""
+    return Identical(answer.values) if getattr(answer, "identical", 0) else answer.values
+
+
 def answered(op: Op) -> Any:
     """Return a finished operation's response (see `ANSWERS`), or raise its error."""
     if op.error is not None:
@@ -21,7 +30,7 @@ def answered(op: Op) -> Any:
     answer = op.answer
     assert answer is not None, "flows are resumed when their operation has ended"
     if isinstance(answer, m.WithValues) and len(answer.values) > 1:
-        return replace(answer, values=joined(answer.values))
+        return replace(answer, values=joined(siblings_of(answer)))
     return answer
 
 

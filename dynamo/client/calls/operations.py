@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from dynamo.client import merge as merges
 from dynamo.client.calls import writing
-from dynamo.client.calls.answers import answered, left_ms
+from dynamo.client.calls.answers import PAYLOAD, Identical, answered, left_ms
 from dynamo.client.calls.batch import MISSING, BatchFlow, Flow, Progress, batch, later
 from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found, Position, Walk
@@ -89,7 +89,8 @@ class Operations(View[T]):
         )
 
     def _decode_all(self, key: Key, values: list[Any]) -> list[Any]:
-        return [self._coder.decode(key, value[1]) for value in values]
+        siblings = [self._coder.decode(key, value[PAYLOAD]) for value in values]
+        return Identical(siblings) if isinstance(values, Identical) else siblings
 
     def _conflict(
         self,
@@ -131,6 +132,8 @@ class Operations(View[T]):
         try:
             merged = merge(list(siblings))
         except merges.Undecided:
+            if isinstance(siblings, Identical):
+                return siblings[0]
             raise self._conflict(key, siblings, context, maybe_applied, ttl_ms) from None
         self._core.figures.merges += 1
         return merged
@@ -163,6 +166,8 @@ class Operations(View[T]):
             return value
         siblings = self._decode_all(key, values)
         memory.read(full, began, context, op.ended_ms, len(values))
+        if isinstance(siblings, Identical) and self._merge_of(merge) is merges.raise_:
+            return siblings[0]  # no write-back: another client's merge function may count them
         ttl_ms = left_ms(values)
         merged = self._merged(key, siblings, context, self._merge_of(merge), ttl_ms=ttl_ms)
         write_back = self._options.write_back

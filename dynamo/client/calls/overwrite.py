@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dynamo.client.calls.answers import siblings_of
 from dynamo.client.calls.batch import Flow
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
@@ -56,13 +57,15 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
     """The same for a put whose first round has ended."""
     flags, merged, began_ms = op.flags, False, op.started_ms
     while op.answer is not None and isinstance(op.answer, m.Conflict):
-        context, values = op.answer.context, op.answer.values
+        context, values = op.answer.context, siblings_of(op.answer)
         is_known = context == op.context
         mode = m.CAUSAL if is_known or is_last(op, began_ms) else m.AUTO
         payload: bytes | None = op.tail[4]
         if merged or len(values) > 1:
             payload = absorb(values, context, op.maybe_applied)
             merged = payload is not None and not flags & m.DELETE
+            if payload is None and op.answer.identical:
+                payload = op.tail[4]  # they count as one value, which this put replaces
         if payload is None:
             # Only nodes that know UNREAD know what of a row this may replace.
             op = again(op, context, mode, flags | m.UNREAD)
@@ -70,6 +73,7 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
                 op.context = b""
                 op.mode = m.BLIND if is_known else m.CAUSAL
         elif merged:
+            flags &= ~m.PLAIN
             op = anew(op, context, mode, payload)
         else:
             is_late = mode == m.CAUSAL and not is_known and not flags & m.DELETE
@@ -89,7 +93,8 @@ def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
 
 def anew(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
     """The next round with another value, and so another put."""
-    return _next(op, context, mode, (*op.tail[:2], op.flags & ~m.UNREAD, op.tail[3], payload))
+    w, pw, flags, ttl_ms, _ = op.tail
+    return _next(op, context, mode, (w, pw, flags & ~(m.UNREAD | m.PLAIN), ttl_ms, payload))
 
 
 def _next(op: Op, context: bytes, mode: int, tail: tuple[Any, ...]) -> Op:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from dynamo.client.calls.answers import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.errors import BatchError, ConflictError, Here, portable
 
@@ -42,7 +43,16 @@ class Entry(Generic[T]):
     `expires_at` is the Unix time at which the last value expires, or None if there is no expiry.
     """
 
-    __slots__ = ("_conflict", "context", "expires_at", "key", "siblings", "stamps", "trace")
+    __slots__ = (
+        "_conflict",
+        "_identical",
+        "context",
+        "expires_at",
+        "key",
+        "siblings",
+        "stamps",
+        "trace",
+    )
 
     def __init__(
         self,
@@ -56,7 +66,8 @@ class Entry(Generic[T]):
     ) -> None:
         self.expires_at = expires_at
         self.key = key
-        self.siblings = siblings
+        self._identical = isinstance(siblings, Identical)
+        self.siblings = list(siblings) if self._identical else siblings
         self.stamps = stamps
         self.context = context
         self.trace = trace
@@ -74,13 +85,13 @@ class Entry(Generic[T]):
 
     @property
     def conflict(self) -> bool:
-        """Whether there are several."""
-        return len(self.siblings) > 1
+        """Whether there are several siblings, other than identical plain puts."""
+        return len(self.siblings) > 1 and not self._identical
 
     @property
     def value(self) -> T | None:
         """The one value, None if there is none. Raises ConflictError if there are several."""
-        if len(self.siblings) > 1:
+        if self.conflict:
             raise self._detached() if self._conflict is None else self._conflict()
         return self.siblings[0] if self.siblings else None
 
@@ -96,7 +107,8 @@ class Entry(Generic[T]):
 
     def __reduce__(self) -> Any:
         conflict = None if self._conflict is None else Here(self._conflict)
-        parts = self.key, self.siblings, self.stamps, self.context, self.trace, conflict
+        siblings = Identical(self.siblings) if self._identical else self.siblings
+        parts = self.key, siblings, self.stamps, self.context, self.trace, conflict
         return type(self), (*parts, self.expires_at)
 
     def __repr__(self) -> str:

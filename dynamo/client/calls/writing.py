@@ -17,7 +17,7 @@ from copy import deepcopy
 from typing import Any, Protocol
 
 from dynamo.client import merge as merges
-from dynamo.client.calls.answers import answered, left_ms
+from dynamo.client.calls.answers import Identical, answered, left_ms
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.overwrite import again, further, is_last
 from dynamo.client.calls.results import Written
@@ -93,6 +93,7 @@ def put(
             is_forgotten = memory.has_forgotten(full)
             # After a forgotten read, only the caller's own last write is safe to replace silently.
             raw = (seen.context if seen else b"") if is_forgotten else common.told(full)
+            tail = tail if is_forgotten else _plain(tail)
             op = Op(m.Put, full, until, (*tail, payload), mode=m.AUTO, context=raw, tries=tries)
             op.place = None if is_forgotten else Place()  # a queue passes newer contexts on
             yield op
@@ -104,6 +105,9 @@ def put(
         mode, raw = m.CAUSAL, seen.context
     elif context is None:
         mode, raw = m.BLIND, b""
+        seen = memory.get(full, view._now())
+        if (seen is None or not seen.is_read) and not memory.has_forgotten(full):
+            tail = _plain(tail)
     elif isinstance(context, Context):
         mode, raw = m.CAUSAL, bytes(context)
     else:
@@ -119,6 +123,12 @@ def put(
         if over.answer is not None:  # else they stand beside each other, as the answer says
             op, answer = over, answered(over)
     return written(view, key, full, op, answer, memory, mode != m.BLIND)
+
+
+def _plain(tail: Tail) -> Tail:
+    """Mark a put as not based on a read, so that repeating it does not cause a conflict."""
+    w, pw, flags, ttl_ms = tail
+    return tail if flags & m.DELETE else (w, pw, flags | m.PLAIN, ttl_ms)
 
 
 def _report_forgotten(view: Writer, key: Key, op: Op) -> None:
@@ -144,12 +154,13 @@ def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op
     merge, is_delete = view._merge, op.flags & m.DELETE
 
     def absorb(values: list[Any], context: bytes, maybe_applied: bool) -> bytes | None:
-        if merge is merges.raise_:  # whoever asks for it wants to decide about each conflict
+        # An explicit `raise_` means that the caller resolves every conflict itself.
+        if merge is merges.raise_ and not isinstance(values, Identical):
             siblings = view._decode_all(key, values)
             raise view._conflict(key, siblings, context, maybe_applied, left_ms(values))
         if is_delete:
             return payload
-        if merge is None:
+        if merge is None or merge is merges.raise_:
             return None
         try:
             merged = merge([value, *view._decode_all(key, values)])

@@ -70,7 +70,8 @@ class DirectReads:
             self._unequal.spend()
         elif whole is not None and len(parts) >= answer.part & 0xFF:
             acked = [name for part in parts for name in part.acked]
-            self._engine.end(now_ms, op, answer=m.GetOk(0, whole.context, whole.values, acked))
+            found = m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)
+            self._engine.end(now_ms, op, answer=found)
             return
         elif op.open:
             return

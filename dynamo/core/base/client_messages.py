@@ -56,6 +56,7 @@ KEEP_TTL = 256  # PUT: ends when what it replaces would have; if some of that st
 # that alone (see `GetOk.part`). With BRIEF, without its values and context
 DIRECT = 512
 BRIEF = 1024
+PLAIN = 2048  # PUT: the value is not based on a read of the key; ignored before 0.4.0
 
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these
 DEFAULT = 0  # the ring's own setting (for pw and pr: not asked for)
@@ -201,10 +202,13 @@ class GetOk(WithValues, tag=17):
     # the phase of the arc's register
     part: int = 0
     check: bytes = b""  # that of the stored record
+    identical: int = 0  # 1: the values are plain puts with equal bytes (`dvv.are_identical`)
 
 
 class Conflict(WithValues, tag=18):
     """An auto put met values beyond its context, and did nothing."""
+
+    identical: int = 0  # as in `GetOk`
 
 
 class Failed(Answer, tag=19):

@@ -584,6 +584,12 @@ class Reads:
             answered = explanations.told(op, behind)
         self.replies.reply(
             op.client,
-            m.GetOk(op.creq, self._visibility.sealed(op.key, op.result), values, answered),
+            m.GetOk(
+                op.creq,
+                self._visibility.sealed(op.key, op.result),
+                values,
+                answered,
+                identical=int(dvv.are_identical(shown)),
+            ),
             op.step,
         )

@@ -173,14 +173,16 @@ class Serving:
         needed = level(asked.r, self._config.r, len(readers))
         part = (register.ver << 2 | register.phase) << 8 | needed
         context, values = b"", []
+        identical = 0
         if not asked.flags & BRIEF:
             clock = dvv.decode(record[CHECK_BYTES:])
             context = self._visibility.sealed(asked.key, clock)
-            values = as_values(
-                self._visibility.told(clock, self._visibility.keeps_newest(asked.key))
-            )
+            shown = self._visibility.told(clock, self._visibility.keeps_newest(asked.key))
+            values, identical = as_values(shown), int(dvv.are_identical(shown))
         check = record[:CHECK_BYTES]
-        self._replies.reply(client, m.GetOk(asked.req, context, values, [self._me], part, check))
+        self._replies.reply(
+            client, m.GetOk(asked.req, context, values, [self._me], part, check, identical)
+        )
         return True
 
 

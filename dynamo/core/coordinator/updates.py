@@ -33,7 +33,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from dynamo.core.base.messages import BAD_CONTEXT, DELETE, INVALID, TOO_LARGE, WRONG_TYPE, Malformed
+from dynamo.core.base.messages import (
+    BAD_CONTEXT,
+    DELETE,
+    INVALID,
+    PLAIN,
+    TOO_LARGE,
+    WRONG_TYPE,
+    Malformed,
+)
 from dynamo.core.coordinator.requests import Refused
 from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import NAMES, Mismatch, OutOfBounds, Unseen
@@ -124,7 +132,7 @@ def check_plain(payload: bytes, flags: int) -> int:
     if flags & DELETE:
         return dvv.TOMBSTONE
     if payload[:1] != convergent.CONVERGENT:
-        return 0
+        return dvv.PLAIN if flags & PLAIN else 0
     try:
         convergent.validate(payload)
     except Malformed as error:

@@ -450,9 +450,11 @@ class Writes:
             return self._covered(op, clock)
         self._stats["conflicts"] += 1
         op.done = True
-        values = as_values(self._visibility.told(clock, op.newest))
+        shown = self._visibility.told(clock, op.newest)
+        values, identical = as_values(shown), int(dvv.are_identical(shown))
         self.replies.reply(
-            op.client, m.Conflict(op.creq, self._visibility.sealed(op.key, clock), values)
+            op.client,
+            m.Conflict(op.creq, self._visibility.sealed(op.key, clock), values, identical),
         )
         return None
 

@@ -72,6 +72,7 @@ class Mintable(Protocol):
 TOMBSTONE = 1
 MERGES = 2  # a state of `convergent`
 UNREAD = 4  # put beside siblings by somebody who had not read them
+PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
@@ -294,6 +295,17 @@ def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
     if len(found) > 1:
         found.sort(key=by_age)
     return found
+
+
+def are_identical(values: list[Value]) -> bool:
+    """Whether these siblings are all plain puts of the same bytes, and so are not a conflict.
+
+    Equal values without the flag may be two updates, such as two increments from 5 to 6.
+    """
+    if len(values) < 2:
+        return False
+    _, _, _, _, first = values[0]
+    return all(flags & PLAIN and payload == first for _, flags, _, _, payload in values)
 
 
 def standing(values: list[Value], dead: Iterable[bytes]) -> list[Value]:
