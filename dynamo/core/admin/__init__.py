@@ -1,4 +1,4 @@
-"""What people ask of a node, and change in the ring through it.
+"""The administrative interface of a node: status queries and ring changes.
 
-Begin with `changes`.
+Start with `changes` (CHANGE requests) and `inspection` (RING and STATUS requests).
 """

@@ -1,27 +1,27 @@
-"""CHANGE: people stage what they want of the ring, look at the plan, and commit it.
+"""Handle CHANGE requests, with which operators stage, plan and commit ring changes.
 
-    stage     what is wanted of a node waits, on all nodes, until it is committed or cleared
-    plan      who would own what, what that costs, what may go wrong; nothing changes
-    commit    carries out the plan that was looked at: wishes, goals and a task, in one step here;
-              refused if anything was decided since
-    abort     wishes are as they were, goals are planned anew from whoever owns the arcs by now:
-              what has switched moves back, what has not stays
-    resume    commits once more what an aborted task consisted of
-    drain     this node stops taking requests of clients, until it is started anew
-    key       gives, replaces or revokes a key (see `access`)
-    bucket    changes properties of a bucket (see `buckets`)
+- stage: record a change on all nodes until it is committed or cleared.
+- plan: report the resulting ownership, cost and risks, without changing anything.
+- commit: write the plan's wishes (target membership), goals (target ownership) and task in one
+  local step. Refused if the plan is out of date.
+- abort: restore the previous wishes and replan from current ownership. Partitions that have moved
+  go back; the others stay.
+- resume: commit an aborted task's changes again.
+- drain: reject client requests until the drain is ended or the node restarts.
+- key: create, rotate or revoke an access key (see `access`).
+- bucket: change bucket properties (see `buckets`).
 
-Any node that serves takes any of them, on either side of a split. Nothing of it waits for others:
-items merge (G1), and how arcs get to their goals is the work of `moves`.
+Any serving node accepts these requests, on either side of a network partition, without waiting for
+other nodes. Cluster state items merge (G1), and `moves` transfers the partitions.
 
-What nobody asks for is done here, too:
+Two background jobs also run here:
 
-    two changes met     were decided at once on two sides: the member with the lowest name that is
-                        up plans anew, once everything decided has been the same for ROUNDS of
-                        gossip. Safety does not depend on who does it, or on its being done once.
-    a leaver is empty   owns nothing, holds nothing, owes nothing: it writes itself off as LEFT.
+- After concurrent commits, the live member with the lowest name replans once the decisions have
+  been stable for ROUNDS gossip rounds. Safety does not depend on which node does this, or how
+  often.
+- A leaving node marks itself LEFT once it has no partitions, rows or hints.
 
-Source: riak-admin cluster plan and commit.
+The workflow follows `riak-admin cluster plan` and `commit`.
 """
 
 from __future__ import annotations
@@ -85,9 +85,8 @@ from dynamo.core.cluster.verbs import (
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 
-ROUNDS = 10  # of gossip, in which nothing was decided: everybody has heard everything
-# With something staged people are about to decide themselves. One that is forgotten must not keep
-# a ring from mending for ever.
+ROUNDS = 10  # gossip rounds without a new decision, enough for all nodes to converge
+# With changes staged, wait longer for the operator to commit, but not indefinitely.
 ROUNDS_STAGED = 100
 SAMPLE_ARCS, SAMPLE_ROWS = 32, 8
 
@@ -99,7 +98,7 @@ Verbs = dict[str, Callable[[Body], Body]]
 
 
 class Changes:
-    """Answers CHANGE of one node, and mends what two changes made of the ring together."""
+    """Handles a node's CHANGE requests and reconciles concurrent ring changes."""
 
     __slots__ = (
         "_cluster",
@@ -130,7 +129,7 @@ class Changes:
         store: Store,
         verbs: Verbs,
     ) -> None:
-        """`verbs`: what other parts of the node do for people."""
+        """`verbs` holds the handlers that other components provide."""
         self._config = config
         self._replica = replica
         self._detector = detector
@@ -144,7 +143,7 @@ class Changes:
         self._seen = -1  # the cluster state's hash at the last look
         self._decided = b""  # digest of everything decided
         self._steady = 0  # looks since that changed
-        self._settled = False  # nothing is to be mended in it
+        self._settled = False  # no replanning is needed
         self.verbs: Verbs = {
             "stage": self._stage,
             "clear": self._clear,
@@ -159,7 +158,7 @@ class Changes:
         }
 
     def on_change(self, client: Any, message: m.Change, born_ms: int) -> None:
-        """Do what somebody wants of the ring, or say why not."""
+        """Apply a change and reply with its result, or with the reason for refusing it."""
         try:
             ok, answer = 1, self._answer(message.verb, message.body)
         except Refusal as refusal:
@@ -171,17 +170,17 @@ class Changes:
         try:
             said = msgspec.json.decode(body or b"{}", type=dict[str, Any])
         except (ValueError, TypeError, RecursionError) as error:
-            raise Refusal(f"what is wanted cannot be read: {error}") from None
+            raise Refusal(f"invalid request body: {error}") from None
         handler = self.verbs.get(verb)
         if handler is None:
-            raise Refusal(f"{verb!r} is nothing that a node does: it can {', '.join(self.verbs)}")
+            raise Refusal(f"unknown operation {verb!r}: expected one of {', '.join(self.verbs)}")
         closed = self._cluster.closed
         if closed and verb not in ("drain", "aside") and not self._cluster.draining:
             raise Refusal(closed[1])
         return handler(said)
 
     def state(self, name: str) -> str:
-        """What this node thinks of one, itself included; "unknown" of those it does not watch."""
+        """Return the failure detector's state for a node, or "unknown" if it is not monitored."""
         if name == self._cluster.name:
             return UP
         return self._detector.states().get(name, "unknown")
@@ -199,7 +198,7 @@ class Changes:
     def _clear(self, body: Body) -> Body:
         name = body.get("node", "")
         if type(name) is not str:
-            raise Refusal("a node is named by a text")
+            raise Refusal("the node name must be a string")
         waiting = [node for node, item in sorted(self._cluster.staged.items()) if item.verb]
         if name and name not in waiting:
             raise Refusal(f"nothing is staged for {name}", "dynamo cluster plan")
@@ -221,7 +220,7 @@ class Changes:
     # --- plan and commit --------------------------------------------------------------------------
 
     def _decision(self) -> tuple[list[Verb], list[str], Decision]:
-        """What is staged, what of it makes no sense any more, and what the rest comes to."""
+        """Return the valid staged changes, notes on stale ones, and the resulting decision."""
         verbs, stale = staged(self._cluster)
         decision = decide(self._cluster, self._config, verbs)
         if not verbs and not decision.goals:
@@ -229,14 +228,14 @@ class Changes:
         return verbs, stale, decision
 
     def _nothing_staged(self, stale: list[str]) -> Refusal:
-        """Somebody who commits twice is looking for what is being carried out."""
+        """Build the refusal for an empty plan, pointing to any running task."""
         why = f" ({stale[0]})" if stale else ""
         running = [
             n for n, standing in standings(self._cluster).items() if standing.state == "running"
         ]
         if running and not stale:
             name = task_id(running[-1])
-            return Refusal(f"nothing is staged: {name} is under way", f"dynamo tasks {name}")
+            return Refusal(f"nothing is staged: {name} is in progress", f"dynamo tasks {name}")
         return Refusal(f"nothing is staged{why}", "dynamo cluster join NODE")
 
     def _plan(self, body: Body) -> Body:
@@ -259,7 +258,7 @@ class Changes:
         verbs, _, decision = self._decision()
         if body.get("plan") != decision.id:
             raise Refusal(
-                "the ring was changed since that plan was made: look at the new one",
+                "the ring has changed since that plan was made: review the new plan",
                 "dynamo cluster plan",
             )
         for verb in verbs:
@@ -276,7 +275,7 @@ class Changes:
     def _carry_out(
         self, decision: Decision, entries: list[tuple[str, ...]], over: Iterable[int] = ()
     ) -> int:
-        """Write a decision down, all of it in this step; its number."""
+        """Record a decision atomically and return its task number."""
         cluster = self._cluster
         number = next_number(cluster, decision)
         over = sorted({*over, *taken_over(cluster, decision.goals)})
@@ -295,7 +294,7 @@ class Changes:
         self._cluster.turn.sync = True
         return number
 
-    # --- taking back ------------------------------------------------------------------------------
+    # --- abort and resume -------------------------------------------------------------------------
 
     def _task(self, body: Body) -> tuple[int, Task]:
         ids = {task_id(number): number for number in sorted(self._cluster.tasks)}
@@ -305,7 +304,7 @@ class Changes:
             return number, self._cluster.tasks[number]
         close = get_close_matches(asked_for, list(ids), 1)
         guess = f"; did you mean {close[0]}?" if close else ""
-        raise Refusal(f"no task {asked_for!r} is known here{guess}", "dynamo tasks")
+        raise Refusal(f"unknown task {asked_for!r}{guess}", "dynamo tasks")
 
     def _abort(self, body: Body) -> Body:
         number, task = self._task(body)
@@ -314,22 +313,27 @@ class Changes:
         if state in ("aborted", "done"):
             advice = f"dynamo tasks {name} --resume" if state == "aborted" else ""
             raise Refusal(
-                f"{name} is {state}: " + ("nothing is left to abort" if advice else
-                "to undo it, stage and commit the opposite"), advice,
-            )  # fmt: skip
+                f"{name} is {state}: "
+                + (
+                    "nothing is left to abort"
+                    if advice
+                    else "to undo it, stage and commit the opposite"
+                ),
+                advice,
+            )
         undone, kept = self._undone(task)
         if not undone:
-            why = f": {kept[0]}" if kept else ": it changed nobody's part in the ring"
-            raise Refusal(f"nothing of {name} can be taken back{why}")
+            why = f": {kept[0]}" if kept else ": it did not change any node's membership or weight"
+            raise Refusal(f"{name} cannot be rolled back{why}")
         decision = restore(self._cluster, self._config, undone)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
         undo = self._carry_out(decision, [(ABORT, name)])
         return self._told(undo, decision) | {"task": name, "undo": task_id(undo), "kept": kept}
 
     def _undone(self, task: Task) -> tuple[dict[str, Wish], list[str]]:
-        """The wishes as they were before a task, and what cannot be as it was.
+        """Return the wishes from before a task, and the reasons why some cannot be restored.
 
-        What somebody changed once more since then is left as it is.
+        A node that has been changed again since the task is left alone.
         """
         cluster = self._cluster
         verbs = [verb for verb in map(verb_of, task.verbs) if verb is not None]
@@ -341,9 +345,9 @@ class Changes:
             if held is None or meant is None:
                 continue
             if cluster.gone(name):
-                kept.append(f"{name} is out of the ring, and names are never used again")
+                kept.append(f"{name} is out of the ring, and node names cannot be reused")
             elif (held.status, held.weight) != (meant.status, meant.weight):
-                kept.append(f"{name} was changed once more since then")
+                kept.append(f"{name} has been changed again since then")
             else:
                 undone[name] = Wish(held.ver + 1, status, weight, 0)
         return undone, kept
@@ -365,7 +369,7 @@ class Changes:
     def _drain(self, body: Body) -> Body:
         me = self._cluster.name
         if body.get("node", me) != me:
-            raise Refusal(f"this is {me}: a node is drained by itself, so ask {body['node']}")
+            raise Refusal(f"this node is {me}: send the drain request directly to {body['node']}")
         self._cluster.drain(not body.get("off"))
         return {
             "node": me,
@@ -383,10 +387,10 @@ class Changes:
         self._cluster.turn.sync = True
         return answer
 
-    # --- what nobody asks for ---------------------------------------------------------------------
+    # --- background work --------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Once a round of gossip: mend what two changes made together; go when empty."""
+        """Once per gossip round, reconcile concurrent changes and finish leaving if empty."""
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + self._config.gossip_ms
@@ -396,7 +400,7 @@ class Changes:
             self.mend()
 
     def next_due_ms(self) -> int:
-        """When `run` has something to look at next."""
+        """When `run` is next due."""
         return self._due_ms
 
     def _write_off(self) -> None:
@@ -409,7 +413,7 @@ class Changes:
         self._cluster.turn.sync = True
 
     def _is_empty(self) -> bool:
-        """Whether the ring is known here, and nobody counts on this node for anything."""
+        """Whether this node knows the ring and has no remaining data or responsibilities."""
         cluster, me = self._cluster, self._cluster.name
         registers = cluster.table.registers
         if not cluster.confirmed or not all(register.ver for register in registers):
@@ -419,7 +423,7 @@ class Changes:
         return not any(me in goal.owners for goal in cluster.goals)
 
     def _may_mend(self) -> bool:
-        """Whether this is the member whose task it is, and there is anything that can have met."""
+        """Whether there are tasks and this node is responsible for replanning them."""
         cluster = self._cluster
         if not cluster.confirmed or not cluster.tasks or not cluster.table.registers[0].ver:
             return False
@@ -427,7 +431,7 @@ class Changes:
         return next((n for n in cluster.table.names if up(n) == UP), "") == cluster.name
 
     def _is_steady(self) -> bool:
-        """Whether all that was decided has been the same for long enough, and is not settled."""
+        """Whether the decisions have been stable for long enough and still need checking."""
         cluster = self._cluster
         if cluster.hash != self._seen:
             self._seen = cluster.hash
@@ -440,7 +444,7 @@ class Changes:
         return self._steady > (ROUNDS_STAGED if staged(cluster)[0] else ROUNDS)
 
     def mend(self) -> bool:
-        """Plan anew if two changes have met; whether they had."""
+        """Replan if concurrent changes conflict, and return whether they did."""
         decision = met(self._cluster, self._config)
         if decision is None:
             return False
@@ -453,7 +457,7 @@ class Changes:
 
 
 def _digest_of(cluster: ClusterState) -> bytes:
-    """Of everything that was ever decided, but not of how far its carrying out has come."""
+    """Hash all ring decisions, excluding the progress of carrying them out."""
     goals = [goal[:2] for goal in cluster.goals]
     what = (
         goals,

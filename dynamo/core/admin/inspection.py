@@ -1,26 +1,27 @@
-"""What people and their tools ask a node: the ring, how it fares, what it holds of one key.
+"""Handle RING and STATUS requests, which report a node's own view as JSON.
 
-Answers are plain JSON values of this node's own view; nothing is asked of others, nothing changes
-(riak#754: polling the status of vnodes kept them from handing off). STATUS.what is one of
+Queries contact no other node and have no side effects (in riak#754, polling vnode status prevented
+handoff). STATUS.what is one of:
 
-    "status"     state in a few figures: peers, hints by home, keys, counters
-    "roots"      what `wait_converged` compares: hints owed, and the root of each arc with rows
-    "bucket HEX ARC,ARC"  of these arcs the rows of one bucket, added up; {} if they are too many
-    "hints"      per home: how many, how many bytes, since when
-    "key HEX"    the full key's arc, owners, and this node's row and hint of it, dot by dot
-    "members"    every node, whatever its status, and what is staged
-    "tasks"      the changes that were committed, how far they are, what they wait for
-    "table"      all registers and goals
-    "transfers"  what this node drives: arcs that come and go, and why they wait
-    "gossip"     with whom this node compared what it knows of the ring, and when
-    "repair"     how old comparisons are, how far rows were read, and which have no good copy
-    "keys"       who holds a key, its public part, and what it is good for
-    "buckets"    which buckets have properties, and which
-    "aside PLACE"  what this node keeps for people to decide on, page by page (see `aside`)
-    "metrics"    all figures, as `server/figures` has them
-    "exchange"   not a question: compare with all peers now; answers {}
+- "status": peers, hints by target replica, key count and counters.
+- "roots": pending hints and the Merkle root of each non-empty partition, for `wait_converged`.
+- "bucket HEX ARC,ARC": a checksum of one bucket per partition, omitting partitions over the row
+  limit.
+- "hints": the count, size and age of hints per target replica.
+- "key HEX": a full key's partition and replicas, and this node's row and hint for it.
+- "members": every known node and the staged changes.
+- "tasks": committed changes, with their progress and blockers.
+- "table": current and target ownership of every partition.
+- "transfers": the transfers that this node drives, and their blockers.
+- "gossip": recent gossip exchanges.
+- "repair": anti-entropy and scrub progress, and keys with no intact replica.
+- "keys": public access keys and their permissions.
+- "buckets": bucket properties.
+- "aside PLACE": a page of the keys held for operator review (see `aside`).
+- "metrics": all metrics (see `server/figures`).
+- "exchange": not a query; starts anti-entropy with all peers and returns {}.
 
-anything else is answered {}.
+Any other query returns {}.
 """
 
 from __future__ import annotations
@@ -53,14 +54,14 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
 from dynamo.core.version import VERSION
 
-BUCKET_ROWS_MAX = 20_000  # that one question may make a node read: some 40 ms
-# Settings that clients notice, and that all nodes should have alike.
+BUCKET_ROWS_MAX = 20_000  # rows read per query: about 40 ms
+# Client-visible settings that should match on all nodes.
 LIMITS = ("partitions", "key_bytes_max", "value_bytes_max", "siblings_max", "timeout_ms_max")
-PAYLOAD_BYTES_MAX = 4096  # of a value, as far as an answer shows it
+PAYLOAD_BYTES_MAX = 4096  # longer values are truncated in replies
 
 
 class Views(NamedTuple):
-    """What other parts of the node tell of themselves."""
+    """Status callbacks provided by other components."""
 
     identity: Callable[[], dict[str, Any]]
     gossip: Callable[[], dict[str, Any]]
@@ -69,12 +70,12 @@ class Views(NamedTuple):
     deleted: Callable[[], dict[str, Any]]
     deleted_key: Callable[[bytes], dict[str, Any] | None]
     aside: Callable[[str], dict[str, Any]]  # from some key on
-    movers: tuple[Callable[[], list[dict[str, Any]]], ...]  # of whoever moves rows between nodes
+    movers: tuple[Callable[[], list[dict[str, Any]]], ...]  # one per component that transfers rows
     rate: Callable[[], int]  # bytes that were moved in the last second
 
 
 class Inspection:
-    """Answers RING and STATUS of one node."""
+    """Handles a node's RING and STATUS requests."""
 
     def __init__(
         self,
@@ -109,9 +110,9 @@ class Inspection:
         self._began_ms = now_ms
         ringview = RingView(config, cluster, changes.state, exchange.missed)
         self._others = others
-        self.door = ""  # who may come in, as whoever opens it has said
-        self.build = ""  # which program this is, as whoever runs it has said
-        # Clients ask once a second each: as of which change of the table, names, and owners.
+        self.door = ""  # the authentication mode, set by the server
+        self.build = ""  # the build id, set by the server
+        # Every client polls once a second, so cache (table change count, names, packed owners).
         self._packed: tuple[int, list[str], bytes] = (-1, [], b"")
         self.answers: dict[str, Callable[[], dict[str, Any]]] = {
             "status": self.status,
@@ -141,14 +142,24 @@ class Inspection:
         ]
         limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
         if message.known_version >= table.version:
-            owners = b""  # as the client knows them, and they are most of the answer
+            owners = b""  # the client already has this large table
         self._outbox.append(
             (
                 client,
-                m.RingIs(message.req, self._ring_name, table.version, table.n, table.partitions,
-                 config.r, config.w, members, owners, limits),
+                m.RingIs(
+                    message.req,
+                    self._ring_name,
+                    table.version,
+                    table.n,
+                    table.partitions,
+                    config.r,
+                    config.w,
+                    members,
+                    owners,
+                    limits,
+                ),
             )
-        )  # fmt: skip
+        )
 
     def on_status(self, client: bytes, message: m.Status, born_ms: int) -> None:
         what = message.what
@@ -162,10 +173,10 @@ class Inspection:
             answer = self.answers.get(what, dict)()
         self._outbox.append((client, m.StatusIs(message.req, msgspec.json.encode(answer))))
 
-    # --- the answers ----------------------------------------------------------------------------
+    # --- replies ----------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """What an operator sees of this node."""
+        """Return the node's overall status."""
         replica = self._replica
         return {
             "node": self._name,
@@ -205,7 +216,7 @@ class Inspection:
         }
 
     def settings(self) -> dict[str, int]:
-        """What this node is configured with, of what all should have alike."""
+        """Return the settings that should match on all nodes."""
         config = self._config
         found = {
             "n": config.n,
@@ -215,11 +226,11 @@ class Inspection:
         return found | {name: getattr(config, name) for name in LIMITS}
 
     def behind(self) -> dict[str, int]:
-        """How many arcs this node owns with others, and how many of them may lack writes here.
+        """Count this node's replicated partitions, and those that may lack writes here.
 
-        Those are not yet compared with an owner that is there, since this node began, or are known
-        to differ. An arc of which only what changes just now differs is no such arc: under writes
-        that never ends.
+        A partition is behind if it is known to differ from a live replica, or has not been compared
+        with one since startup. Differences caused only by writes in flight are ignored, because
+        they never cease under load.
         """
         exchange, open_ = self._exchange, dict[int, None]()
         shared = dict[int, None]()
@@ -234,7 +245,7 @@ class Inspection:
         return {"arcs": len(open_), "of": len(shared)}
 
     def roots(self) -> dict[str, Any]:
-        """Hints left, the root of each arc that has rows, and arcs whose root is not known yet."""
+        """Return pending hints, Merkle roots, and the partitions whose root is not yet known."""
         owed = self._hints.counts()
         trees = self._replica.trees
         return {
@@ -247,7 +258,7 @@ class Inspection:
         }
 
     def _bucket(self, prefix: str = "", arcs: str = "") -> dict[str, Any]:
-        """Of each arc the xor of the checks of the rows whose full key begins so."""
+        """Return, per partition, the XOR of the checksums of rows with this full-key prefix."""
         found: dict[str, Any] = {}
         left = BUCKET_ROWS_MAX
         try:
@@ -266,7 +277,7 @@ class Inspection:
         return found
 
     def hints(self) -> dict[str, Any]:
-        """Per home what is owed to it, and what became of hints in this life of the node."""
+        """Return pending hints by target replica, and hint counters since startup."""
         counts, sizes = self._hints.counts(), self._hints.sizes()
         since = self._hints.oldest()
         stats = self._replica.stats
@@ -288,7 +299,7 @@ class Inspection:
         }
 
     def transfers(self) -> dict[str, Any]:
-        """What this node drives, whoever in it does the driving."""
+        """Return the transfers driven by any component of this node."""
         return {
             "node": self._name,
             "transfers": [line for view in self._others.movers for line in view()],
@@ -297,7 +308,7 @@ class Inspection:
         }
 
     def gossip(self) -> dict[str, Any]:
-        """How this node's view of the ring compares with those of others."""
+        """Return the ring state hash and recent gossip exchanges."""
         return {"node": self._name, "hash": f"{self._cluster.hash:016x}", **self._others.gossip()}
 
     def _compare_now(self) -> dict[str, Any]:
@@ -311,16 +322,16 @@ class Inspection:
             full = bytes.fromhex(text)
             ring.split_key(full)
         except ValueError as error:
-            return {"error": f"{text[:40]!r} is not the hex of a full key: {error}"}
+            return {"error": f"{text[:40]!r} is not a hex-encoded full key: {error}"}
         return self.key(full)
 
     def key(self, full: bytes) -> dict[str, Any]:
-        """Where a key lies, and what this node holds of it, as owner and as stand-in."""
+        """Return a key's placement, and this node's row and hint for it."""
         skey = ring.storage_key(full, self._config.partitions)
         arc = skey_arc(skey)
         register = self._table.registers[arc]
         record: bytes = self._store.get(OBJECTS, skey) or b""
-        # Looked at and left alone: setting a corrupt record aside is for those who serve it.
+        # Do not quarantine a corrupt record here: queries have no side effects.
         corrupt = bool(record) and not intact(skey, record)
         held = properties_of(self._cluster.properties, full)
         return {
@@ -345,7 +356,7 @@ class Inspection:
         if row is None:
             return None
         homes, since_wall_ms, obj, _ = row
-        shown = self._object(skey, obj) if obj else None  # None: its own row is what is owed
+        shown = self._object(skey, obj) if obj else None  # None: the hint refers to the row
         return {"homes": homes, "since_wall_ms": since_wall_ms, "obj": shown}
 
     def _object(self, skey: bytes, obj: bytes) -> dict[str, Any]:

@@ -1,13 +1,13 @@
-"""What a decision would do, told before it is carried out: shares, work, risks, losses.
+"""Preview a ring change: ownership, transfer cost, risks and possible data loss.
 
-Figures are estimates of one node. Bytes: the mean size of sampled rows here, times the rows of an
-arc here, times the replicas that travel. Seconds: the node that takes in most, at the limit that
-every node has for itself; comparing and waiting come on top.
+Sizes are one node's estimates: mean sampled row size, times rows per partition, times replicas
+moved. The duration is that of the node that receives the most, at the per-node rate limit,
+excluding sync and waiting time.
 
-A risk is a single failure that would cost some arc a quorum while it moves: then reads or writes
-that insist on owners fail there, and the arc moves on only when the node is back. A loss is what
-giving up copies may cost: a write counts as acknowledged once W owners have it, so it may be gone
-where W or more copies were given up.
+A risk is a single node failure that would cost a moving partition its quorum. Strict-quorum
+requests to the partition would then fail, and its move would stall until the node returns. A loss
+is the possible cost of a forced removal: an acknowledged write may be on only W replicas, so it can
+be lost where W or more are abandoned.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from dynamo.core.cluster.verbs import State, Verb
 from dynamo.core.quorum import levels
 from dynamo.core.safety.paxos import movers
 
-SHOWN_MAX = 12  # sentences of one kind; the rest is counted
-ARCS_PER_MEMBER = 30  # replicas of arcs that each member should hold for an even ring
+SHOWN_MAX = 12  # messages of each kind; the rest are counted
+ARCS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
 
 
 class Sample(NamedTuple):
-    """What this node knows of sizes: of an arc, on average; `arcs` 0 where it knows nothing."""
+    """Average sizes on this node. `arcs` is 0 if it has no partitions to sample."""
 
     arcs: int
     rows_per_arc: float
@@ -39,7 +39,7 @@ class Sample(NamedTuple):
 
 
 class Preview:
-    """All that there is to say about one decision."""
+    """The report on one planned ring change."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Preview:
         self._sample = sample
 
     def told(self, notes: Iterable[str] = ()) -> dict[str, Any]:
-        """As plain values; `notes` go with the warnings."""
+        """Return the plan reply, adding `notes` to its warnings."""
         decision, config = self._decision, self._config
         size = self._sample.rows_per_arc * self._sample.bytes_per_row
         return {
@@ -122,15 +122,15 @@ class Preview:
     # --- what may go wrong ------------------------------------------------------------------------
 
     def needed(self, owners: Owners) -> int:
-        """How many owners a read or a write needs, whichever needs more."""
+        """Return the larger of the read and write quorums."""
         return max(levels.of_ring(self._config, len(owners)))
 
     def usable(self, owners: Owners) -> list[str]:
-        """Those of them on which a request can count now."""
+        """Return the replicas that can currently serve requests."""
         return [n for n in owners if not self._is_gone(n) and self._state(n) != DOWN]
 
     def _is_gone(self, name: str) -> bool:
-        """Whether it is out for good once this is committed; it may be merely SUSPECT by now."""
+        """Whether the node is permanently out after this commit, even if only SUSPECT now."""
         wish = self._decision.wishes.get(name)
         return self._cluster.gone(name) or (wish is not None and wish.status == REMOVED)
 
@@ -149,8 +149,8 @@ class Preview:
                     for name in left:
                         thin.setdefault(name, {})[arc] = None
         return [
-            f"if {name} fails meanwhile, {_arcs(len(arcs))} {_have(len(arcs))} fewer owners left "
-            f"than the {needed} that a quorum takes"
+            f"if {name} fails during the change, {_arcs(len(arcs))} will have fewer replicas than "
+            f"the quorum of {needed}"
             for name, arcs in sorted(thin.items(), key=lambda item: (-len(item[1]), item[0]))
         ]
 
@@ -160,18 +160,18 @@ class Preview:
         found = []
         if len(members) < config.n:
             found.append(
-                f"{_members(len(members))} for N={config.n}: only {_copies(len(members))} of a key"
+                f"{_members(len(members))} for N={config.n}: only {_copies(len(members))} per key"
             )
         per_member = config.partitions * quota.length / len(members)
         if len(members) > config.n and per_member < ARCS_PER_MEMBER:
             found.append(
-                f"{config.partitions} partitions give a member {per_member:.0f} arcs on average; "
-                f"below {ARCS_PER_MEMBER} shares are uneven"
+                f"{config.partitions} partitions give each member {per_member:.0f} on average; "
+                f"with fewer than {ARCS_PER_MEMBER}, data is distributed unevenly"
             )
         return found + self._stuck()
 
     def _stuck(self) -> list[str]:
-        """What cannot move as things are; copies that were given up ask for nothing."""
+        """Describe the partitions that cannot move now, ignoring abandoned replicas."""
         count = 0
         silenced: dict[str, None] = {}
         for _, (now, _) in self._moving():
@@ -181,13 +181,13 @@ class Preview:
                 silenced |= {n: None for n in now if self._is_gone(n) and not self._given_up(n)}
         if not count:
             return []
-        text = f"{_arcs(count)} {_have(count)} fewer owners in reach than a change needs, and "
+        text = f"{_arcs(count)} {_have(count)} too few reachable replicas to move, and "
         if not silenced:
-            return [text + "will wait until those that are down are back"]
+            return [text + "will wait until the nodes that are down return"]
         name = min(silenced)
         return [
-            f"{text}{name}, once removed, has no say even if it comes back: they will wait until "
-            f"its copies are given up, by dynamo cluster remove {name} --force"
+            f"{text}{name} will not count once removed, even if it returns: the move will wait "
+            f"until you abandon its replicas with dynamo cluster remove {name} --force"
         ]
 
     def _given_up(self, name: str) -> bool:
@@ -202,32 +202,32 @@ class Preview:
         for name, count in sorted(gains.items()):
             if self._state(name) != UP:
                 found.append(
-                    f"{name} is {self._state(name)}: {_arcs(count)} that it is to take "
-                    f"{'waits' if count == 1 else 'wait'} for it"
+                    f"{name} is {self._state(name)}: {_arcs(count)} assigned to it will have to "
+                    "wait"
                 )
         for number, standing in standings(self._cluster).items():
             if standing.state == "running" and standing.open and self._decision.goals:
                 found.append(
-                    f"{task_id(number)} still has {_arcs(len(standing.open))} to move; what has "
-                    f"not moved is planned anew"
+                    f"{task_id(number)} still has {_arcs(len(standing.open))} to move, which will "
+                    "be replanned"
                 )
         if self._decision.moves and not self._sample.arcs:
-            found.append("this node owns nothing yet, so it cannot tell how much there is to move")
+            found.append("this node has no partitions yet, so it cannot estimate the data to move")
         return found
 
     def _crowded(self) -> list[str]:
-        """Fewer zones than copies, which may be all that there are: no reason to call it broken."""
+        """Warn of fewer zones than replicas. This may be unavoidable, so it is not a violation."""
         quota = Quota(self._decision.members, self._config.n, self._config.partitions)
         zones = len(dict.fromkeys(quota.zone.values()))
         if zones < 2 or quota.zone_cap < 2:
             return []
         return [
-            f"N={self._config.n} copies share {zones} zones: a zone that fails may take "
-            f"{quota.zone_cap} copies of a key with it"
+            f"N={self._config.n} replicas share {zones} zones: a zone failure may take down "
+            f"{quota.zone_cap} replicas of a key"
         ]
 
     def _loss(self) -> str:
-        """What giving up copies may cost, "" if none are given up."""
+        """Describe the data that forced removals may lose; "" if there are none."""
         names = [
             name
             for name, wish in sorted(self._decision.wishes.items())
@@ -248,20 +248,20 @@ class Preview:
                 some += 1
         who = ", ".join(names)
         if not every and not some:
-            return f"nothing that was acknowledged: of no arc enough copies were on {who} alone"
+            return f"no acknowledged writes: no partition had a write quorum on {who} alone"
         parts = []
         if every:
-            parts.append(f"{_arcs(every)} {_have(every)} no other copy: all keys there are lost")
+            parts.append(f"{_arcs(every)} {_have(every)} no other replica: all keys there are lost")
         if some:
             parts.append(
-                f"of {_arcs(some)} too few copies are left: writes there that only {who} had "
-                f"acknowledged are lost"
+                f"{_arcs(some)} {_have(some)} too few replicas left: writes there that only {who} "
+                "had acknowledged are lost"
             )
         return "; ".join(parts)
 
 
 def _shares(table: Sequence[Owners]) -> tuple[Counter[str], Counter[str]]:
-    """Replicas per node, and arcs of which it is the first owner."""
+    """Count each node's replicas and primary partitions."""
     every = Counter(name for owners in table for name in owners)
     return every, Counter(owners[0] for owners in table if owners)
 
@@ -272,7 +272,7 @@ def _shortened(sentences: list[str]) -> list[str]:
 
 
 def _arcs(count: int) -> str:
-    return "1 arc" if count == 1 else f"{count:,} arcs"
+    return "1 partition" if count == 1 else f"{count:,} partitions"
 
 
 def _have(count: int) -> str:
@@ -280,7 +280,7 @@ def _have(count: int) -> str:
 
 
 def _copies(count: int) -> str:
-    return "1 copy" if count == 1 else f"{count} copies"
+    return "1 replica" if count == 1 else f"{count} replicas"
 
 
 def _members(count: int) -> str:

@@ -1,17 +1,18 @@
-"""What people see of the background repair of one node, and what they may change while it runs.
+"""Report on and control a node's background repair.
 
-    STATUS repair     how old each comparison is, what differed, what it took, how fast it may go;
-                      how far rows were read, what had rotted, and keys of which no good copy came
-    CHANGE repair     {"do": "pause"}  {"do": "resume"}
-                      {"do": "rate", "bytes_per_s": N}: trees are added up in proportion, too,
-                      unless reads wait for them
-                      {"do": "compare", "arcs": [ARC, ...]}; without arcs, all
-                      {"do": "read"}: every row, from disk, without the pauses of `scrub`
-                      {"do": "accept"}: people know of the keys that are gone (see `gaps`)
+STATUS "repair" reports anti-entropy age, differences, traffic and rate limit, scrub progress, and
+keys with no intact replica. CHANGE "repair" accepts:
 
-But for the last one a change holds until this node is started anew: a ring that was paused and
-forgotten must not drift apart for ever. While paused, arcs that are not synced here go on (see
-`exchange`), and so do moves, which have a rate of their own.
+- {"do": "pause"} and {"do": "resume"}.
+- {"do": "rate", "bytes_per_s": N}: also throttles Merkle tree rebuilds in proportion, unless reads
+  are waiting for them.
+- {"do": "compare", "arcs": [ARC, ...]}: syncs these partitions, or all if "arcs" is omitted.
+- {"do": "read"}: scrubs every row at full speed.
+- {"do": "accept"}: acknowledges permanent data loss (see `gaps`).
+
+Except for "accept", changes last until the node restarts, so a forgotten pause cannot let replicas
+diverge indefinitely. A pause does not affect partitions awaiting their initial sync (see
+`exchange`) or ownership transfers, which have their own rate limit.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.scrub import Scrub
 
 RATE_MIN = 1_000
-LOST_MAX = 1_000  # keys that one answer names
+LOST_MAX = 1_000  # keys listed per reply
 
 
 class Repair:
-    """The knobs of `exchange` and `scrub`, and their figures."""
+    """Controls and statistics for anti-entropy and scrubbing."""
 
     __slots__ = ("_exchange", "_gaps", "_me", "_replica", "_scrub", "_table", "_turn")
 
@@ -47,7 +48,7 @@ class Repair:
         self._gaps = gaps
 
     def view(self) -> dict[str, Any]:
-        """The figures of all (arc, peer) pairs, and the pace."""
+        """Return the statistics of all (partition, peer) pairs, and the rate limit."""
         exchange, stats, now_ms = self._exchange, self._exchange.stats, self._turn.now_ms
         return {
             "node": self._me,
@@ -66,7 +67,7 @@ class Repair:
         }
 
     def _lost(self) -> list[str]:
-        """Full keys, in hex, that were set aside here, and of which nobody had a good copy."""
+        """Return the hex full keys that are quarantined here and have no intact replica."""
         registers, me = self._table.registers, self._me
         open_ = self._exchange.sync_status.open  # may yet be healed
         missing = [(skey, skey_arc(skey)) for skey in self._replica.missing]
@@ -86,7 +87,7 @@ class Repair:
         }
 
     def change(self, body: dict[str, Any]) -> dict[str, Any]:
-        """Do what somebody wants; raises Refusal where it makes no sense."""
+        """Apply a repair command. Raises Refusal if it is invalid."""
         pace, what = self._exchange.pace, body.get("do")
         if what in ("pause", "resume"):
             pace.paused = self._scrub.paused = what == "pause"
@@ -99,8 +100,8 @@ class Repair:
         elif what == "accept":
             self._gaps.accept()
         else:
-            can = "pause, resume, rate, compare, read and accept"
-            raise Refusal(f"repair cannot {what!r}: it can {can}")
+            can = "pause, resume, rate, compare, read or accept"
+            raise Refusal(f"unknown repair action {what!r}: expected {can}")
         self._exchange.stir()
         return {"node": self._me, **self._pace()}
 
@@ -117,5 +118,5 @@ class Repair:
         if arcs is None:
             return list(range(count))
         if type(arcs) is not list or any(type(a) is not int or not 0 <= a < count for a in arcs):
-            raise Refusal(f"arcs are a list of numbers from 0 to {count - 1}")
+            raise Refusal(f"arcs must be a list of partition numbers from 0 to {count - 1}")
         return arcs

@@ -1,8 +1,8 @@
-"""The ring as this node knows it, in plain values for people and their tools.
+"""Report a node's view of membership, ownership and tasks.
 
-Everything is read off the items of the cluster state; asking changes nothing, and asks nobody else.
-Two nodes may answer differently for as long as news are under way: "hash" is of everything known,
-and equal hashes are equal views."""
+Replies come from the local cluster state, without side effects. Two nodes may reply differently
+until gossip converges; equal "hash" values mean equal views.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from dynamo.core.cluster.items import STATUS_NAMES, Task
 from dynamo.core.cluster.verbs import State, staged, verb_of
 from dynamo.core.safety.paxos import movers
 
-# Nodes that are down, and with how many of these arcs each has yet to be compared (`exchange`).
+# For each node that is down, how many of the given partitions still need to sync with it.
 Missed = Callable[[Iterable[int]], dict[str, int]]
 
 
 class RingView:
-    """Answers "members", "tasks" and "table"."""
+    """Handles the "members", "tasks" and "table" queries."""
 
     def __init__(self, config: Config, cluster: ClusterState, state: State, missed: Missed) -> None:
         self._config = config
@@ -36,7 +36,7 @@ class RingView:
         return {"node": self._cluster.name, "ring": self._cluster.table.version}
 
     def members(self) -> dict[str, Any]:
-        """Every node of whatever status, and what is staged."""
+        """Return every known node and the staged changes."""
         cluster = self._cluster
         owners = goals.present(cluster)
         replicas = Counter(name for names in owners for name in names)
@@ -67,7 +67,7 @@ class RingView:
         }
 
     def table(self) -> dict[str, Any]:
-        """Every register and every goal."""
+        """Return the current and target ownership of every partition."""
         cluster = self._cluster
         return self._head() | {
             "n": cluster.table.n,
@@ -82,7 +82,7 @@ class RingView:
     # --- tasks ------------------------------------------------------------------------------------
 
     def tasks(self) -> dict[str, Any]:
-        """The changes that were committed lately, the last one first."""
+        """Return recently committed changes, newest first."""
         found = [
             self._task(number, self._cluster.tasks[number], standing)
             for number, standing in standings(self._cluster).items()
@@ -103,23 +103,23 @@ class RingView:
         }
 
     def _waiting_here(self, standing: Standing) -> list[str]:
-        """What keeps a task from being done, and only this node knows.
+        """Return the task's blockers that only this node knows about.
 
-        An owner whose disk was lost has no say until it has compared with others; if one of these
-        is gone for good, arcs stand still until people give it up.
+        A replica that lost its disk does not count until it has synced with the others. If one of
+        those is permanently down, the partitions stall until an operator forces its removal.
         """
         if standing.state != "running":
             return []
         return [
-            f"{self._cluster.name} has to compare its copies of {_arcs(count)} with those of "
-            f"{name} first, which is down; to give those up: dynamo cluster remove {name} --force"
+            f"{self._cluster.name} must first sync {_arcs(count)} with {name}, which is down; to "
+            f"abandon that node's replicas: dynamo cluster remove {name} --force"
             for name, count in self._missed(standing.open).items()
         ]
 
     def _waiting(self, number: int, standing: Standing) -> list[str]:
-        """What keeps a task from being done, apart from the work itself."""
+        """Return the reasons why a task is blocked."""
         if standing.state == "superseded":
-            return [f"its arcs go on under {task_id(standing.heir)}"]
+            return [f"its transfers continue under {task_id(standing.heir)}"]
         if standing.state != "running":
             return []
         silent: Counter[str] = Counter()
@@ -132,13 +132,15 @@ class RingView:
                 few += 1
                 gone += [n for n in cur if self._cluster.gone(n) and not self._cluster.forced(n)]
         found = [
-            f"{name} is {self._state(name)}: {_arcs(count)} wait{'s' * (count == 1)} for it"
+            f"{name} is {self._state(name)}: {_arcs(count)} waiting for it"
             for name, count in sorted(silent.items())
         ]
         if few:
-            text = f"in {_arcs(few)} too few of the owners that have the data answer"
-            if gone:  # nobody listens to them any more, so it does not help if they come back
-                text += f"; to give copies up: dynamo cluster remove {min(gone)} --force"
+            text = f"too few current replicas are responding for {_arcs(few)}"
+            if gone:  # removed nodes do not count even if they return
+                text += (
+                    f"; to abandon the missing replicas: dynamo cluster remove {min(gone)} --force"
+                )
             found.append(text)
         if not standing.open:
             found += map(self._leaving, goals.leavers(self._cluster, number))
@@ -146,9 +148,9 @@ class RingView:
 
     def _leaving(self, name: str) -> str:
         if self._state(name) != DOWN:
-            return f"{name} hands over what it still holds"
+            return f"{name} is handing off its remaining data"
         return (
-            f"{name} is down, and was to hand over what it still holds; if it will not come back: "
+            f"{name} is down and has not finished handing off its data; if it will not come back: "
             f"dynamo cluster remove {name}"
         )
 
@@ -159,16 +161,16 @@ class RingView:
 
 
 def _arcs(count: int) -> str:
-    return "1 arc" if count == 1 else f"{count:,} arcs"
+    return "1 partition" if count == 1 else f"{count:,} partitions"
 
 
 def _sentence(entry: tuple[str, ...]) -> str:
-    """An entry of a task for people, "" for what is only for nodes."""
+    """Describe a task entry; "" for internal entries."""
     if entry[0] == goals.ABORT:
-        return f"{entry[1]} is taken back"
+        return f"roll back {entry[1]}"
     if entry[0] == goals.REPLAN:
-        return f"planned anew: {entry[1]}"
+        return "replan after concurrent changes"
     if entry[0] == goals.REBALANCE:
-        return "shares are evened out"
+        return "rebalance partitions"
     verb = verb_of(entry)
     return verb.sentence() if verb else ""

@@ -141,7 +141,7 @@ def test_who_commits_twice_is_shown_the_task() -> None:
     stage(hand, "n1", "leave", "n2")
     task = commit(hand, "n1")["task"]
     assert refused(hand, "n1", "commit") == (
-        f"nothing is staged: {task} is under way",
+        f"nothing is staged: {task} is in progress",
         f"dynamo tasks {task}",
     )
 
@@ -238,7 +238,7 @@ def test_the_plan_names_the_single_failures_that_would_cost_a_quorum() -> None:
     down(hand, "n2")
     plan = done_plan(hand, "remove", "n2")
     assert {text.split()[1] for text in plan["risks"]} == {"n1", "n3", "n4", "n5"}
-    assert "fewer owners left than the 2 that a quorum takes" in plan["risks"][0]
+    assert "fewer replicas than the quorum of 2" in plan["risks"][0]
     assert not any("in reach" in text for text in plan["violations"])
 
 
@@ -249,7 +249,7 @@ def test_a_newcomer_that_is_down_costs_its_arcs_their_reserve() -> None:
     stage(hand, "n1", "join", "n6")
     plan = done(hand, "n1", "plan")
     assert {text.split()[1] for text in plan["risks"]} == {"n1", "n2", "n3"}
-    assert any("n6 is down" in text and "wait for it" in text for text in plan["warnings"])
+    assert any("n6 is down" in text and "have to wait" in text for text in plan["warnings"])
 
 
 def done_plan(hand: Hand, verb: str, node: str, **more: Any) -> dict[str, Any]:
@@ -270,7 +270,7 @@ def test_with_two_of_three_owners_gone_a_change_waits_or_says_what_is_given_up()
     stage(hand, "n1", "remove", "n3", force=True)
     plan = done(hand, "n1", "plan")
     both = sum({"n2", "n3"} <= {*names} for names in goals.present(hand.nodes["n1"].cluster))
-    assert f"of {both} arcs too few copies are left" in plan["loss"]
+    assert f"{both} partitions have too few replicas left" in plan["loss"]
     assert not any("--force" in text for text in plan["violations"])
 
 
@@ -282,7 +282,7 @@ def test_the_plan_says_where_one_dead_owner_is_too_many_for_a_change(
     hand = Hand(5, partitions=64, **levels)
     down(hand, "n2")
     told = " ".join(done_plan(hand, "remove", "n2")["violations"])
-    assert "by dynamo cluster remove n2 --force" in told
+    assert "dynamo cluster remove n2 --force" in told
     commit(hand, "n1")
     node = hand.nodes["n1"]
     [task] = RingView(node.config, node.cluster, node.changes.state, node.exchange.missed).tasks()[
@@ -296,7 +296,7 @@ def test_the_plan_says_where_one_dead_owner_is_too_many_for_a_change(
 def test_giving_up_one_copy_of_three_loses_nothing_and_giving_up_all_loses_keys() -> None:
     hand = Hand(5)
     down(hand, "n2")
-    assert "nothing that was acknowledged" in done_plan(hand, "remove", "n2", force=True)["loss"]
+    assert "no acknowledged writes" in done_plan(hand, "remove", "n2", force=True)["loss"]
     alone = Hand(3, n=1)
     down(alone, "n2")
     assert "all keys there are lost" in done_plan(alone, "remove", "n2", force=True)["loss"]
@@ -305,13 +305,15 @@ def test_giving_up_one_copy_of_three_loses_nothing_and_giving_up_all_loses_keys(
 def test_a_plan_names_too_few_members_zones_and_partitions() -> None:
     hand = Hand(3)
     assert (
-        "2 members for N=3: only 2 copies of a key" in done_plan(hand, "leave", "n2")["violations"]
+        "2 members for N=3: only 2 replicas per key" in done_plan(hand, "leave", "n2")["violations"]
     )
     introduce(hand, "n9", zone="b")
     plan = done_plan(hand, "join", "n9")
-    assert any("below 30" in text for text in plan["violations"])
+    assert any("fewer than 30" in text for text in plan["violations"])
     # Two zones may be all that there are.
-    assert "N=3 copies share 2 zones: a zone that fails may take 2 copies" in plan["warnings"][0]
+    assert (
+        "N=3 replicas share 2 zones: a zone failure may take down 2 replicas" in plan["warnings"][0]
+    )
 
 
 # --- the commit -----------------------------------------------------------------------------------
@@ -341,13 +343,13 @@ def test_a_commit_is_refused_once_anything_was_decided_since_the_plan() -> None:
     stage(hand, "n1", "join", "n6")
     plan = done(hand, "n1", "plan")["plan"]
     stage(hand, "n1", "join", "n7")
-    assert "look at the new one" in refused(hand, "n1", "commit", plan=plan)[0]
+    assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
     done(hand, "n1", "clear", node="n7")
     cluster = hand.nodes["n1"].cluster
     owners = goals.wanted(cluster)[0][::-1]
     number = 5 << 16
     cluster.change("g/0", Goal(number, tie_of(owners, ()), owners))
-    assert "look at the new one" in refused(hand, "n1", "commit", plan=plan)[0]
+    assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
     commit(hand, "n1")
     assert max(cluster.tasks) >> 16 == 6, "above every number that is known"
 
@@ -446,7 +448,7 @@ def test_a_removal_cannot_be_taken_back() -> None:
     down(hand, "n2")
     stage(hand, "n1", "remove", "n2")
     task = commit(hand, "n1")["task"]
-    assert "never used again" in refused(hand, "n1", "abort", task=task)[0]
+    assert "cannot be reused" in refused(hand, "n1", "abort", task=task)[0]
 
 
 def test_an_abort_leaves_alone_what_was_changed_once_more_since() -> None:
@@ -458,7 +460,7 @@ def test_an_abort_leaves_alone_what_was_changed_once_more_since() -> None:
     task = commit(hand, "n1")["task"]
     stage(hand, "n1", "reweight", "n6", weight=3)
     commit(hand, "n1")
-    assert done(hand, "n1", "abort", task=task)["kept"] == ["n6 was changed once more since then"]
+    assert done(hand, "n1", "abort", task=task)["kept"] == ["n6 has been changed again since then"]
     assert cluster.wishes["n6"][1:] == (IN, 3, 0)
     assert cluster.wishes["n7"][1:] == (OUT, 1, 0)
 
@@ -496,7 +498,7 @@ def test_a_node_that_is_drained_says_so_until_that_is_taken_back_or_it_starts_an
     done(hand, "n1", "drain", node="n1")
     assert done(hand, "n1", "drain", off=True)["draining"] is False
     assert hand.nodes["n1"].cluster.closed is None
-    assert "ask n2" in refused(hand, "n1", "drain", node="n2")[0]
+    assert "directly to n2" in refused(hand, "n1", "drain", node="n2")[0]
     done(hand, "n1", "drain")
     hand.kill("n1")
     hand.start("n1")

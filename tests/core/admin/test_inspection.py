@@ -160,7 +160,7 @@ def test_asking_changes_nothing() -> None:
 @pytest.mark.parametrize("text", ["", "zz", "00", "0162"])
 def test_what_is_no_full_key_is_named_and_harmless(text: str) -> None:
     hand = Hand(3)
-    assert "hex of a full key" in ask(hand, "n1", f"key {text}")["error"]
+    assert "hex-encoded full key" in ask(hand, "n1", f"key {text}")["error"]
 
 
 def test_a_question_that_nobody_knows_is_answered_with_nothing() -> None:
@@ -239,7 +239,7 @@ def test_a_task_shows_what_it_is_how_far_it_is_and_what_it_waits_for() -> None:
     (told,) = ask(hand, "n1", "tasks")["tasks"]
     assert told.pop("arcs") > 0
     (waits,) = told.pop("waiting")
-    assert waits.endswith(f"{arcs(cluster, 'n5')} arcs wait for it")
+    assert waits.endswith(f"{arcs(cluster, 'n5')} partitions waiting for it")
     assert told == {
         "task": task, "state": "running", "started_wall_ms": 9_000, "arcs_done": 0,
         "changes": ["n2 leaves", "n5 joins with weight 1"], "waiting_here": [],
@@ -247,7 +247,7 @@ def test_a_task_shows_what_it_is_how_far_it_is_and_what_it_waits_for() -> None:
     arrive(cluster)
     (told,) = ask(hand, "n1", "tasks")["tasks"]
     assert told["arcs"] == told["arcs_done"]
-    assert (told["state"], told["waiting"]) == ("running", ["n2 hands over what it still holds"])
+    assert (told["state"], told["waiting"]) == ("running", ["n2 is handing off its remaining data"])
     hand.kill("n2")
     hand.run(hand.config.suspicion_ms + 200)
     (told,) = ask(hand, "n1", "tasks")["tasks"]
@@ -269,8 +269,8 @@ def test_a_task_that_waits_for_an_owner_without_a_say_tells_whom_it_takes() -> N
     hand.run(500)
     here, there = (ask(hand, name, "tasks")["tasks"][0] for name in ("n5", "n4"))
     assert here["waiting_here"] == [
-        "n5 has to compare its copies of 2 arcs with those of n3 first, which is down; "
-        "to give those up: dynamo cluster remove n3 --force"
+        "n5 must first sync 2 partitions with n3, which is down; "
+        "to abandon that node's replicas: dynamo cluster remove n3 --force"
     ]
     assert here["waiting"][-1:] == here["waiting_here"]
     assert there["waiting_here"] == []
@@ -287,7 +287,7 @@ def test_an_aborted_task_and_a_taken_over_one_say_so() -> None:
     told = {task["task"]: task for task in ask(hand, "n1", "tasks")["tasks"]}
     assert told[first]["state"] == "aborted"
     (undo,) = [task for name, task in told.items() if name != first]
-    assert (undo["state"], undo["changes"]) == ("done", [f"{first} is taken back"])
+    assert (undo["state"], undo["changes"]) == ("done", [f"roll back {first}"])
     tell(hand, "n1", "resume", task=first)
     tell(hand, "n1", "stage", verb="replace", node="n1", by="n6")
     last = commit(hand, "n1")
