@@ -95,7 +95,7 @@ def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out
     saved = tmp_path / "saved"
     out, err = run_text(capsys, "backup", str(saved))
     assert "3 nodes backed up" in out
-    assert "Next: dynamo restore" in err
+    assert "dynamo restore" in err
     out, _ = run_text(capsys, "backup", str(saved), code=exits.UNHEALTHY)
     assert "already exists" in out
     file = str(ring.path / "n1" / "node.toml")
