@@ -248,7 +248,7 @@ def _grants(allow: Any) -> tuple[Grant, ...]:
 
 
 def _check_last(cluster: ClusterState, name: str) -> None:
-    """A3: else nobody could ever give a key again."""
+    """Protect the last admin key (A3)."""
     admins = [
         other
         for other, key in sorted(cluster.keys.items())

@@ -69,7 +69,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Met:
-    """What came of the last word with a peer."""
+    """The result of the last exchange with a peer."""
 
     __slots__ = ("heard_ms", "life", "promise", "same", "told_ms")
 
@@ -117,7 +117,7 @@ class Gossip:
         rng: random.Random,
         seeds: tuple[str, ...] | list[str] = (),
     ) -> None:
-        """`seeds`: peer addresses, "host:port", asked for what they know whoever lives there."""
+        """`seeds` are "host:port" peer addresses to ask for the cluster state."""
         self._config = config
         self._cluster = cluster
         self.releases = Releases(cluster)
@@ -209,7 +209,7 @@ class Gossip:
         return self._peers
 
     def _pick(self, up: bool) -> str:
-        """A peer of which this is true if there is one, else any; "" if there is nobody."""
+        """Pick a matching peer if possible, otherwise any peer, or "" if there is none."""
         peers = self._known_peers()
         if not peers:
             return ""
@@ -224,7 +224,7 @@ class Gossip:
         return self._rng.choice(peers)
 
     def _speak(self, receiver: str) -> None:
-        """Begin to compare with a peer, or with whoever lives at a seed's address."""
+        """Start an exchange with a peer or a seed address."""
         if receiver[:1] == "@" or self._detector.state(receiver) is not UP:
             self._introduce(receiver)
         self._send(receiver, m.Gossip(self._promise, self._life, self._cluster.hash, LEVEL))
@@ -235,7 +235,7 @@ class Gossip:
             self._introduce(receiver)
 
     def _introduce(self, receiver: str) -> None:
-        """Send the own record first: who does not know this node's address cannot answer it."""
+        """Send this node's record first, because the peer needs its address to respond."""
         self._send_items(receiver, NEWS, [self._own_record()], [])
 
     def _own_record(self) -> list[Any]:
@@ -404,10 +404,10 @@ class Gossip:
             )
 
     def _answer_promise(self, sender: str, items: Sequence[list[Any]]) -> None:
-        """Tell a node that introduces itself with another promise what this ring has promised.
+        """Send this ring's settings to a node that introduced itself with different ones.
 
-        A GOSSIP is not answered in turn. Without this the log of a joiner with another `w`, where
-        people look, would say only that nobody has told it of the ring.
+        A GOSSIP gets no such reply. Without this, a joining node with a different `w` would log
+        only that it has not received the cluster state.
         """
         for claimed in [_read("n", item) for key, item in items if key == "n/" + sender]:
             if claimed is not None:
@@ -423,10 +423,10 @@ class Gossip:
         return met
 
     def _check_address(self, sender: str, items: Sequence[list[Any]]) -> None:
-        """Tell a node that began anew with a lower incarnation, at an address of its own.
+        """Notify a node that restarted at a new address with a lower incarnation.
 
-        Its record counts for nothing here, so answers go where it was before. It must hear of the
-        record that is held, at the address it names, to refute it (G4).
+        Its record is ignored, so responses go to its old address. It must receive the stored record
+        at the new address in order to refute it (G4).
         """
         key = "n/" + sender
         held = self._cluster.item(key)

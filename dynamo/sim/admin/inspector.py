@@ -26,7 +26,7 @@ ANSWERS_MAX = 256
 
 
 class Asker:
-    """Somebody in a world who asks nodes for things, and waits for nothing."""
+    """An endpoint that sends admin requests without blocking on them."""
 
     def __init__(self, world: World, name: str) -> None:
         self.name = name

@@ -133,7 +133,7 @@ REQUESTS: tuple[tuple[Message, str, str], ...] = (  # request, what people lack,
 
 
 class People(Asker):
-    """Asks one node for all of that, and holds its answers against what is meant."""
+    """Sends these requests to one node and checks each response against the expected outcome."""
 
     def __init__(self, world: World, node: str) -> None:
         super().__init__(world, ADMIN_NAME)
@@ -184,7 +184,7 @@ class People(Asker):
             self._accuse(f"did not answer {what}")
 
     def judge_door(self, access: Access) -> None:
-        """What the node would let in, if simulated connections proved who they are (A1, A2)."""
+        """Check authorization directly, since simulated connections are not authenticated (A1, A2)."""
         people, node = access.holder(public(ADMIN_NAME)), access.holder(public(self._founder))
         if people is None or node is None or access.holder(public("new")) is not None:
             self._accuse("maps access keys to the wrong holders")
@@ -216,7 +216,7 @@ class People(Asker):
 
 
 def meddle(world: World, wait_ms: int) -> None:
-    """Let people have their way with one node of a ring at rest, and see what comes of it."""
+    """Run the admin checks against one node of a converged ring."""
     inside = [name for name in world.running if world.census.status(name) == IN]
     if not inside:
         return

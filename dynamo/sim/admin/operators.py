@@ -47,7 +47,7 @@ LOOKED_AT = ("members", "tasks", "table", "transfers")
 
 
 class Step(NamedTuple):
-    """What somebody does to the ring at a moment, counted from the first operation."""
+    """An operator action, with its time relative to the first client operation."""
 
     at_ms: int
     verb: str
@@ -58,7 +58,7 @@ class Step(NamedTuple):
 
 
 def needs_force(config: Config) -> bool:
-    """Whether one owner less is too few for any move: only people can give up its copies."""
+    """Return whether losing one replica blocks all moves, so that removal must be forced."""
     n = config.n
     r, w = config.r or quorum(n), config.w or quorum(n)
     return max(n - r + 1, n - w + 1, quorum(n)) > n - 1
@@ -189,7 +189,7 @@ class Changes:
             world.at(began_ms + step.at_ms, self._play, step)
 
     def stop(self) -> None:
-        """Nobody begins anything any more."""
+        """Start no further steps."""
         self._over = True
 
     def _play(self, step: Step) -> None:
@@ -271,7 +271,7 @@ class Changes:
         return all(name in inside for name in step.names) and len(inside) > len(step.names)
 
     def _lose(self, step: Step) -> bool:
-        """The machine goes up in flames, if the promise allows."""
+        """Lose the machine permanently, if the durability guarantee allows it."""
         name = step.names[0]
         if not self._stays(step._replace(names=(name,))) or self._world.hosts[name].forsaken:
             return False
@@ -281,7 +281,7 @@ class Changes:
         return True
 
     def _cut_off(self, step: Step) -> bool:
-        """Nodes hear nobody but each other and their clients, for longer than people wait."""
+        """Isolate these nodes and their clients for longer than the operators wait."""
         world, names = self._world, step.names
         if not self._stays(step) or not all(map(self._limits.may_lose, names)):
             return False

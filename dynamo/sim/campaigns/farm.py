@@ -110,9 +110,9 @@ class Worker:
             popen.stdin.flush()
 
     def is_overdue(self, limit_s: float) -> bool:
-        """Whether the job has had its time of a processor, or waits for something for ever.
+        """Return whether the job has used up its CPU time or is blocked indefinitely.
 
-        Time of a processor counts, as other programs may slow the run down.
+        CPU time is used because other programs may slow the run down.
         """
         now_s = time.monotonic()
         if self.job is None or self._popen is None or now_s < self._look_s:

@@ -117,7 +117,7 @@ class Talker:
 
 
 class Crowd:
-    """`nodes` members of one ring who know it, some of their frames lost."""
+    """A ring of `nodes` members that gossip over a lossy network."""
 
     def __init__(self, nodes: int, seed: int, loss: float = 0.05, partitions: int = 64) -> None:
         self.config = Config(partitions=partitions)
@@ -173,7 +173,7 @@ class Crowd:
         self._attend(talker)
 
     def move(self, arc: int, rng: random.Random, knowing: int) -> None:
-        """An arc takes the next step of a move; some nodes hear of it from whoever moves it."""
+        """Advance a partition's move by one phase, and notify some nodes."""
         names = rng.sample(sorted(self.talkers), knowing)
         held = max(self.talkers[name].cluster.table.registers[arc] for name in names)
         if held.phase in (COPYING, SWITCHED):
@@ -252,7 +252,7 @@ class Crowd:
 
 
 def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5) -> Figures:
-    """A crowd at rest, then a newcomer who learns the ring, and at last the commit of its join."""
+    """Measure gossip while idle, while a new node learns the state, and after its join commits."""
     crowd = Crowd(nodes, seed, loss)
     round_ms = crowd.config.gossip_ms
     crowd.run(idle_rounds * round_ms)

@@ -37,7 +37,7 @@ class Job:
 
 @dataclass(slots=True)
 class Outcome:
-    """What came of one seed, in the types that JSON has."""
+    """The JSON-serializable result of one seed."""
 
     seed: int
     failure: str = ""  # "" or why the seed counts as failed, see MEANS
@@ -60,7 +60,7 @@ class Outcome:
 
     @property
     def numbers(self) -> list[str]:
-        """The promises that broke, each once, in the order in which that was seen."""
+        """The distinct violated invariants, in order of detection."""
         return list(dict.fromkeys(number for number, _, _ in self.violations))
 
     @property

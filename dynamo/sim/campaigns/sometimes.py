@@ -140,5 +140,5 @@ SOMETIMES: tuple[str, ...] = tuple(name for group in GROUPS.values() for name in
 
 
 def missed(marks: Mapping[str, int]) -> list[str]:
-    """The states that nobody has reached, in the order of `GROUPS`."""
+    """Return the states that no seed reached, in the order of `GROUPS`."""
     return [name for name in SOMETIMES if not marks.get(name)]

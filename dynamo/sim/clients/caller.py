@@ -29,13 +29,13 @@ class Caller:
         world.add(self)
 
     def submit(self, op: Op, ended: Ended) -> None:
-        """Carry out an operation; `ended` hears of its end, possibly before this returns."""
+        """Start an operation. `ended` is called when it finishes, possibly before this returns."""
         self._ended[op] = ended
         self.engine.submit(self.world.now_ms, op)
         self._report()
 
     def give_up(self, op: Op) -> None:
-        """Nobody waits for this operation any more; `ended` hears of it all the same."""
+        """Cancel an operation. Its `ended` callback still runs."""
         if not op.done:
             self.engine.cancel(self.world.now_ms, op)
             self._ended.pop(op)(op)

@@ -37,7 +37,7 @@ AMOUNT_MAX = 999
 
 
 def _levels(client: Client) -> Levels:
-    """Strict ones half of the time; else those at which stand-ins help."""
+    """Choose strict quorums half of the time, and sloppy ones otherwise."""
     config = client.world.config
     if client.rng.random() < 0.5:
         return strict(config, min(config.n, len(client.world.hosts)))

@@ -71,11 +71,10 @@ BLANK = Known(b"", 0, [])
 
 
 class Pace:
-    """Puts and gets that the clients of a seed have begun, so that together they keep a rate.
+    """Keeps the combined rate of all clients' puts and gets steady.
 
-    Some things are one operation and some are twelve, a client that died starts anew, and one that
-    talks to a silent node stands still: so what counts is what all of them have begun so far. The
-    requests of a scan come on top.
+    Actions take one to twelve operations, crashed clients restart, and clients stall on silent
+    nodes, so pacing uses the total started so far. Scan requests are not counted.
     """
 
     def __init__(self, began_ms: int, each_ms: Sequence[int]) -> None:
@@ -130,12 +129,12 @@ class Client(Caller):
         self.world.attend(self)
 
     def inherit(self, other: Client) -> None:
-        """Go on counting where another process of the same application has ended."""
+        """Continue the counters of the application's previous process."""
         self._acts = other._acts
         self.pace = other.pace
 
     def quit(self) -> None:
-        """The process of this application is gone, with all it knew; nobody hears of the rest."""
+        """Crash this application, discarding its state and pending responses."""
         self.gone = True
         for op in list(self._ended):
             self.give_up(op)
@@ -153,7 +152,7 @@ class Client(Caller):
         self._rouse(now_ms)
 
     def _rouse(self, now_ms: int) -> None:
-        """Let the lanes go on that have slept long enough."""
+        """Resume the lanes whose sleep has ended."""
         if self._due_ms > now_ms:
             return
         sleeping, self._due, self._due_ms = self._due, [], NEVER_MS
@@ -259,7 +258,7 @@ class Client(Caller):
             self.world.at(now_ms + self.rng.randrange(1, 40), self._lose_patience, op)
 
     def _note_alone(self, op: Op) -> None:
-        """Whoever waits for his turn at a key may go on from a put that left no other value."""
+        """Let the next queued writer of a key continue from a put that left no siblings."""
         if op.answer is not None and isinstance(op.answer, m.PutOk) and not op.answer.values:
             write = self.oracle.writes[op.waiter]
             self._left_alone[op.key, op.answer.context] = write.bit | write.past
@@ -428,7 +427,7 @@ class Client(Caller):
         return self.on_written(op, write, strict)
 
     def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, Put]:
-        """Write over what is there, whatever it is, as `kv.put` does for who has not read it."""
+        """Overwrite the current value, as `kv.put` does without a prior read."""
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
         op.place = Place()
         self._begun_over[write.uid] = op.context
@@ -464,9 +463,9 @@ class Client(Caller):
         self, key: bytes, known: Known | None, mode: int, delete: bool, body: bytes | None,
         levels: Levels | None, update: bool = False,
     ) -> tuple[Op, Write, bool]:  # fmt: skip
-        """A put that is about to be sent, as the oracle knows it; and whether it is strict.
+        """Register a put with the oracle before it is sent, and determine whether it is strict.
 
-        An `update` still lacks its payload, and nobody knows what it covers.
+        An `update` has no payload yet, and what it covers is unknown.
         """
         habit, world, draw = self.habit, self.world, self.rng.random
         levels = self.levels() if levels is None else levels

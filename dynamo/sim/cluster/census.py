@@ -32,12 +32,12 @@ ADMIN_NAME = "people"
 
 
 def public(of: str) -> str:
-    """What stands for the public key of somebody: no simulated connection proves anything."""
+    """Return a placeholder public key. Simulated connections are not authenticated."""
     return of.ljust(PUBLIC_CHARS, ".")
 
 
 def keys_of(names: list[str]) -> dict[str, Key]:
-    """The first keys of a ring: one for each node, and one for those who may give others."""
+    """Return a ring's initial access keys: one for each node, and an admin key."""
     found = {name: Key(1, (public(name),), (("node", "", ""),)) for name in names}
     return found | {ADMIN_NAME: Key(1, (public(ADMIN_NAME),), (("admin", "", ""),))}
 
@@ -106,7 +106,7 @@ class Census:
         )  # fmt: skip
 
     def learn(self, node: Node) -> bool:
-        """A node knows more of the ring than before; whether that is more than anybody did."""
+        """Merge a node's cluster state, and return whether it contained anything new."""
         news = False
         for arc, register in enumerate(node.cluster.table.registers):
             news |= self.table.adopt(arc, register)
@@ -118,23 +118,23 @@ class Census:
         return news
 
     def status(self, name: str) -> int:
-        """What people want of a node, as far as any node has heard of it."""
+        """Return the latest membership status that any node knows for this node."""
         wish = self.wishes.get(name)
         return OUT if wish is None else wish.status
 
     def discarded(self, name: str) -> bool:
-        """Whether people said that nothing of this node is wanted any more."""
+        """Return whether the node was removed with its data discarded."""
         wish = self.wishes.get(name)
         return wish is not None and wish.status == REMOVED and bool(wish.flags & DISCARD)
 
     def forced(self, name: str) -> bool:
-        """Whether people gave up the copies of a node that is gone."""
+        """Return whether the node was force-removed."""
         wish = self.wishes.get(name)
         return wish is not None and wish.status == REMOVED and bool(wish.flags & FORCED)
 
     @property
     def owners(self) -> dict[str, None]:
-        """Everybody who owns any arc, or is about to."""
+        """All current and future owners of any partition."""
         arcs = range(self.table.partitions)
         return {name: None for arc in arcs for name in self.table.writers(arc)}
 

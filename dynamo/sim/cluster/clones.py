@@ -104,8 +104,7 @@ class Clones:
                 judge.committed(host, first)
 
     def _check_aside(self, host: Host, node: Node) -> None:
-        """What nobody else holds of all that was acknowledged is listed there, once this process
-        has seen that nobody else takes it."""
+        """Check that a process that stopped serving lists the acknowledged writes that only it has."""
         world, config = self._world, self._world.config
         if (
             world.now_ms - self._gave_up[host.name]
@@ -120,13 +119,15 @@ class Clones:
                 world.oracle.accuse("I1", write.key, text)
 
     def end_all(self) -> None:
-        """Nobody has a node's name but the node."""
+        """Stop all clones."""
         for alias in self.hosts:
             self.end(alias)
 
     def start_over(self) -> bool:
-        """Start anew who gave up for a clone, as people do who have stopped that; whether anybody
-        had. A last word of a clone may arrive when it is gone."""
+        """Restart the nodes that yielded to a clone, and return whether there were any.
+
+        A clone's last message may arrive after it has exited.
+        """
         given_up = [
             name
             for name, host in self._world.hosts.items()

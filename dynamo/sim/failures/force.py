@@ -76,7 +76,7 @@ def _dropped(real: Real, roll: Roll) -> Real:
 
 
 def _silence_comes_early(real: Real, roll: Roll) -> Real:
-    """Whoever was asked counts as silent after 1 ms: stand-ins, next owners, hedges."""
+    """Time out replicas after 1 ms, which triggers fallbacks, retries and hedged reads."""
 
     def enter(self: Operations, op: Any, due_ms: int) -> None:
         real(self, op, self._turn.now_ms + 1 if roll() else due_ms)
@@ -181,7 +181,7 @@ def _answer_lost(real: Real, roll: Roll) -> Real:
 
 
 def _repair_first(real: Real, roll: Roll) -> Real:
-    """A read repairs whoever was behind before it answers, though nobody asked for that."""
+    """Complete read repair before responding, even when that is not required."""
 
     def start(self: Reads, client: Any, asked: m.Get, *rest: Any) -> None:
         if roll():
@@ -268,7 +268,7 @@ def _nothing_small(real: int, roll: Roll) -> int:
 
 
 def _tree_forgotten(real: Real, roll: Roll) -> Real:
-    """The tree of some arc is thrown away, and has to be added up anew."""
+    """Discard a partition's Merkle tree so that it must be rebuilt."""
 
     def begin_step(self: Replica, now_ms: int) -> None:
         real(self, now_ms)

@@ -31,7 +31,7 @@ NO_LIFE = Life(0, 0)
 
 
 class Limits:
-    """Who has lost what so far, and whether the promise allows more."""
+    """Tracks injected data loss and decides whether the guarantee allows more."""
 
     def __init__(self, world: World, w: int) -> None:
         self._world = world
@@ -85,7 +85,7 @@ class Limits:
 
     @property
     def _one_answers(self) -> bool:
-        """Whether a read may be served by a single owner, who could be the one that forgot."""
+        """Return whether a single replica, possibly the one that lost data, can serve a read."""
         copies = min(self._world.config.n, len(self._world.hosts))
         return (self._world.config.r or quorum(copies)) < 2
 
@@ -96,9 +96,9 @@ class Limits:
         return self._one_answers or (self._world.config.w or quorum(copies)) >= copies
 
     def may_forget(self, name: str, space: int, skey: bytes) -> bool:
-        """Whether a row may vanish: everybody else who answers for the key must hold it.
+        """Return whether a row may vanish, which requires all other replicas to hold it.
 
-        If so, it counts as a lost copy of the key from now on, or the other copy might rot as well.
+        If so, count it as a lost replica of the key, so that another is not corrupted as well.
         """
         record = self._world.hosts[name].disk.peek(space, skey)
         if record is None:
@@ -111,7 +111,7 @@ class Limits:
         return True
 
     def is_remembered(self, name: str, old: Snapshot) -> bool:
-        """Whether everybody else can tell that this copy is an old one."""
+        """Return whether all other nodes can detect that this snapshot is outdated."""
         then = int.from_bytes(old[META].get(b"boot", b""), "big")
         others = [host for other, host in self._world.hosts.items() if other != name]
         return not self._one_answers and all(

@@ -22,7 +22,7 @@ class Endpoint(Protocol):
     def take_outgoing(self) -> list[tuple[str, list[Message]]]: ...
 
     def unsent(self, now_ms: int, node: str, messages: list[Message]) -> None:
-        """There is no connection to the node: nobody will ever see these."""
+        """Called with messages that were not sent because there is no connection to the node."""
 
     def connection(self, now_ms: int, node: str, up: bool) -> None:
         """The connection to a node came up, or broke."""

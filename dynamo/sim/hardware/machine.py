@@ -190,7 +190,7 @@ class Disk(MemoryStore):
         self._rows[space][key] = self.rotten[space, key] = bytes(record)
 
     def still_rotten(self) -> bool:
-        """Whether a damaged row lies here that nobody has come upon."""
+        """Return whether the disk has an undetected corrupt row."""
         if any(self.unreadable(x.loss[0], key) for x in self._damaged for key in x.rows):
             return True
         if self.rotten:
@@ -217,7 +217,7 @@ class Disk(MemoryStore):
         return bool(self._undo)
 
     def peek(self, space: int, key: bytes) -> bytes | None:
-        """What lies there, for whoever only watches: it meets no fault."""
+        """Read a row for a checker, bypassing injected faults."""
         return self._rows[space].get(key)
 
     def synced(self, space: int, key: bytes) -> bytes | None:
@@ -229,7 +229,7 @@ class Disk(MemoryStore):
         return self._rows[space].get(key)
 
     def skeys(self) -> list[bytes]:
-        """The storage keys of everything that lies here, as owner and as stand-in."""
+        """Return the storage keys of all rows and hints."""
         return list(dict.fromkeys((*self._rows[OBJECTS], *self._rows[HINTS])))
 
     @property
@@ -238,7 +238,7 @@ class Disk(MemoryStore):
         return sum(map(len, self._rows[OBJECTS].values()))
 
     def held(self, skey: bytes, synced: bool = False) -> list[bytes]:
-        """The objects that lie here for a key, as owner and as stand-in; `synced`: for certain."""
+        """Return the objects stored for a key as a row or hint. With `synced`, only durable ones."""
         read = self.synced if synced and self._unsynced else self.peek
         found = []
         for space in (OBJECTS, HINTS):
@@ -332,7 +332,7 @@ class Host:
         return at_ms
 
     def thaw(self, now_ms: int) -> None:
-        """Its clocks go on: the monotonic one from where it stood."""
+        """Resume the clocks. The monotonic clock continues from where it stopped."""
         if self.froze_ms >= 0:
             self.clock_ms -= now_ms - self.froze_ms
             self.froze_ms = -1

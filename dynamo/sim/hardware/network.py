@@ -181,13 +181,13 @@ class Network:
     # --- cuts ---------------------------------------------------------------------------------
 
     def cut(self, links: Iterable[tuple[str, str]], hold: bool) -> None:
-        """Cut directed links. A link may be cut several times, and is open after as many mends."""
+        """Cut directed links. Cuts nest, and each needs its own `mend`."""
         cuts = self._holding if hold else self._dropping
         for link in links:
             cuts[link] = cuts.get(link, 0) + 1
 
     def mend(self, now_ms: int, links: Iterable[tuple[str, str]], hold: bool) -> list[Delivery]:
-        """Take one cut off each link; what was held comes through now."""
+        """Remove one cut from each link, releasing the held frames of links that reopen."""
         cuts = self._holding if hold else self._dropping
         found: list[Delivery] = []
         for link in links:
@@ -211,7 +211,7 @@ class Network:
         return self.is_open(a, b) and self.is_open(b, a)
 
     def is_whole(self) -> bool:
-        """Whether everybody reaches everybody."""
+        """Return whether no link is cut."""
         return not self._dropping and not self._holding
 
     def is_clear(self) -> bool:

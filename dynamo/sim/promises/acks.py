@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Acks:
-    """The puts under way, and what their acknowledgements promise."""
+    """Tracks in-flight puts and checks their acknowledgements."""
 
     def __init__(self, world: World) -> None:
         self._world = world

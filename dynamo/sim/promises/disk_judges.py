@@ -77,7 +77,7 @@ def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
 
 
 def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
-    """Which hosts keep a hint for a key, for whom, and what it says."""
+    """Return the targets and content of each host's hint for a key."""
     found = {}
     for name, host in world.hosts.items():
         record = host.disk.peek(HINTS, skey)
@@ -88,7 +88,7 @@ def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
 
 
 def note_broken(world: World, key: bytes) -> None:
-    """Keep for the story what the disks hold of a key, now that a promise about it is broken."""
+    """Snapshot a key's rows and hints at a violation, for the report."""
     if world.broke_ms < 0:
         world.broke_ms = world.now_ms
     if key:
@@ -97,7 +97,7 @@ def note_broken(world: World, key: bytes) -> None:
 
 
 def _set_aside(first: Changes, skey: bytes) -> bool:
-    """Whether a commit keeps for people what lay under a key: it was damaged, or of an old disk."""
+    """Return whether a commit quarantines a row, because it was corrupt or from an old disk."""
     return (QUARANTINE, skey) in first or (ASIDE, skey) in first
 
 
@@ -213,9 +213,11 @@ class Dots(Judge):
 
 
 class Rows(Judge):
-    """A row only ever grows, on each disk for itself: dots are added, values are let go. What a
-    fault did to a disk is left out; a damaged row may be set aside, which makes it "unknown"; and
-    who does not own the arc any more may drop it when all owners have it."""
+    """Checks that each stored row only advances, by adding dots and superseding values.
+
+    Injected faults are excluded. A corrupt row may be quarantined, and a former owner may drop a
+    row once all current owners have it.
+    """
 
     numbers = ("I1", "I3")
     spaces = (OBJECTS,)
@@ -258,7 +260,7 @@ class Rows(Judge):
             self._grown[before, after] = None
 
     def _collected(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
-        """Whether nothing of the row is shown any more; and nobody may have what it supersedes."""
+        """Return whether the row has no live value, and check that no disk has what it supersedes."""
         world, node = self.world, host.node
         if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.dead):
             return False
@@ -289,7 +291,7 @@ class Rows(Judge):
 
 
 def holds(world: World, name: str, skey: bytes, clock: dvv.Clock) -> bool:
-    """Whether a disk has all that a clock says; one that is lost for good may have had it."""
+    """Return whether a disk covers a clock. A permanently lost disk is assumed to."""
     host = world.hosts[name]
     return host.forsaken or _has_all(host, skey, clock)
 
@@ -307,9 +309,9 @@ def _has_all(host: Host, skey: bytes, clock: dvv.Clock) -> bool:
 
 
 class Hints(Judge):
-    """A hint is erased only when the disk of its home holds all that it says (H1), or when it was
-    re-routed to all who own the arc now (H5); hints that were ever created are delivered,
-    re-routed or pending."""
+    """Checks that a hint is deleted only once its target has the data (H1) or it was rerouted to
+    all current owners (H5), and that every hint is delivered, rerouted or pending.
+    """
 
     numbers = ("I9",)
     spaces = (HINTS,)
@@ -361,19 +363,19 @@ class Hints(Judge):
                 )
 
     def _passed_on(self, skey: bytes, home: str, owed: bytes) -> bool:
-        """Whether the home is no owner any more, and all who are have it.
+        """Return whether the hint's target is a former owner and all current owners have the data.
 
-        It may have stored the hint, handed the arc over and let the row go, while its
-        acknowledgement is still under way.
+        The target may have stored the hint, handed off the partition and dropped the row while its
+        acknowledgement was in flight.
         """
         owners = self.world.table.writers(skey_arc(skey))
         clock = clock_of(owed)
         return home not in owners and all(holds(self.world, name, skey, clock) for name in owners)
 
     def _rerouted(self, host: Host, skey: bytes, home: str, owed: bytes) -> bool:
-        """Whether the home is no owner any more, and all who are have it or are owed it.
+        """Return whether the target is a former owner and each current one has the data or a hint.
 
-        Who does not belong to the ring makes rows of its hints, which it then offers to all.
+        A non-member converts its hints to rows and offers them to all owners.
         """
         world = self.world
         if host.node is None:
@@ -427,7 +429,7 @@ class Counters(Judge):
 
 
 def _walks(exchange: Exchange) -> int:
-    """Ordinary comparisons of one arc that are under way."""
+    """Count the ordinary partition syncs in progress."""
     return sum(1 for _ in exchange.schedule.ordinary())
 
 

@@ -22,7 +22,7 @@ Seen = int  # a set of writes of one key, as bits
 
 
 class Violation(NamedTuple):
-    """One broken promise: the invariant's number, the key (b"" for none), and the story."""
+    """An invariant violation: its id, the key (b"" if none) and a description."""
 
     number: str
     key: bytes

@@ -31,7 +31,7 @@ PREFIX = ring.full_key(BUCKET, b"")
 
 
 def establish(world: World) -> None:
-    """Have all nodes know of the bucket, as if people had given it its properties long ago."""
+    """Install the bucket's properties on all nodes."""
     item = NO_PROPERTIES._replace(ver=1, conflicts=NEWEST)
     for host in world.hosts.values():
         if host.node is not None:
@@ -50,7 +50,7 @@ class Lasting(Judge):
         self._unheard_ms = -1  # when a node was last seen to serve without knowing
 
     def started(self, host: Host) -> None:
-        """A process that begins without knowing may have learnt before anybody looks."""
+        """Note a node that starts without the properties, since it may learn them before a check."""
         self.look([host])
 
     def look(self, hosts: Iterable[Host] = ()) -> None:

@@ -28,7 +28,7 @@ _decode = msgspec.msgpack.Decoder(list).decode
 
 
 def _alone(host: Host, owners: tuple[str, ...]) -> bool:
-    """Whether people gave up all copies of an arc: a new owner asks nobody, and needs one step."""
+    """Return whether all replicas of a partition were abandoned, so that a move takes one step."""
     return host.node is not None and all(map(host.node.cluster.forced, owners))
 
 

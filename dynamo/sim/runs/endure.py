@@ -38,7 +38,7 @@ ACTS = 8  # what each node of the core is asked to do
 
 
 class Endure:
-    """Breaks hosts for good, and judges the rest."""
+    """Breaks some hosts for the liveness phase and checks the others."""
 
     def __init__(self, drawn: Draw, world: World) -> None:
         self._drawn = drawn
@@ -53,7 +53,7 @@ class Endure:
     # --- choosing -----------------------------------------------------------------------------
 
     def begin(self) -> bool:
-        """Break what can be spared; False if that is nobody."""
+        """Break the hosts that can be spared. Return False if there are none."""
         for host in self._world.hosts.values():
             if host.node is not None and host.disk.still_rotten():
                 host.disk.stepping = True  # the node reads, and finds what is damaged

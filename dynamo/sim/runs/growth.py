@@ -19,7 +19,7 @@ VERBS = ("join", "join", "leave", "leave", "remove", "replace", "relieve", "rewe
 
 
 class Growth:
-    """Draws steps: knows who would be there if all went well, and what the next name is."""
+    """Generates steps, tracking the expected members and the next unused name."""
 
     def __init__(self, rng: random.Random, names: list[str], load_ms: int, copies: int) -> None:
         self._rng = rng

@@ -42,7 +42,7 @@ class NotARegression(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Regression:
-    """One draw that broke a promise, and what a person must know of it."""
+    """A scenario that violated an invariant, with its description."""
 
     violated: str
     sentence: str
@@ -54,7 +54,7 @@ class Regression:
     plant: str = ""
 
     def as_expected(self, numbers: list[str]) -> bool:
-        """Whether a run that broke the promises of these numbers is what the file foretells."""
+        """Return whether these violated invariants match the file's expectation."""
         return not numbers if self.expected == CLEAN else self.expected in numbers
 
 

@@ -42,7 +42,7 @@ Steps = Generator[Draw, "Trial", None]
 
 
 class Trial(NamedTuple):
-    """What came of one candidate."""
+    """The result of running one candidate."""
 
     numbers: tuple[str, ...]  # promises that broke
     events: int
@@ -50,7 +50,7 @@ class Trial(NamedTuple):
 
 
 class Shrinker:
-    """Makes one draw smaller. `best` is the smallest so far that breaks promise `number`."""
+    """Shrinks a scenario. `best` is the smallest so far that violates invariant `number`."""
 
     def __init__(self, drawn: Draw, number: str, first: Trial) -> None:
         self.number = number

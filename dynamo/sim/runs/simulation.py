@@ -203,7 +203,7 @@ def _patience_ms(drawn: Draw, world: World) -> int:
 
 
 def _hurried(world: World) -> list[Scrub]:
-    """The scrubs of all nodes, at work: rot that nobody has read is no rest."""
+    """Speed up all scrubs, because a ring with undetected corruption has not converged."""
     scrubs = [host.node.scrub for host in world.hosts.values() if host.node is not None]
     for scrub in scrubs:
         scrub.hurry()

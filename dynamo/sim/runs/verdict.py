@@ -45,9 +45,11 @@ Rows = dict[str, dict[bytes, bytes]]  # host -> storage key -> record
 
 
 def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> None:
-    """Judge a world that is at rest. `rest` lets it come to rest once more, after the reading:
-    a read finds damage that nobody had come upon, and what it finds is mended after it. For as
-    long as that takes, `read_ms` at most, a read of all owners is asked for again."""
+    """Run the final checks on a converged world.
+
+    Reads can uncover corruption, so `rest` waits for convergence again afterwards. Reads of all
+    replicas are retried for up to `read_ms` while repairs run.
+    """
     oracle = world.oracle
     keys = oracle.keys()
     began_ms, before = world.now_ms, _ring_times(world, world.now_ms)
@@ -109,9 +111,9 @@ def _ring_time(host: Host, at_ms: int) -> int:
 
 
 def _is_named_lost(world: World, key: bytes) -> bool:
-    """Whether the only row of a key has rotted: then no read of all owners can tell what it held.
+    """Return whether a key's only row is corrupt, so that no read can return it.
 
-    Whether that row counted for anybody is judged where the rows are.
+    The row checks decide whether that loss was allowed.
     """
     skey = ring.storage_key(key, world.config.partitions)
     running = [host for host in world.hosts.values() if host.node is not None]
@@ -140,9 +142,9 @@ def _rows(world: World) -> list[int]:
 
 
 def _drain(world: World) -> None:
-    """Let what is under way among nodes come to its end, lost pages and lost hints too.
+    """Wait for traffic between nodes to finish, including retries of lost pages and hints.
 
-    Pages of a node whose clock stood still are dropped, and sent again, until that is understood.
+    Pages from a node whose clock was frozen are dropped and resent until its peers adjust.
     """
     until_ms = max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS) + DRAIN_MS
     while world.now_ms < until_ms and not all(each.is_idle() for each in world.judges):

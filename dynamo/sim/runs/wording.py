@@ -54,7 +54,7 @@ def listed(things: Iterable[object]) -> str:
 
 
 def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
-    """To whom something happened, and what."""
+    """Return the affected host and a description of the event."""
     if what == "fault" and len(rest) >= 6:
         kind, host, for_ms, groups, hold, amount = rest[:6]
         if kind in _FAULTS:
@@ -97,7 +97,7 @@ class Names:
         return _ACTOR.sub(lambda found: self.of(bytes.fromhex(found[0])), text)
 
     def legend(self) -> list[str]:
-        """Who writes under which letter."""
+        """List the node that each actor letter belongs to."""
         if not self._letters:
             return []
         said = [

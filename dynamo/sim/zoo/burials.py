@@ -100,7 +100,7 @@ def collected_while_an_owner_is_away(plant: Plant) -> None:
 
 
 class _Sunny:
-    """Takes everybody for there."""
+    """A failure detector that reports every node as up."""
 
     def state(self, name: str) -> str:
         return "up"

@@ -250,7 +250,7 @@ def superseded_values_return(plant: Plant) -> None:
 
 
 def _discard(clock: dvv.Clock, context: dvv.Context) -> dvv.Clock:
-    """`dvv.discard` without `dvv.merge`, so that a mistake there leaves this as it is."""
+    """`dvv.discard` without `dvv.merge`, so that a bug injected there does not affect it."""
     left = [
         (actor, max(n, context.get(actor, 0)), values[: max(0, n - context.get(actor, 0))])
         for actor, n, values in clock

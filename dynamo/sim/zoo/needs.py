@@ -112,7 +112,7 @@ def _overlapping(config: Config, copies: int) -> Levels:
 
 
 def _restless(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
-    """Two people at a time, who go to different nodes, change weights, and change them back."""
+    """Pairs of operators change weights and change them back, through different nodes."""
     rng = random.Random(f"{drawn.seed}/restless")
     return tuple(
         Step(at_ms + rng.choice((0, 30)), "reweight", (rng.choice(drawn.names),),
@@ -131,7 +131,7 @@ def moving(*kinds: str, **changes: Any) -> Needs:
 
 
 def _lost(*steps: Step) -> Needs:
-    """These things are done to a ring whose members hear late of what was decided."""
+    """Apply these steps to a ring whose members learn of decisions late."""
     forced = (("register lost", 0.5), ("page lost", 0.1))
     return moving(restless_ms=0, partitions=32, forced=forced, steps=steps)
 
