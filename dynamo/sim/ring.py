@@ -157,16 +157,24 @@ class Line(Caller):
     """The engine and call log of one client of a stage."""
 
     def __init__(
-        self, name: str, stage: Stage, rng: random.Random,
-        via: str = "", max_in_flight: int = 10_000, max_queued_bytes: int = 64 << 20,
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        stage: Stage,
+        rng: random.Random,
+        via: str = "",
+        max_in_flight: int = 10_000,
+        max_queued_bytes: int = 64 << 20,
+    ) -> None:
         super().__init__(name, stage.world, rng)
         seeds = list(self.world.addresses)
         rng.shuffle(seeds)
         self.engine = Engine(
-            seeds, rng, via=self.world.address_of.get(via, via),
-            max_in_flight=max_in_flight, max_queued_bytes=max_queued_bytes,
-        )  # fmt: skip
+            seeds,
+            rng,
+            via=self.world.address_of.get(via, via),
+            max_in_flight=max_in_flight,
+            max_queued_bytes=max_queued_bytes,
+        )
         self._calls = stage.calls
         self._closed = False
         self._written = 0
@@ -276,9 +284,14 @@ class Stage:
             return
         world, chosen = self.world, self._plan
         found = schedule(
-            self._rng, chosen.kinds, self.nodes, list(world.clients),
-            WINDOW_MS, chosen.every_ms, chosen.longest_ms,
-        )  # fmt: skip
+            self._rng,
+            chosen.kinds,
+            self.nodes,
+            list(world.clients),
+            WINDOW_MS,
+            chosen.every_ms,
+            chosen.longest_ms,
+        )
         self._nemesis.add([fault._replace(at_ms=world.now_ms + fault.at_ms) for fault in found])
         world.at(world.now_ms + WINDOW_MS, self._draw_faults)
 
@@ -361,9 +374,11 @@ class Stage:
         return node.ready and all(
             seen[other] == "up" and host.node.detector.states()[name] == "up"
             for other, host in hosts.items()
-            if other != name and host.node is not None and not host.paused
+            if other != name
+            and host.node is not None
+            and not host.paused
             and (name, other) not in self._cut
-        )  # fmt: skip
+        )
 
     # --- partitions -------------------------------------------------------------------------------
 

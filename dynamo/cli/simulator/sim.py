@@ -94,21 +94,34 @@ class Seeds(show.ParamType):
     help=f"Number of seeds to run. Default: {COUNT}.",
 )
 @click.option(
-    "--minutes", type=click.FloatRange(0, min_open=True), metavar="M",
+    "--minutes",
+    type=click.FloatRange(0, min_open=True),
+    metavar="M",
     help="Stop starting new seeds after this many minutes.",
-)  # fmt: skip
+)
 @JOBS
 @PROFILE
 @PLANT
 @LIMIT
 @click.option(
-    "--failures", type=click.IntRange(1), default=FAILURES_MAX, metavar="N", show_default=True,
+    "--failures",
+    type=click.IntRange(1),
+    default=FAILURES_MAX,
+    metavar="N",
+    show_default=True,
     help="Stop after this many failed seeds.",
-)  # fmt: skip
+)
 def run(
-    shell: Shell, seeds: range | None, count: int | None, minutes: float | None, jobs: int | None,
-    profile: str, plant: str, limit: float, failures: int,
-) -> int:  # fmt: skip
+    shell: Shell,
+    seeds: range | None,
+    count: int | None,
+    minutes: float | None,
+    jobs: int | None,
+    profile: str,
+    plant: str,
+    limit: float,
+    failures: int,
+) -> int:
     """Run seeds until one violates an invariant.
 
     The exit code is 0 on success. It is 1 if a seed violates an invariant, does not finish, or
@@ -136,9 +149,15 @@ def run(
         interrupted = False
     except KeyboardInterrupt:
         interrupted = True
-    about = {"commit": commit(), "profile": profile, "plant": plant, "start": chosen.start,
-             "jobs": jobs, "wall_s": round(time.monotonic() - began_s, 1),
-             "interrupted": interrupted}  # fmt: skip
+    about = {
+        "commit": commit(),
+        "profile": profile,
+        "plant": plant,
+        "start": chosen.start,
+        "jobs": jobs,
+        "wall_s": round(time.monotonic() - began_s, 1),
+        "interrupted": interrupted,
+    }
     if shell.json:
         shell.emit({**tally.plain(), **about})
     else:
@@ -175,9 +194,15 @@ def _more(
 
 
 def _campaign(
-    shell: Shell, tally: Tally, more: Callable[[], Job | None], *, jobs: int, limit: float,
-    start: int, total: int | None,
-) -> None:  # fmt: skip
+    shell: Shell,
+    tally: Tally,
+    more: Callable[[], Job | None],
+    *,
+    jobs: int,
+    limit: float,
+    start: int,
+    total: int | None,
+) -> None:
     from dynamo.sim.campaigns.farm import Farm
 
     with (
@@ -246,16 +271,25 @@ def _table(shell: Shell, tally: Tally, about: dict[str, Any]) -> None:
 )
 @click.argument("names", nargs=-1, type=PlantName(), metavar="[NAME]...")
 @click.option(
-    "--seeds", "seeds_max", type=click.IntRange(1), default=300, metavar="N", show_default=True,
+    "--seeds",
+    "seeds_max",
+    type=click.IntRange(1),
+    default=300,
+    metavar="N",
+    show_default=True,
     help="Maximum number of seeds to try for each bug.",
-)  # fmt: skip
+)
 @JOBS
 @PROFILE
 @LIMIT
 def zoo(
-    shell: Shell, names: tuple[str, ...], seeds_max: int, jobs: int | None, profile: str,
+    shell: Shell,
+    names: tuple[str, ...],
+    seeds_max: int,
+    jobs: int | None,
+    profile: str,
     limit: float,
-) -> int:  # fmt: skip
+) -> int:
     """Check that the simulator detects known bugs.
 
     Injects each bug into the production code and counts the seeds until it is caught. Bugs that

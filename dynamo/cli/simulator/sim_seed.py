@@ -79,9 +79,12 @@ def asked(what: int | Path, profile: str, plant: str) -> Job:
     help="Show the timeline of this key, named as in the report: k3, own-c6.",
 )
 @click.option(
-    "--last", type=click.IntRange(1), default=EVERYTHING, metavar="N",
+    "--last",
+    type=click.IntRange(1),
+    default=EVERYTHING,
+    metavar="N",
     help="Show only this many final lines of the timeline. Default: all.",
-)  # fmt: skip
+)
 @PROFILE
 @PLANT
 def replay(
@@ -188,24 +191,37 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
     help="The invariant that must still be violated. Default: the first one reported.",
 )
 @click.option(
-    "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
     help="Path of the regression file. Default: in tests/seeds/ if it exists, else the current "
-        "directory.",
-)  # fmt: skip
+    "directory.",
+)
 @click.option(
     "--sentence", metavar="TEXT", help="A one-sentence description of the bug, saved in the file."
 )
 @click.option(
-    "--within", type=DURATION, default="5m", metavar="TIME", show_default=True,
+    "--within",
+    type=DURATION,
+    default="5m",
+    metavar="TIME",
+    show_default=True,
     help="Stop trying after this long.",
-)  # fmt: skip
+)
 @PROFILE
 @PLANT
 @LIMIT
 def shrink(
-    shell: Shell, what: int | Path, number: str | None, out: Path | None, sentence: str | None,
-    within: float, profile: str, plant: str, limit: float,
-) -> int:  # fmt: skip
+    shell: Shell,
+    what: int | Path,
+    number: str | None,
+    out: Path | None,
+    sentence: str | None,
+    within: float,
+    profile: str,
+    plant: str,
+    limit: float,
+) -> int:
     """Minimize a failing seed and save a regression file.
 
     Tries fewer clients, keys, operations, faults and nodes, a shorter run, a reliable network and
@@ -232,10 +248,15 @@ def shrink(
 
     path.write_text(regress.write(regression), "utf-8")
     found = {
-        "file": str(path), "number": number, "events_before": shrinker.first.events,
-        "events": shrinker.trial.events, "share": round(shrinker.share, 4),
-        "tried": shrinker.tried, "complete": complete, "commit": commit(),
-    }  # fmt: skip
+        "file": str(path),
+        "number": number,
+        "events_before": shrinker.first.events,
+        "events": shrinker.trial.events,
+        "share": round(shrinker.share, 4),
+        "tried": shrinker.tried,
+        "complete": complete,
+        "commit": commit(),
+    }
     if shell.json:
         shell.emit({**found, "draw": regress.plain(shrinker.best), "story": last.story})
     else:
@@ -350,17 +371,27 @@ def _shrunk_text(found: dict[str, Any]) -> str:
     """,
 )
 @click.option(
-    "--count", type=click.IntRange(1), default=60, metavar="N", show_default=True,
+    "--count",
+    type=click.IntRange(1),
+    default=60,
+    metavar="N",
+    show_default=True,
     help="Seeds 0 to N-1.",
-)  # fmt: skip
+)
 @click.option(
-    "--at-least", type=click.FloatRange(0, 100), default=0.0, metavar="PERCENT",
+    "--at-least",
+    type=click.FloatRange(0, 100),
+    default=0.0,
+    metavar="PERCENT",
     help="Exit with code 1 if total coverage is below this percentage.",
-)  # fmt: skip
+)
 @click.option(
-    "--profile", type=Profile(), default=None, metavar="NAME",
+    "--profile",
+    type=Profile(),
+    default=None,
+    metavar="NAME",
     help="Scenario profile. Default: short, membership and deletes in turn.",
-)  # fmt: skip
+)
 def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> int:
     """Measure the simulator's line coverage of dynamo/core."""
     from dynamo.sim.campaigns.lines import ranges
@@ -383,11 +414,22 @@ def coverage(shell: Shell, count: int, at_least: float, profile: str | None) -> 
             name: {"run": n, "lines": of, "missed": missed[name]}
             for name, (n, of) in counts.items()
         }
-        shell.emit({"seeds": count, "profile": profile or "in turn", "percent": round(share, 2),
-                    "run": hit, "lines": there, "files": files, "commit": commit()})  # fmt: skip
+        shell.emit(
+            {
+                "seeds": count,
+                "profile": profile or "in turn",
+                "percent": round(share, 2),
+                "run": hit,
+                "lines": there,
+                "files": files,
+                "commit": commit(),
+            }
+        )
     else:
-        rows = [(name, f"{n}/{of}", f"{100 * n / of:.1f} %", missed[name])
-                for name, (n, of) in counts.items()]  # fmt: skip
+        rows = [
+            (name, f"{n}/{of}", f"{100 * n / of:.1f} %", missed[name])
+            for name, (n, of) in counts.items()
+        ]
         rows.append(("all", f"{hit}/{there}", f"{share:.1f} %", ""))
         shell.print(show.table(("MODULE", ">LINES RUN", ">SHARE", "NOT RUN"), rows))
     return exits.OK if share >= at_least else exits.FAILED

@@ -57,21 +57,35 @@ class PlantName(show.ParamType):
 
 
 JOBS = click.option(
-    "-j", "--jobs", type=click.IntRange(1, 256), metavar="J",
+    "-j",
+    "--jobs",
+    type=click.IntRange(1, 256),
+    metavar="J",
     help="Number of worker processes. Default: one per core.",
-)  # fmt: skip
+)
 PROFILE = click.option(
-    "--profile", type=Profile(), default="default", metavar="NAME", show_default=True,
+    "--profile",
+    type=Profile(),
+    default="default",
+    metavar="NAME",
+    show_default=True,
     help="Scenario profile: default, short, ...",
-)  # fmt: skip
+)
 PLANT = click.option(
-    "--plant", type=PlantName(), default="", metavar="NAME",
+    "--plant",
+    type=PlantName(),
+    default="",
+    metavar="NAME",
     help="Inject this bug from `dynamo sim zoo`, to see how it is detected.",
-)  # fmt: skip
+)
 LIMIT = click.option(
-    "--limit", type=DURATION, default="60s", metavar="TIME", show_default=True,
+    "--limit",
+    type=DURATION,
+    default="60s",
+    metavar="TIME",
+    show_default=True,
     help="Fail a seed that runs for longer than this.",
-)  # fmt: skip
+)
 
 
 def cores() -> int:
@@ -85,8 +99,12 @@ def commit() -> str:
     if (root / ".git").exists():
         asked = subprocess.run(
             ["git", "describe", "--always", "--dirty", "--tags"],
-            cwd=root, capture_output=True, text=True, timeout=10, check=False,
-        )  # fmt: skip
+            cwd=root,
+            capture_output=True,
+            text=True,
+            timeout=10,
+            check=False,
+        )
         if asked.returncode == 0:
             return f"commit {asked.stdout.strip()}"
     import dynamo

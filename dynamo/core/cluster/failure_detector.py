@@ -57,9 +57,17 @@ RELAYS_MAX = 256
 
 class _Peer:
     __slots__ = (
-        "ask_due_ms", "asked_seq", "heard_ms", "mute_ms", "ordinal", "probe_due_ms",
-        "probed_ms", "sent_ms", "state", "vouched_ms",
-    )  # fmt: skip
+        "ask_due_ms",
+        "asked_seq",
+        "heard_ms",
+        "mute_ms",
+        "ordinal",
+        "probe_due_ms",
+        "probed_ms",
+        "sent_ms",
+        "state",
+        "vouched_ms",
+    )
 
     def __init__(self, now_ms: int) -> None:
         self.state = SUSPECT  # until heard for the first time

@@ -127,8 +127,14 @@ def _decide(
             goals[arc] = names
     # The progress of moves towards goals that are known is not in it: it goes on all the time, and
     # while it does nobody could commit anything.
-    basis = [old, sorted(cluster.wishes.items()), sorted(changed.items()), list(entries),
-             sorted(members.items()), config.n]  # fmt: skip
+    basis = [
+        old,
+        sorted(cluster.wishes.items()),
+        sorted(changed.items()),
+        list(entries),
+        sorted(members.items()),
+        config.n,
+    ]
     return Decision(_digest(basis), changed, members, now, owners, goals)
 
 
@@ -260,6 +266,7 @@ def taken_over(cluster: ClusterState, goals: Mapping[int, Owners]) -> list[int]:
     return [
         number
         for number, standing in standings(cluster).items()
-        if standing.open and standing.state == "running"
+        if standing.open
+        and standing.state == "running"
         and all(arc in goals for arc in standing.open)
-    ]  # fmt: skip
+    ]

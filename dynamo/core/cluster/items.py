@@ -250,9 +250,12 @@ def read_register(item: Iterable[Any]) -> Register:
     """Parse an untrusted register. Raises ValueError or TypeError if it is invalid."""
     ver, phase, tie, cur, coming = item
     register = Register(
-        _int(ver, 1), _int(phase, ring.STABLE, ring.DONE), _int(tie, 0, 1 << 63), _names(cur),
+        _int(ver, 1),
+        _int(phase, ring.STABLE, ring.DONE),
+        _int(tie, 0, 1 << 63),
+        _names(cur),
         _names(coming),
-    )  # fmt: skip
+    )
     moving = register.phase in (ring.COPYING, ring.SWITCHED)
     if not register.cur or moving != bool(register.next):
         raise ValueError("register has no owners, or has next owners without a transfer")
@@ -292,9 +295,13 @@ def _key(item: Item) -> Key:
 def _properties(item: Item) -> Properties:
     ver, conflicts, kind, r, w, ttl_ms = item
     return Properties(
-        _int(ver, 1), _int(conflicts, SIBLINGS, NEWEST), _int(kind, 0, max(convergent.NAMES)),
-        _int(r, ALL, 255), _int(w, ALL, 255), _int(ttl_ms),
-    )  # fmt: skip
+        _int(ver, 1),
+        _int(conflicts, SIBLINGS, NEWEST),
+        _int(kind, 0, max(convergent.NAMES)),
+        _int(r, ALL, 255),
+        _int(w, ALL, 255),
+        _int(ttl_ms),
+    )
 
 
 def _nothing(item: Any) -> int:

@@ -180,10 +180,16 @@ class Changes:
         self.operators: list[Operator] = []
         self._over = False
         self._acts: dict[str, Callable[[Step], bool]] = {
-            "join": self._join, "leave": self._stays, "remove": self._lose,
-            "replace": self._swap, "relieve": self._relieve, "reweight": self._stays,
-            "abort": self._some_task, "rehouse": self._rehouse, "expel": self._cut_off,
-        }  # fmt: skip
+            "join": self._join,
+            "leave": self._stays,
+            "remove": self._lose,
+            "replace": self._swap,
+            "relieve": self._relieve,
+            "reweight": self._stays,
+            "abort": self._some_task,
+            "rehouse": self._rehouse,
+            "expel": self._cut_off,
+        }
         began_ms = world.now_ms
         for step in steps:
             world.at(began_ms + step.at_ms, self._play, step)

@@ -176,9 +176,13 @@ class Farm:
     """At most `jobs` processes at work at once. Close it, or use it with `with`."""
 
     def __init__(
-        self, jobs: int, *, limit_s: float = LIMIT_S, hash_seed: int = 1,
+        self,
+        jobs: int,
+        *,
+        limit_s: float = LIMIT_S,
+        hash_seed: int = 1,
         command: Sequence[str] = COMMAND,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._jobs = jobs
         self.limit_s = limit_s
         self._answers: queue.Queue[Answer] = queue.Queue()
@@ -287,9 +291,14 @@ class Farm:
 def _failed(job: Job, failure: str, story: str) -> Outcome:
     drawn = job.drawn()
     return Outcome(
-        job.seed, failure, nodes=drawn.nodes, draw=drawn.story(), story=f"{drawn.story()}\n{story}",
-        profile=job.profile, plant=job.plant,
-    )  # fmt: skip
+        job.seed,
+        failure,
+        nodes=drawn.nodes,
+        draw=drawn.story(),
+        story=f"{drawn.story()}\n{story}",
+        profile=job.profile,
+        plant=job.plant,
+    )
 
 
 def _compared(first: Outcome, hash_seed: int, second: Outcome, other: int) -> Outcome:

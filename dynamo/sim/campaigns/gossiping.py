@@ -106,7 +106,7 @@ class Talker:
         self.outbox: list[tuple[Any, m.Message]] = []
         self.gossip = Gossip(
             config, cluster, cast(FailureDetector, _AllUp()), self.outbox, rng, seeds
-        )  # fmt: skip
+        )
         self.timer_ms = -1
 
     def hear(self, sender: str, message: m.Message, now_ms: int) -> None:
@@ -266,9 +266,15 @@ def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5)
     rounds = crowd.run_until_same()
     spent, took_s = crowd.bytes_sent / (nodes + 1), rounds * round_ms / 1000
     return Figures(
-        nodes, rounds, idle_bytes, spent / took_s, spent, idle_frames,
-        crowd.frames / (nodes + 1) / took_s, crowd.frame_bytes_max,
-    )  # fmt: skip
+        nodes,
+        rounds,
+        idle_bytes,
+        spent / took_s,
+        spent,
+        idle_frames,
+        crowd.frames / (nodes + 1) / took_s,
+        crowd.frame_bytes_max,
+    )
 
 
 def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -> Figures:
@@ -290,6 +296,12 @@ def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -
     second, frames = crowd.bytes_sent / nodes, crowd.frames / nodes
     rounds = crowd.run_until_same()
     return Figures(
-        nodes, rounds, idle_bytes, second, crowd.bytes_sent / nodes, idle_frames, frames,
+        nodes,
+        rounds,
+        idle_bytes,
+        second,
+        crowd.bytes_sent / nodes,
+        idle_frames,
+        frames,
         crowd.frame_bytes_max,
-    )  # fmt: skip
+    )

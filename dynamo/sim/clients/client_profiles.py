@@ -115,9 +115,13 @@ def habits(
             )
         )
     loner = Habit(
-        weights={"read": 1, "modify": 5}, think_ms=10 if crowded else 100, timeout_ms=500,
-        sloppy=False, loner=True, levels=strict(config, copies),
-    )  # fmt: skip
+        weights={"read": 1, "modify": 5},
+        think_ms=10 if crowded else 100,
+        timeout_ms=500,
+        sloppy=False,
+        loner=True,
+        levels=strict(config, copies),
+    )
     return (*found, loner)
 
 

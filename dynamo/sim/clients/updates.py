@@ -64,9 +64,14 @@ def _read(
 
 
 def _update(
-    client: Client, key: bytes, kind: int, steps_of: Callable[[bytes], list[Any]], amount: int,
-    element: str = "", context: bytes = b"",
-) -> Lane:  # fmt: skip
+    client: Client,
+    key: bytes,
+    kind: int,
+    steps_of: Callable[[bytes], list[Any]],
+    amount: int,
+    element: str = "",
+    context: bytes = b"",
+) -> Lane:
     """Send one change, made of these steps; an element "" is named after its own write."""
     known = Known(context, 0, []) if context else BLANK
     op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
@@ -114,9 +119,14 @@ def tag(client: Client) -> Lane:
     held = client.rng.choice(sorted(state.store))
     dots = [part for dot in sorted(state.store[held]) for part in dot]
     yield from _update(
-        client, key, cv.SET, lambda element: [[[], cv.REMOVE, element, dots]], -1, held.decode(),
+        client,
+        key,
+        cv.SET,
+        lambda element: [[[], cv.REMOVE, element, dots]],
+        -1,
+        held.decode(),
         context,
-    )  # fmt: skip
+    )
 
 
 def fill(client: Client) -> Lane:

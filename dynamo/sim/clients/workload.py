@@ -331,9 +331,13 @@ class Client(Caller):
     def reading(self, key: bytes, levels: Levels, flags: int) -> Op:
         """A get that is about to be sent."""
         return Op(
-            m.Get, key, self.world.now_ms + self.habit.timeout_ms, (levels.r, levels.pr, flags),
-            tries=self.habit.tries, pin=self._pin(),
-        )  # fmt: skip
+            m.Get,
+            key,
+            self.world.now_ms + self.habit.timeout_ms,
+            (levels.r, levels.pr, flags),
+            tries=self.habit.tries,
+            pin=self._pin(),
+        )
 
     def _on_read(
         self, op: Op, levels: Levels, before: tuple[str, Bits, int] | None
@@ -377,9 +381,13 @@ class Client(Caller):
         self._through[key] = (node, had | seen, self.world.now_ms)
 
     def _learn(
-        self, key: bytes, context: bytes, values: list[tuple[int, bytes]], more: Bits,
+        self,
+        key: bytes,
+        context: bytes,
+        values: list[tuple[int, bytes]],
+        more: Bits,
         nodes: Sequence[str],
-    ) -> tuple[Known, list[str]]:  # fmt: skip
+    ) -> tuple[Known, list[str]]:
         """Tell the oracle what an answer of these nodes showed, and keep its context beside it."""
         uids = self.oracle.payloads(key, values, f"to {self.name} at {self.world.now_ms}")
         few = False
@@ -417,9 +425,16 @@ class Client(Caller):
     # --- writing --------------------------------------------------------------------------------
 
     def put(
-        self, key: bytes, known: Known | None, mode: int = m.CAUSAL, *, delete: bool = False,
-        body: bytes | None = None, levels: Levels | None = None, flags: int = 0,
-    ) -> Generator[list[Op], None, Put]:  # fmt: skip
+        self,
+        key: bytes,
+        known: Known | None,
+        mode: int = m.CAUSAL,
+        *,
+        delete: bool = False,
+        body: bytes | None = None,
+        levels: Levels | None = None,
+        flags: int = 0,
+    ) -> Generator[list[Op], None, Put]:
         """Write over what is `known`; None by a client that has seen nothing of the key."""
         op, write, strict = self.prepare(key, known, mode, delete, body, levels)
         op.tail = (*op.tail[:2], op.flags | flags, *op.tail[3:])
@@ -460,9 +475,15 @@ class Client(Caller):
         return f"{self.name}.{self._serial}"
 
     def prepare(
-        self, key: bytes, known: Known | None, mode: int, delete: bool, body: bytes | None,
-        levels: Levels | None, update: bool = False,
-    ) -> tuple[Op, Write, bool]:  # fmt: skip
+        self,
+        key: bytes,
+        known: Known | None,
+        mode: int,
+        delete: bool,
+        body: bytes | None,
+        levels: Levels | None,
+        update: bool = False,
+    ) -> tuple[Op, Write, bool]:
         """Register a put with the oracle before it is sent, and determine whether it is strict.
 
         An `update` has no payload yet, and what it covers is unknown.
@@ -489,9 +510,15 @@ class Client(Caller):
             self.oracle.of(key).note_mortal(write)
         tail = (levels.w, levels.pw, flags, ttl_ms, write.payload or b"")
         op = Op(
-            m.Put, key, world.now_ms + habit.timeout_ms, tail,
-            mode=mode, context=context, tries=habit.tries, pin=self._pin(),
-        )  # fmt: skip
+            m.Put,
+            key,
+            world.now_ms + habit.timeout_ms,
+            tail,
+            mode=mode,
+            context=context,
+            tries=habit.tries,
+            pin=self._pin(),
+        )
         op.waiter = uid
         strict = levels.pw != 0 and self.level(levels.pw, own_w) >= max(
             quorum(copies), min(own_w, copies)

@@ -100,10 +100,16 @@ class Census:
         name = me.name
         founds = any(name == founder.name for founder in self.founders)
         return Node(
-            self._config, me, self.founders if founds else (), CLUSTER, disk, rng, clock_ms,
+            self._config,
+            me,
+            self.founders if founds else (),
+            CLUSTER,
+            disk,
+            rng,
+            clock_ms,
             () if founds else [at[1:] for at in self.seeds],
             keys_of([founder.name for founder in self.founders]),
-        )  # fmt: skip
+        )
 
     def learn(self, node: Node) -> bool:
         """Merge a node's cluster state, and return whether it contained anything new."""

@@ -65,11 +65,23 @@ class World:
     """Hosts, clients and network under one virtual clock."""
 
     def __init__(
-        self, seed: int, names: list[str], config: Config, network: Network, oracle: Oracle,
-        *, encode: bool = False, split: bool = False, notice_lost: bool = True, work_ms: int = 0,
-        check_rows_every: int = 50, durability: str = "fsync", interval_ms: int = 0,
-        drift: Sequence[int] = (), zones: Sequence[str] = (),
-    ) -> None:  # fmt: skip
+        self,
+        seed: int,
+        names: list[str],
+        config: Config,
+        network: Network,
+        oracle: Oracle,
+        *,
+        encode: bool = False,
+        split: bool = False,
+        notice_lost: bool = True,
+        work_ms: int = 0,
+        check_rows_every: int = 50,
+        durability: str = "fsync",
+        interval_ms: int = 0,
+        drift: Sequence[int] = (),
+        zones: Sequence[str] = (),
+    ) -> None:
         self.seed = seed
         self.now_ms = 0
         self.config = config
@@ -200,9 +212,14 @@ class World:
     # --- frames ---------------------------------------------------------------------------------
 
     def _transmit(
-        self, source: str, boot: int, sent_ms: int, target: str, messages: list[Message],
+        self,
+        source: str,
+        boot: int,
+        sent_ms: int,
+        target: str,
+        messages: list[Message],
         again: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Hand messages to the network, as one frame or each alone. `again`: see `network`."""
         if self._split and len(messages) > 1:
             for message in messages:

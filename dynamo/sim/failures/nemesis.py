@@ -40,15 +40,31 @@ class Nemesis:
         self._over = False
         self.played = dict.fromkeys((*KINDS, *BEYOND), 0)
         self._acts: dict[str, Callable[[Fault], bool]] = {
-            **dict.fromkeys(CUTS, self._cut), **dict.fromkeys(POINTS, self._doom),
-            "flap": self._flap, "swizzle": self._swizzle, "slow": self._slow,
-            "kill": self._kill, "loop": self._loop, "blackout": self._blackout,
-            "pause": self._pause, "freeze": self._pause, "wipe": self._wipe, "torn": self._copy,
-            "restore": self._copy, "relapse": self._copy, "power": self._power,
-            "forget": self._forget, "rot": self._rot, "block": self._block,
-            "unreadable": self._arm, "fsync": self._arm, "full": self._full, "skew": self._skew,
-            "strobe": self._strobe, "clone": self._clone,
-        }  # fmt: skip
+            **dict.fromkeys(CUTS, self._cut),
+            **dict.fromkeys(POINTS, self._doom),
+            "flap": self._flap,
+            "swizzle": self._swizzle,
+            "slow": self._slow,
+            "kill": self._kill,
+            "loop": self._loop,
+            "blackout": self._blackout,
+            "pause": self._pause,
+            "freeze": self._pause,
+            "wipe": self._wipe,
+            "torn": self._copy,
+            "restore": self._copy,
+            "relapse": self._copy,
+            "power": self._power,
+            "forget": self._forget,
+            "rot": self._rot,
+            "block": self._block,
+            "unreadable": self._arm,
+            "fsync": self._arm,
+            "full": self._full,
+            "skew": self._skew,
+            "strobe": self._strobe,
+            "clone": self._clone,
+        }
         self.add(faults)
 
     def add(self, faults: Iterable[Fault]) -> None:

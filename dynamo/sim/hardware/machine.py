@@ -278,7 +278,7 @@ class Host:
         "timer_ms",
         "wall_ms",
         "where",
-    )  # fmt: skip
+    )
 
     def __init__(self, name: str, clock_ms: int, wall_ms: int, drift_ppm: int = 0) -> None:
         self.name = name

@@ -172,10 +172,11 @@ class Dots(Judge):
                 self._note(value[dvv.PUT_ID], actor, n - i)
                 if first != value[dvv.PUT_ID]:
                     self.oracle.accuse(
-                        "D1", skey_key(skey),
+                        "D1",
+                        skey_key(skey),
                         f"({actor.hex()}, {n - i}) is {self._named(value[dvv.PUT_ID])} on "
                         f"{host.name}, and was {self._named(first)} before: one dot, two writes",
-                    )  # fmt: skip
+                    )
                 self._judge_value(host, skey, value)
 
     def _note_again(self, put_id: bytes) -> None:
@@ -274,9 +275,10 @@ class Rows(Judge):
                 if left:
                     ids = ", ".join(world.uids.get(put_id, put_id.hex()) for put_id in left)
                     self.oracle.accuse(
-                        "I3", skey_key(skey),
+                        "I3",
+                        skey_key(skey),
                         f"{host.name} purges the row that superseded {ids}, which {name} still has",
-                    )  # fmt: skip
+                    )
         return True
 
     def _handed_over(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
@@ -441,8 +443,11 @@ class Bounds(Judge):
     def stepped(self, host: Host, node: Node) -> None:
         config, peers = node.config, len(self.world.hosts) - 1
         operations, hint_delivery, exchange, replica = (
-            node.operations, node.hint_delivery, node.exchange, node.replica,
-        )  # fmt: skip
+            node.operations,
+            node.hint_delivery,
+            node.exchange,
+            node.replica,
+        )
         if (
             len(operations.pending) > config.pending_ops_max
             or operations.bytes_held > config.pending_bytes_max + config.value_bytes_max
@@ -453,12 +458,13 @@ class Bounds(Judge):
             or len(node.events) > EVENTS_MAX
         ):
             self.oracle.accuse(
-                "I15", b"",
+                "I15",
+                b"",
                 f"{host.name} is over a limit: {len(operations.pending)} operations of "
                 f"{operations.bytes_held} bytes, {len(hint_delivery._sent)} hints on the wire, "
                 f"{_walks(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.dead)} ids, {len(node.events)} events",
-            )  # fmt: skip
+            )
 
     def is_idle(self) -> bool:
         return not any(self._left(host) for host in self.world.hosts.values())
@@ -484,9 +490,11 @@ class Bounds(Judge):
         if node is None:
             return {}
         left = {
-            "operations": len(node.operations.pending), "bytes": node.operations.bytes_held,
-            "hints on the wire": len(node.hint_delivery._sent), "walks": _walks(node.exchange),
-        }  # fmt: skip
+            "operations": len(node.operations.pending),
+            "bytes": node.operations.bytes_held,
+            "hints on the wire": len(node.hint_delivery._sent),
+            "walks": _walks(node.exchange),
+        }
         return {what: count for what, count in left.items() if count}
 
 

@@ -36,9 +36,25 @@ class Write:
     """One logical put or delete, however often it was sent."""
 
     __slots__ = (
-        "anew", "attempts", "begun_ms", "bit", "change", "delete", "ended_ms", "frail", "kept",
-        "key", "mortal", "opaque", "past", "payload", "status", "strict", "uid", "unread",
-    )  # fmt: skip
+        "anew",
+        "attempts",
+        "begun_ms",
+        "bit",
+        "change",
+        "delete",
+        "ended_ms",
+        "frail",
+        "kept",
+        "key",
+        "mortal",
+        "opaque",
+        "past",
+        "payload",
+        "status",
+        "strict",
+        "uid",
+        "unread",
+    )
 
     def __init__(
         self, key: bytes, uid: str, bit: int, past: Seen, opaque: bool, delete: bool, now_ms: int

@@ -90,9 +90,10 @@ class Reach(Judge):
             return
         if self._had_time(op, len(world.hosts) - len(near)) and self._are_enough(op, near):
             self.oracle.accuse(
-                "I13", op.key,
+                "I13",
+                op.key,
                 f"{client.name} could reach {', '.join(near)} throughout, but failed: {op.error}",
-            )  # fmt: skip
+            )
 
     def _within_reach(self, client: str) -> list[str] | None:
         """The nodes on the client's side of a clean cut; None if the cut is none."""

@@ -148,9 +148,14 @@ class Endure:
         askers = []
         for name in self.core:
             habit = Habit(
-                weights={"cold": 1, "read": 2}, keys=keys, think_ms=10, timeout_ms=SERVE_MS // 2,
-                tries=12, pinned=name, acts=ACTS,
-            )  # fmt: skip
+                weights={"cold": 1, "read": 2},
+                keys=keys,
+                think_ms=10,
+                timeout_ms=SERVE_MS // 2,
+                tries=12,
+                pinned=name,
+                acts=ACTS,
+            )
             rng = random.Random(f"{world.seed}/core/{name}")
             asker = Client(f"core-{name}", habit, world, rng, until_ms)
             # Its only seed is the node that it asks: dead ones would cost it 100 ms each, and

@@ -70,11 +70,18 @@ class Shrinker:
         self._seen[_key(self.best)] = None
         yield from self._try(replace(self.best, faults=faults_of(self.best)))
         passes: dict[str, Callable[[], Steps]] = {
-            "time": self._time, "clients": self._clients, "faults": self._faults,
-            "nodes": self._nodes, "background traffic": self._quiet, "weather": self._weather,
-            "operations": self._acts, "keys": self._keys, "knobs": self._knobs,
-            "habits": self._habits, "details of faults": self._details,
-        }  # fmt: skip
+            "time": self._time,
+            "clients": self._clients,
+            "faults": self._faults,
+            "nodes": self._nodes,
+            "background traffic": self._quiet,
+            "weather": self._weather,
+            "operations": self._acts,
+            "keys": self._keys,
+            "knobs": self._knobs,
+            "habits": self._habits,
+            "details of faults": self._details,
+        }
         while True:
             before = self.best
             for self.what, steps in passes.items():

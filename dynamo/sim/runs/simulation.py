@@ -86,10 +86,20 @@ def run(
     oracle = Oracle(drawn.cuts, brief)
     network = Network(random.Random(f"{seed}/network"), drawn.weather)
     world = World(
-        seed, drawn.names, drawn.config, network, oracle, encode=drawn.encode, split=drawn.split,
-        notice_lost=drawn.notice_lost, work_ms=drawn.work_ms, durability=drawn.durability,
-        interval_ms=drawn.interval_ms, drift=drawn.drift, zones=drawn.zones,
-    )  # fmt: skip
+        seed,
+        drawn.names,
+        drawn.config,
+        network,
+        oracle,
+        encode=drawn.encode,
+        split=drawn.split,
+        notice_lost=drawn.notice_lost,
+        work_ms=drawn.work_ms,
+        durability=drawn.durability,
+        interval_ms=drawn.interval_ms,
+        drift=drawn.drift,
+        zones=drawn.zones,
+    )
     world.logging, world.tracing = logging, tracing
     world.buries = drawn.buries
     rested_ms = -1
@@ -112,9 +122,18 @@ def run(
         for status, count in client.counts.items():
             ops[status] = ops.get(status, 0) + count
     return Report(
-        drawn, world.digest, oracle.violations, oracle.retry_siblings, ops, world.steps,
-        world.events, world.now_ms, rested_ms, world.marks, world,
-    )  # fmt: skip
+        drawn,
+        world.digest,
+        oracle.violations,
+        oracle.retry_siblings,
+        ops,
+        world.steps,
+        world.events,
+        world.now_ms,
+        rested_ms,
+        world.marks,
+        world,
+    )
 
 
 def faults_of(drawn: Draw) -> tuple[Fault, ...]:
@@ -123,11 +142,15 @@ def faults_of(drawn: Draw) -> tuple[Fault, ...]:
         return drawn.faults
     return tuple(
         schedule(
-            random.Random(f"{drawn.seed}/faults"), drawn.kinds, drawn.names,
+            random.Random(f"{drawn.seed}/faults"),
+            drawn.kinds,
+            drawn.names,
             [f"c{i}" for i in range(len(drawn.habits))],
-            drawn.load_ms - drawn.core_ms, drawn.every_ms, drawn.longest_ms,
+            drawn.load_ms - drawn.core_ms,
+            drawn.every_ms,
+            drawn.longest_ms,
         )
-    )  # fmt: skip
+    )
 
 
 def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> None:

@@ -171,9 +171,13 @@ def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
 
 
 def _judge_key(
-    world: World, key: bytes, readers: list[Reader], rows: Rows,
-    dead_at: Callable[[tuple[str, ...]], dict[bytes, None]], ring_ms: dict[str, int],
-) -> None:  # fmt: skip
+    world: World,
+    key: bytes,
+    readers: list[Reader],
+    rows: Rows,
+    dead_at: Callable[[tuple[str, ...]], dict[bytes, None]],
+    ring_ms: dict[str, int],
+) -> None:
     oracle = world.oracle
     if key.startswith((merging.PREFIX, lasting.PREFIX)):
         other = merging_of if key.startswith(merging.PREFIX) else lasting_of

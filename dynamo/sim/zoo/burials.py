@@ -21,18 +21,28 @@ mistake = Shelf("deletes")
 def absent(drawn: Draw) -> Draw:
     """Nodes take turns being down for longer than tombstone collection takes."""
     return replace(
-        deletes(drawn.seed), kinds=("kill", "isolate"), every_ms=500, longest_ms=3_000,
-        load_ms=8_000, broken=(),
-    )  # fmt: skip
+        deletes(drawn.seed),
+        kinds=("kill", "isolate"),
+        every_ms=500,
+        longest_ms=3_000,
+        load_ms=8_000,
+        broken=(),
+    )
 
 
 def restored(drawn: Draw) -> Draw:
     """Disks are rolled back to before a tombstone collection."""
     drawn = deletes(drawn.seed)
     return replace(
-        drawn, kinds=("torn",), every_ms=300, longest_ms=3_000, load_ms=8_000, broken=(),
-        singly=False, config=replace(drawn.config, timeout_ms_max=150, background_timeout_ms=150),
-    )  # fmt: skip
+        drawn,
+        kinds=("torn",),
+        every_ms=300,
+        longest_ms=3_000,
+        load_ms=8_000,
+        broken=(),
+        singly=False,
+        config=replace(drawn.config, timeout_ms_max=150, background_timeout_ms=150),
+    )
 
 
 def coming_back(drawn: Draw) -> Draw:

@@ -126,9 +126,14 @@ def _never_apart(plant: Plant) -> None:
     real = Replica.mint
 
     def mint(
-        self: Replica, arc: int, clock: dvv.Clock, context: dvv.Context, value: dvv.Value,
-        update: dvv.Mintable | None = None, apart: bool = False,
-    ) -> tuple[dvv.Clock, bytes, int]:  # fmt: skip
+        self: Replica,
+        arc: int,
+        clock: dvv.Clock,
+        context: dvv.Context,
+        value: dvv.Value,
+        update: dvv.Mintable | None = None,
+        apart: bool = False,
+    ) -> tuple[dvv.Clock, bytes, int]:
         return real(self, arc, clock, context, value, update)
 
     plant.set(Replica, "mint", mint)

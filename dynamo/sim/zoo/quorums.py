@@ -130,8 +130,16 @@ def numbers_begin_alike(plant: Plant) -> None:
     """Request numbers repeat after a restart, so a late response matches a new request."""
     real = Node.__init__
 
-    def init(self: Node, config: Any, me: Any, founders: Any, cluster: Any, store: Any,
-             rng: random.Random, *rest: Any) -> None:  # fmt: skip
+    def init(
+        self: Node,
+        config: Any,
+        me: Any,
+        founders: Any,
+        cluster: Any,
+        store: Any,
+        rng: random.Random,
+        *rest: Any,
+    ) -> None:
         rng.getrandbits = lambda k: 0  # type: ignore[method-assign]
         try:
             real(self, config, me, founders, cluster, store, rng, *rest)
