@@ -184,7 +184,7 @@ class People(Asker):
             self._accuse(f"did not answer {what}")
 
     def judge_door(self, access: Access) -> None:
-        """Check authorization directly, since simulated connections are not authenticated (A1, A2)."""
+        """Check authorization directly: simulated connections are unauthenticated (A1, A2)."""
         people, node = access.holder(public(ADMIN_NAME)), access.holder(public(self._founder))
         if people is None or node is None or access.holder(public("new")) is not None:
             self._accuse("maps access keys to the wrong holders")

@@ -104,7 +104,7 @@ class Clones:
                 judge.committed(host, first)
 
     def _check_aside(self, host: Host, node: Node) -> None:
-        """Check that a process that stopped serving lists the acknowledged writes that only it has."""
+        """Check that a process that yielded lists the acknowledged writes that only it has."""
         world, config = self._world, self._world.config
         if (
             world.now_ms - self._gave_up[host.name]

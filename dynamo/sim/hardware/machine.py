@@ -238,7 +238,7 @@ class Disk(MemoryStore):
         return sum(map(len, self._rows[OBJECTS].values()))
 
     def held(self, skey: bytes, synced: bool = False) -> list[bytes]:
-        """Return the objects stored for a key as a row or hint. With `synced`, only durable ones."""
+        """Return a key's stored row and hint objects. With `synced`, only durable ones."""
         read = self.synced if synced and self._unsynced else self.peek
         found = []
         for space in (OBJECTS, HINTS):

@@ -261,7 +261,7 @@ class Rows(Judge):
             self._grown[before, after] = None
 
     def _collected(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
-        """Return whether the row has no live value, and check that no disk has what it supersedes."""
+        """Return whether the row has no live value. No disk may still have what it supersedes."""
         world, node = self.world, host.node
         if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.dead):
             return False

@@ -50,7 +50,7 @@ class Lasting(Judge):
         self._unheard_ms = -1  # when a node was last seen to serve without knowing
 
     def started(self, host: Host) -> None:
-        """Note a node that starts without the properties, since it may learn them before a check."""
+        """Note a node that starts without the properties, before it can learn them."""
         self.look([host])
 
     def look(self, hosts: Iterable[Host] = ()) -> None:
