@@ -37,6 +37,7 @@ from dynamo.sim.promises.oracle import Oracle
 from dynamo.sim.runs.endure import Endure
 from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
+from dynamo.sim.runs.wording import fault_in_words
 from dynamo.storage.contract import StoreFailed
 
 pytestmark = pytest.mark.thorough
@@ -708,3 +709,10 @@ def test_what_disks_hold_is_lost_only_where_two_of_them_acknowledge() -> None:
         if set(drawn.kinds) & set(LOSSES):
             assert drawn.copies >= 2
             assert drawn.w >= 2
+
+
+def test_every_kind_of_fault_can_be_described_in_a_timeline() -> None:
+    for kind in KINDS:
+        host, text = fault_in_words("fault", (kind, "n2", 250, [], False, 7))
+        assert host == "n2"
+        assert ("all nodes" if kind == "blackout" else "n2") in text
