@@ -18,7 +18,7 @@ steps, and the converged ring. To add one, list its class in `JUDGES`. Invariant
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
@@ -41,8 +41,14 @@ if TYPE_CHECKING:
 
 CLOCKS_MAX = 4_096
 
-# When a promise was seen to be broken, and what owners and stand-ins then held of its key.
-Broken = tuple[int, dict[str, bytes], dict[str, tuple[list[str], bytes]]]
+
+class Broken(NamedTuple):
+    """When a violation was detected, and what each host then stored for its key."""
+
+    at_ms: int
+    rows: dict[str, bytes]
+    hints: dict[str, tuple[list[str], bytes]]
+
 
 _clocks: dict[bytes, dvv.Clock] = {}
 
@@ -93,7 +99,7 @@ def note_broken(world: World, key: bytes) -> None:
         world.broke_ms = world.now_ms
     if key:
         skey = ring.storage_key(key, world.config.partitions)
-        world.broken = (world.now_ms, rows_of(world, skey), hints_of(world, skey))
+        world.broken = Broken(world.now_ms, rows_of(world, skey), hints_of(world, skey))
 
 
 def _set_aside(first: Changes, skey: bytes) -> bool:

@@ -60,7 +60,7 @@ class _Teller:
         self.world = world
         self.key = key
         self.names = Names(world)
-        self.until_ms = world.broken[0] if world.broken is not None else world.broke_ms
+        self.until_ms = world.broken.at_ms if world.broken is not None else world.broke_ms
         self._client_asks: dict[tuple[str, int], None] = {}
         self._peer_asks: dict[int, str] = {}  # request -> the write it is about, "" for none
         self._lines: list[Line] = []

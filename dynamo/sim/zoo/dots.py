@@ -242,7 +242,8 @@ def superseded_values_return(plant: Plant) -> None:
     def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
         actor, n, values = newer
         low = n - len(values)  # the newest dot that this side has let go
-        back = older[2][older[1] - low :] if older[1] >= low else []
+        _, older_n, older_values = older
+        back = older_values[older_n - low :] if older_n >= low else []
         return actor, n, values + back
 
     plant.set(dvv, "discard", _discard)
@@ -264,11 +265,13 @@ def clocks_not_canonical(plant: Plant) -> None:
     """The encoding of a vector clock depends on insertion order."""
 
     def merge(mine: dvv.Clock, theirs: dvv.Clock) -> dvv.Clock:
-        merged = {entry[0]: entry for entry in mine}
+        merged = {entry[dvv.ACTOR]: entry for entry in mine}
         for entry in theirs:
-            held = merged.get(entry[0], entry)
-            newer, older = (held, entry) if held[1] >= entry[1] else (entry, held)
-            merged[entry[0]] = dvv._sync(newer, older)
+            held = merged.get(entry[dvv.ACTOR], entry)
+            newer, older = (
+                (held, entry) if held[dvv.COUNTER] >= entry[dvv.COUNTER] else (entry, held)
+            )
+            merged[entry[dvv.ACTOR]] = dvv._sync(newer, older)
         return list(merged.values())
 
     plant.set(dvv, "merge", merge)
