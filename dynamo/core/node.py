@@ -71,6 +71,7 @@ from dynamo.core.coordinator.epoch_check import EpochCheck
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
+from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations, Requests
@@ -221,6 +222,7 @@ class Node:
             self.gossip.releases,
             self.writes,
             self.reads,
+            Pacer(config, cluster, self.name, operations, replies, copy),
         )
 
     def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:

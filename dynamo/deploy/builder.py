@@ -45,7 +45,8 @@ MODULES = {
     "core/base": "frames pace storage_keys turn",
     "core/cluster": "failure_detector ring ringtime",
     "core/coordinator": (
-        "dispatch fanout forwarding local_copy put_state reads replies requests routing serving "
+        "dispatch fanout forwarding local_copy pacing put_state "
+        "reads replies requests routing serving "
         "visibility writes"
     ),
     "core/quorum": "levels write_quorum",

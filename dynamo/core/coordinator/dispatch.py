@@ -5,6 +5,8 @@ A node that is no owner of the key hands the request to one (see `forwarding`).
 
 from __future__ import annotations
 
+from functools import partial
+
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
@@ -15,11 +17,13 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.cluster.releases import Releases
 from dynamo.core.coordinator.forwarding import FORWARDED
+from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operations, Refused
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.writes import Writes
+from dynamo.core.values.convergent import CONVERGENT
 
 
 class Dispatch:
@@ -30,6 +34,7 @@ class Dispatch:
         "_config",
         "_me",
         "_operations",
+        "_pacer",
         "_reads",
         "_releases",
         "_replies",
@@ -50,6 +55,7 @@ class Dispatch:
         releases: Releases,
         writes: Writes,
         reads: Reads,
+        pacer: Pacer,
     ) -> None:
         self._config = config
         self._cluster = cluster
@@ -63,6 +69,7 @@ class Dispatch:
         self._releases = releases
         self._writes = writes
         self._reads = reads
+        self._pacer = pacer
 
     def on_request(self, client: Client, asked: m.Put | m.Get, born_ms: int) -> None:
         """PUT or GET from a client of this node."""
@@ -79,7 +86,14 @@ class Dispatch:
                 return
         self._begin((sender, req), asked, born_ms, forwarded=True)
 
-    def _begin(self, client: Client, asked: m.Put | m.Get, born_ms: int, forwarded: bool) -> None:
+    def _begin(
+        self,
+        client: Client,
+        asked: m.Put | m.Get,
+        born_ms: int,
+        forwarded: bool,
+        paced: bool = False,
+    ) -> None:
         deadline_ms = born_ms + min(asked.timeout_ms, self._config.timeout_ms_max)
         if deadline_ms <= self._turn.now_ms:
             self._stats["expired"] += 1  # nobody is waiting any more
@@ -88,6 +102,14 @@ class Dispatch:
             if self._cluster.closed is not None:
                 raise Refused(*self._cluster.closed)
             self._admit(asked.key)
+            if (
+                isinstance(asked, m.Put)
+                and not paced
+                and (asked.flags & m.UPDATE or asked.value[:1] == CONVERGENT)
+            ):
+                start = partial(self._begin, client, asked, born_ms, forwarded, True)
+                self._pacer.submit(client, asked, deadline_ms, start)
+                return
             if self._cluster.properties:  # of any bucket
                 asked = self._as_of_bucket(asked)
             if isinstance(asked, m.Put):

@@ -1,0 +1,55 @@
+"""A burst of updates to a large CRDT is spread over steps, and other keys are served meanwhile."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator.pacing import QUEUE_SHARE, WINDOW_BYTES
+from dynamo.core.values import convergent as cv
+from tests.support.hand import Hand
+
+COUNT = [[[cv.COUNTER, "n"]], cv.INCREMENT, 1]
+
+
+def burst(count: int, timeout_ms: int = 1000, **config: int) -> tuple[Hand, str]:
+    """A ring with a large map, and increments that will all arrive in the next step."""
+    hand = Hand(3, timeout_ms_max=1000, **config)
+    hand.run(1000)
+    node = hand.owners()[0]
+    hand.update(node, cv.MAP, [[[cv.REGISTER, "r"]], cv.WRITE, bytes(WINDOW_BYTES)], put_id="big")
+    hand.replies.clear()
+    for i in range(count):
+        hand.update(node, cv.MAP, COUNT, put_id=f"p{i}", timeout_ms=timeout_ms, ms=0)
+    return hand, node
+
+
+def outcomes(hand: Hand) -> Counter[object]:
+    return Counter(r.code if isinstance(r, m.Failed) else "ok" for r in hand.replies)
+
+
+def test_other_keys_overtake_a_burst_and_every_update_is_applied_once():
+    hand, node = burst(20)
+    hand.update(node, cv.MAP, COUNT, put_id="p19", attempt=1, ms=0)  # a retry of a queued one
+    small = hand.update(node, cv.MAP, COUNT, put_id="s", key="small", ms=4)
+    assert isinstance(small, m.PutOk)
+    assert len(hand.replies) <= 3
+    hand.run(100)
+    assert outcomes(hand) == {"ok": 22}
+    assert hand.merged(node)["n"] == 20
+    assert not hand.nodes[node].operations.pending
+
+
+def test_updates_that_wait_too_long_are_rejected_in_time_and_not_applied():
+    hand, node = burst(50, timeout_ms=40)
+    hand.run(40)
+    found = outcomes(hand)
+    assert set(found) == {"ok", m.OVERLOADED}
+    assert found.total() == 50
+    assert hand.merged(node)["n"] == found["ok"]
+
+
+def test_a_full_queue_leaves_capacity_for_other_keys():
+    hand, node = burst(100, pending_ops_max=4 * QUEUE_SHARE)
+    assert isinstance(hand.put(node, key="other", ms=50), m.PutOk)
+    assert outcomes(hand) == {"ok": 6, m.OVERLOADED: 95}
