@@ -176,7 +176,15 @@ def pour(
             context, values = each.answer.context, each.answer.values
             counts.siblings += len(values)
             ends_ms = [value[2] if len(value) > 2 else 0 for value in values]
-            lines.append(line_of(each.full, [value[1] for value in values], context, ends_ms))
+            lines.append(
+                line_of(
+                    each.full,
+                    [value[1] for value in values],
+                    context,
+                    ends_ms,
+                    bool(each.answer.identical),
+                )
+            )
         text = b"".join(lines)
         write(text)
         counts.keys += len(found)

@@ -23,6 +23,7 @@ from typing import IO, Any
 
 from dynamo.cli.bulk.records import BadLine, Record, record_of
 from dynamo.client.api.raw import Raw
+from dynamo.client.calls.answers import Identical
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import (
     BadContext,
@@ -197,9 +198,10 @@ class Load:
         if not missing:
             return THERE
         if record.plain:
-            if len(held) > 1:
+            if len(held) > 1 and not isinstance(held, Identical):
                 raise Skipped("several values are there already")
-            yield from self._raw.put(full, payloads[0], context, _left_ms(record, payloads[0]))
+            ttl_ms = _left_ms(record, payloads[0])
+            yield from self._raw.put(full, payloads[0], context, ttl_ms, plain=True)
             return WRITTEN
         if held and split_key(full)[0] in self._newest:
             return THERE
@@ -218,7 +220,9 @@ class Load:
         ttl_ms = _left_ms(record, payload)
         if record.context is not None and self.home is not False:
             try:
-                yield from self._raw.put(record.full, payload, record.context, ttl_ms)
+                yield from self._raw.put(
+                    record.full, payload, record.context, ttl_ms, record.identical
+                )
             except BadContext:
                 if self.home:
                     raise  # others were good, so this one is of another key
@@ -226,7 +230,7 @@ class Load:
             else:
                 self.home = True
                 return
-        yield from self._raw.put(record.full, payload, None, ttl_ms)
+        yield from self._raw.put(record.full, payload, None, ttl_ms, record.identical)
 
 
 def _left_ms(record: Record, payload: bytes) -> int:

@@ -12,6 +12,8 @@ Import also accepts a short form without siblings or context: {"key": "cart:7", 
 
 If a value expires, "expires_ms" lists each sibling's expiry in Unix milliseconds, or 0 for never.
 Import skips expired values. Write timestamps are not exported.
+
+"identical": true marks siblings that are repeats of one plain put, and so read as one value.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ class Record(NamedTuple):
     context: bytes | None
     plain: bool
     ends_ms: dict[bytes, int]  # payload -> when it expires, by the wall clock; those that do
+    identical: bool = False
 
 
 class _B64(msgspec.Struct):
@@ -65,6 +68,7 @@ class _Line(msgspec.Struct):
     value: msgspec.Raw = msgspec.Raw(b"")  # the text of it, so that null is a value
     context: str | None = None
     expires_ms: list[int] | None = None
+    identical: bool = False
 
 
 _decode_line = msgspec.json.Decoder(_Line).decode
@@ -74,17 +78,22 @@ _decode_line = msgspec.json.Decoder(_Line).decode
 
 
 def line_of(
-    full: bytes, payloads: list[bytes], context: bytes, ends_ms: Sequence[int] = ()
+    full: bytes,
+    payloads: list[bytes],
+    context: bytes,
+    ends_ms: Sequence[int] = (),
+    identical: bool = False,
 ) -> bytes:
     """The line of one key, with its newline. `ends_ms`: when each expires, 0 for never."""
     bucket, key = split_key(full)
     ends = b',"expires_ms":%b' % _to_json(list(ends_ms)) if any(ends_ms) else b""
-    return b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b}\n' % (
+    return b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b%b}\n' % (
         _name(bucket),
         _name(key),
         b",".join(map(_sibling, payloads)),
         _to_json(Context(context).to_token()),
         ends,
+        b',"identical":true' if identical else b"",
     )
 
 
@@ -142,7 +151,7 @@ def record_of(line: bytes, bucket: bytes) -> Record:
     if len(ends_ms) != len(payloads) or min(ends_ms) < 0:
         raise BadLine("expires_ms that does not fit the values")
     ends = {payload: end for payload, end in zip(payloads, ends_ms, strict=True) if end}
-    return Record(full, payloads, _context(said), said.siblings is None, ends)
+    return Record(full, payloads, _context(said), said.siblings is None, ends, said.identical)
 
 
 def _not_a_record(text: str) -> str:

@@ -195,6 +195,7 @@ def lines_of(
                 [x[dvv.PAYLOAD] for x in values],
                 context,
                 [x[dvv.EXPIRES_MS] for x in values],
+                dvv.are_identical(values),
             )
             counts.keys += 1
             counts.siblings += len(values)
@@ -381,7 +382,7 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
         ends = " ... ".join(_key_text(key) for key in (place.after, place.before))
         shell.say(f"  {_KINDS[place.space]} on {name}, in ring order: {ends}")
     if len(missing.places) > NAMED_MAX:
-        shell.say(f"  and {len(missing.ranges) - NAMED_MAX:,} more ranges")
+        shell.say(f"  and {len(missing.places) - NAMED_MAX:,} more ranges")
     if counts.rotten:
         named = [_key_text(b"...." + full) for full in counts.rotten[:NAMED_MAX]]
         more = ", ..." if len(counts.rotten) > NAMED_MAX else ""

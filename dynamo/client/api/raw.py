@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from dynamo.client.api.blocking import Bucket
-from dynamo.client.calls.answers import answered
+from dynamo.client.calls.answers import Identical, answered
 from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.options import Level
@@ -62,14 +62,24 @@ class Raw:
         op.size += weight_bytes
         yield op
         answer: m.GetOk = answered(op)
-        return answer.context, [value[1] for value in answer.values]
+        payloads = [value[1] for value in answer.values]
+        return answer.context, Identical(payloads) if answer.identical else payloads
 
     def put(
-        self, full: bytes, payload: bytes, context: bytes | None, ttl_ms: int = 0
+        self,
+        full: bytes,
+        payload: bytes,
+        context: bytes | None,
+        ttl_ms: int = 0,
+        plain: bool = False,
     ) -> Flow[None]:
         """Write a payload over what `context` covers; None: beside whatever is there."""
         bucket = self._bucket
-        tail = (*bucket._put_tail(None, None, None, None)[:3], ttl_ms, payload)
+        tail = (
+            *bucket._put_tail(None, None, None, None, None, m.PLAIN if plain else 0)[:3],
+            ttl_ms,
+            payload,
+        )
         mode = m.BLIND if context is None else m.CAUSAL
         op = Op(
             m.Put, full, bucket._until(None), tail,
