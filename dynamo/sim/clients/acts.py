@@ -21,6 +21,8 @@ extend    add such an element through `kv.modify`; see `modifying`
 count, tag, fill
           update a CRDT counter, set or map; see `updates`
 last      read and write in a last-write-wins bucket; see `updates`
+race, clear
+          conditional writes and `delete_all`, see `conditions`
 quit      exit the application with operations in flight, and restart it
 """
 
@@ -34,6 +36,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
+from dynamo.sim.clients.conditions import clear, race
 from dynamo.sim.clients.modifying import add_by_modify, elements
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.updates import count, fill, last, tag
@@ -313,7 +316,7 @@ ACTS: dict[str, Act] = {
     "churn": churn, "exhume": exhume, "pile": pile, "chain": chain, "burst": burst,
     "borrow": borrow, "set": add, "scan": scan_, "inspect": inspect, "quit": quit_,
     "count": count, "tag": tag, "fill": fill, "last": last, "save": save, "change": change,
-    "extend": extend,
+    "extend": extend, "race": race, "clear": clear,
 }  # fmt: skip
 
 

@@ -29,7 +29,7 @@ def elements(payload: bytes) -> list[str]:
     return [head.decode(errors="replace"), *filter(None, body.decode().split(","))]
 
 
-class _View:
+class SimulatedBucket:
     """What the flow needs of a client's bucket: its values are lists of elements, merged by union.
 
     It is also their codec, which names the write that each value is put by.
@@ -93,7 +93,7 @@ class _View:
 
 def add_by_modify(client: Client, key: bytes) -> Lane:
     """Add an element, by as many tries as it takes."""
-    view = _View(client)
+    view = SimulatedBucket(client)
     flow = modify(cast(Any, view), key, view.change, [], None, None, None, None)
     known: Known | None = None  # from the last answer
     try:

@@ -7,6 +7,7 @@
     deletes     keys are deleted, purged and rewritten under all faults; no tombstone may remain
     turnover    `deletes` combined with membership changes
     returns     isolated nodes are removed and then return with writes that only they have
+    conditions  conditional writes and `delete_all`, with crashes and network faults
     clones      copies of disks are started while the original nodes are up or down
 
 A profile is a function from a seed to a `Draw`. A draw is plain data, so it can be printed, saved
@@ -236,6 +237,30 @@ def calm(seed: int) -> Draw:
     )
 
 
+def conditions(seed: int) -> Draw:
+    """Conditional writes and `delete_all`. Three seeds in four have crashes and network faults."""
+    rng = random.Random(f"{seed}/conditions")
+    drawn = _drawn(seed, rng, rng.choice((3, 4, 5)), "conditions")
+    faulty = seed % 4 != 0
+    clients = tuple(
+        Habit({"race": 5, "clear": 1}, timeout_ms=rng.choice((150, 400)), sloppy=sloppy)
+        for sloppy in (True, True, False)
+    )
+    return replace(
+        drawn,
+        config=replace(drawn.config, n=3, r=0, w=0, partitions=4),
+        habits=clients,
+        kinds=BESIDE_CLONES if faulty else (),
+        weather=drawn.weather if faulty else Weather(),
+        durability="fsync",
+        singly=False,
+        forced=(),
+        broken=(),
+        load_ms=2_000,
+        longest_ms=500,
+    )
+
+
 def membership(seed: int) -> Draw:
     """A ring that changes. What disks lose is left to the other profiles, but for those that are
     given up with their machines."""
@@ -337,7 +362,7 @@ def clones(seed: int) -> Draw:
 
 PROFILES: dict[str, Callable[[int], Draw]] = {
     "default": default, "short": short, "calm": calm, "membership": membership, "deletes": deletes,
-    "turnover": turnover, "clones": clones, "returns": returns,
+    "turnover": turnover, "clones": clones, "returns": returns, "conditions": conditions,
 }  # fmt: skip
 
 

@@ -20,6 +20,7 @@ from dynamo.sim.runs.simulation import Draw, Report, run
 from dynamo.sim.zoo import (
     burials,
     clients,
+    conditions,
     copies,
     dots,
     ids,
@@ -50,6 +51,7 @@ ENTRIES: dict[str, Entry] = {
         moves,
         names,
         people,
+        conditions,
     )
     for entry in module.mistake.entries
 }

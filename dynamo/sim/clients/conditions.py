@@ -1,0 +1,216 @@
+"""Runs the real client's `add`, `if_match=`, `touch` and `delete_all` flows, and checks them (I17).
+
+    race   prepare a new key (absent, live, overwritten, deleted or expired), then race calls on it
+    clear  fill a prefix, then delete it while some of its keys are written again
+
+The oracle also sees every read and write, so lost and resurrected values break I1 to I6 as usual.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import Any, cast
+
+from dynamo.client.calls import clearing, conditional
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.results import etag_of
+from dynamo.client.calls.scan import Walk
+from dynamo.client.causality.context import AUTO
+from dynamo.client.causality.memory import moment
+from dynamo.client.errors import DynamoError, PreconditionFailed
+from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import ring
+from dynamo.sim.clients.modifying import SimulatedBucket
+from dynamo.sim.clients.workload import CODEC, Client, Known, Lane, Levels
+from dynamo.sim.promises.history import FAIL, OK, Write
+
+Steps = Generator[list[Op], None, None]
+
+BUCKET = b"race"
+STRICT = Levels(m.QUORUM, m.QUORUM, m.QUORUM, m.QUORUM)
+STATES = ("absent", "live", "live", "overwritten", "deleted", "expired")
+VERBS = ("add", "put", "delete", "touch")
+SHORT_TTL_MS, LONG_TTL_MS = 60, 3_600_000
+
+
+class Call(SimulatedBucket):
+    """One call: the bucket that its flow uses, and a record of what it read and wrote."""
+
+    def __init__(self, client: Client, verb: str) -> None:
+        super().__init__(client)
+        self.verb = verb
+        self.succeeded: bool | None = None  # None if it raised an error
+        self.reads: dict[bytes, list[Known]] = {}
+        self.puts: list[tuple[Op, Write]] = []
+
+    def _now(self) -> int:
+        return self._client.world.now_ms
+
+    def _until(self, timeout: Any) -> int:
+        return self._now() + round(timeout * 1000) if timeout else super()._until(None)
+
+    def _put_tail(self, *_: Any) -> tuple[int, int, int, int]:
+        return 0, 0, self._flags(), LONG_TTL_MS if self.verb == "touch" else 0
+
+    def _get_op(self, full: bytes, until: int, *_: Any) -> Op:
+        return Op(m.Get, full, until, (STRICT.r, STRICT.pr, 0), tries=self._options.tries)
+
+    def _walk(self, prefix: bytes, *_: Any) -> Walk:
+        def get(full: bytes, count: int | None) -> Op:
+            return self._get_op(full, self._until(None))
+
+        return Walk(prefix, None, m.QUORUM, self._options, self._until, get, moment)
+
+    def run(self, flow: Flow[Any]) -> Steps:
+        """Run a single-key flow to its end."""
+        try:
+            while True:
+                op = next(flow)
+                if op.kind is not PAUSE:
+                    yield from self.perform(op)
+        except StopIteration as stop:
+            self.succeeded = bool(stop.value)
+        except DynamoError as error:
+            if isinstance(error, PreconditionFailed):
+                self.succeeded = False
+            elif error.maybe_applied:
+                self._client.world.mark("conditional write with unknown outcome")
+                return
+        for op, write in self.puts:
+            if not self.succeeded and write.status != FAIL:
+                self.accuse(op.key, f"reported that nothing was written, after {write}")
+
+    def perform(self, op: Op) -> Steps:
+        """Send one request and report it to the oracle."""
+        client = self._client
+        op.place = None  # race as separate processes would, without the client's per-key queue
+        if op.kind is m.Get:
+            known = yield from client.look(op, STRICT)
+            if known is not None:
+                self.reads.setdefault(op.key, []).append(known)
+        elif op.kind is m.Put:
+            write = self._begin(op)
+            self.puts.append((op, write))
+            yield [op]
+            client.on_written(op, write, False)
+        else:
+            yield [op]
+
+    def _begin(self, op: Op) -> Write:
+        client, reads = self._client, self.reads[op.key]
+        *options, ttl_ms, payload = op.tail
+        shown = reads[-1].payloads
+        if self.verb == "touch" and len(shown) == 1 and [payload] != shown:
+            self.accuse(op.key, "changed the value")
+        # delete_all may remove only what its scan read, whatever context it sends.
+        seen = reads[0 if self.verb == "delete_all" else -1].seen
+        op.waiter = client.new_uid()
+        write = client.oracle.begin_write(op.key, op.waiter, seen, self._now(), not payload)
+        write.payload = payload and CODEC + write.uid.encode()  # the oracle needs unique values
+        op.tail = (*options, ttl_ms, write.payload)
+        if ttl_ms:
+            client.oracle.of(op.key).note_mortal(write)
+        return write
+
+    def accuse(self, key: bytes, text: str) -> None:
+        self._client.oracle.accuse("I17", key, f"{self.verb} by {self._client.name} {text}")
+
+
+def _concurrently(lanes: Sequence[Generator[list[Op], None, Any]]) -> Steps:
+    while ops := [op for lane in lanes for op in next(lane, ())]:
+        yield ops
+
+
+def race(client: Client) -> Lane:
+    """Race conditional writes on a new key."""
+    rng, key = client.rng, ring.full_key(BUCKET, client.new_uid().encode())
+    state = rng.choice(STATES)
+    if state != "absent":
+        op, write, strict = client.prepare(key, None, m.BLIND, False, None, STRICT)
+        if state == "expired":
+            *options, _, payload = op.tail
+            op.tail = (*options, SHORT_TTL_MS, payload)
+            client.oracle.of(key).note_mortal(write)
+        yield [op]
+        client.on_written(op, write, strict)
+    read = client.reading(key, STRICT, 0)
+    entry = yield from client.look(read, STRICT)
+    if entry is None:
+        return
+    if state == "expired":
+        yield 2 * SHORT_TTL_MS
+    elif state in ("overwritten", "deleted"):
+        yield from client.put(key, entry, delete=state == "deleted", levels=STRICT)
+    etag = etag_of(entry.context, [stamp_ms / 1000 for stamp_ms, *_ in read.answer.values])
+    calls = [Call(client, verb) for verb in rng.choices(rng.sample(VERBS, 2), k=4)]
+    yield from _concurrently([call.run(_flow(call, key, etag)) for call in calls])
+    _check_race(client, key, entry, calls)
+
+
+def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
+    view = cast(conditional.Scope, call)
+    if call.verb == "add":
+        return conditional.add(view, key, [], None, None, None)
+    if call.verb == "touch":
+        return conditional.touch(view, key, LONG_TTL_MS / 1000, None, None)
+    payload, flags = (CODEC, 0) if call.verb == "put" else (b"", m.DELETE)
+    tail = 0, 0, call._flags() | flags, 0
+    return conditional.replace(view, key, payload, etag, AUTO, tail, None)
+
+
+def _check_race(client: Client, key: bytes, entry: Known, calls: list[Call]) -> None:
+    replicas = client.world.table.owners(ring.arc_of(key, client.world.config.partitions))
+    winners: list[tuple[str, bytes]] = []
+    for call in calls:
+        if call.succeeded is None:
+            continue
+        client.world.mark(f"conditional {call.verb} {'won' if call.succeeded else 'declined'}")
+        last = call.reads[key][-1]
+        same = last.payloads == entry.payloads and (
+            not last.payloads or last.context == entry.context
+        )
+        holds = {"add": not last.payloads, "touch": bool(last.payloads)}.get(call.verb, same)
+        if call.succeeded != holds:
+            call.accuse(key, f"returned {call.succeeded} after reading {last.payloads}")
+        if call.succeeded:
+            op, write = call.puts[-1]
+            if write.status != OK:
+                call.accuse(key, f"reported success after {write}")
+            if op.sent == 1 and op.coordinator in replicas:
+                if (op.coordinator, op.context) in winners:
+                    call.accuse(key, f"is the second to replace one version on {op.coordinator}")
+                winners.append((op.coordinator, op.context))
+
+
+def clear(client: Client) -> Lane:
+    """Delete a prefix, writing some keys again between the scan's read and the delete."""
+    prefix = ring.full_key(BUCKET, f"{client.new_uid()}/".encode())
+    keys = [prefix + b"%d" % number for number in range(4)]
+    outside = prefix[:-1]
+    fill = [client.put(key, None, m.BLIND, levels=STRICT) for key in (*keys, outside)]
+    yield from _concurrently(fill)
+    call = Call(client, "delete_all")
+    flow = clearing.delete_all(cast(conditional.Scope, call), prefix, None, None)
+    try:
+        ops = next(flow)
+        while True:
+            issued_ms = client.world.now_ms
+            for op in ops:
+                if op.kind is m.Put and op.key not in keys:
+                    call.accuse(op.key, "deleted a key outside its prefix")
+                if op.kind is m.Put and client.rng.random() < 0.3:
+                    known = client.rng.choice((None, call.reads[op.key][0]))
+                    yield from client.put(op.key, known, levels=STRICT)
+            for op in ops:  # do not charge the time of those writes to delete_all
+                op.deadline_ms += client.world.now_ms - issued_ms
+            yield from _concurrently([call.perform(op) for op in ops])
+            ops = flow.send(ops)
+    except DynamoError:
+        return
+    except StopIteration:
+        client.world.mark("delete_all completed")
+    for key in keys:
+        first, *later = client.oracle.writes_of(key)
+        if first.strict and not any(w.past & first.bit and w.status != FAIL for w in later):
+            call.accuse(key, f"completed without deleting {first}")
