@@ -9,6 +9,7 @@ each by its own clock: what a simulated ring takes ten seconds for has taken non
 
 from __future__ import annotations
 
+from dynamo.client.options import Seconds
 import time
 from collections.abc import Mapping
 from contextvars import ContextVar, Token
@@ -82,7 +83,7 @@ class deadline:  # noqa: N801 - used as a statement
 
     __slots__ = ("_ms", "_tokens")
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: Seconds) -> None:
         self._ms = seconds_ms("deadline", seconds)
         self._tokens: list[tuple[Token[int | None], Token[_Limits | None]]] = []
 

@@ -203,7 +203,10 @@ class FakeDriver:
         if payload and op.flags & m.UPDATE:
             value: Any = said(payload)
         else:
-            value = self.decoders[name](key, payload) if payload else None
+            try:
+                value = self.decoders[name](key, payload) if payload else None
+            except errors.CodecError:  # written through a view with another codec or type
+                value = payload
         mode = MODES[op.mode] if op.kind is m.Put else ""
         self.calls.append(Call(verb(op), name, key, value, mode, op.error))
 

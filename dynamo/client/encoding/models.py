@@ -1,7 +1,7 @@
 """Pydantic 2 models in typed buckets. Pydantic is used only if the application has imported it.
 
 A model is stored as a map of its fields. The Python-mode dump is tried first because it preserves
-bytes, datetimes and sets; the JSON-mode dump covers fields such as URLs, paths and enums. A dump is
+bytes, datetimes and sets; the JSON-mode dump covers strict models and custom serializers. A dump is
 stored only if it reads back equal, which rejects a masked `SecretStr`, for example.
 """
 
@@ -15,6 +15,8 @@ from itertools import product
 from typing import Any, get_args, get_type_hints
 
 import msgspec
+
+from dynamo.client.encoding import values
 
 
 class Models:
@@ -41,7 +43,7 @@ class Models:
         problem: Exception | None = None
         for mode, by_alias in product(("python", "json"), (True, False)):
             try:
-                data = encode(self._fields(value, mode=mode, by_alias=by_alias))
+                data = encode(_storable(self._fields(value, mode=mode, by_alias=by_alias)))
                 if _equal(self._fields(self.load(decode(data))), expected):
                     return data
             except (TypeError, ValueError) as error:
@@ -55,6 +57,19 @@ class Models:
 
     def _fields(self, value: Any, **options: Any) -> Any:
         return self._adapter.dump_python(value, round_trip=True, warnings=False, **options)
+
+
+def _storable(dumped: Any) -> Any:
+    """Replace fields that the codec lacks, such as URLs, paths and enums, by their JSON form."""
+    if type(dumped) is dict:
+        return {name: _storable(item) for name, item in dumped.items()}
+    if type(dumped) in (list, tuple):
+        return type(dumped)(map(_storable, dumped))
+    try:
+        values.encode(dumped)
+    except TypeError:
+        return sys.modules["pydantic_core"].to_jsonable_python(dumped)
+    return dumped
 
 
 def _equal(a: Any, b: Any) -> bool:
