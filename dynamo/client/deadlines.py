@@ -9,7 +9,6 @@ each by its own clock: what a simulated ring takes ten seconds for has taken non
 
 from __future__ import annotations
 
-from dynamo.client.options import Seconds
 import time
 from collections.abc import Mapping
 from contextvars import ContextVar, Token
@@ -17,7 +16,7 @@ from types import TracebackType
 from typing import NamedTuple
 from weakref import WeakSet
 
-from dynamo.client.options import seconds_ms
+from dynamo.client.options import Seconds, seconds_ms
 
 _until_ms: ContextVar[int | None] = ContextVar("dynamo_deadline", default=None)
 
