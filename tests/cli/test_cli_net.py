@@ -66,6 +66,32 @@ def await_state(ring: Ring, name: str, state: str) -> None:
 # --- keys and values ----------------------------------------------------------------------------
 
 
+def test_conditional_writes_and_expiry(capsys: Out) -> None:
+    failure(capsys, "touch", "once", "--persist", code=exits.ABSENT)
+    failure(capsys, "ttl", "once", code=exits.ABSENT)
+    assert run_json(capsys, "add", "once", "a")["added"]
+    failure(capsys, "add", "once", "b", code=exits.REFUSED)
+    etag = run_json(capsys, "get", "once")["etag"]
+    run_json(capsys, "put", "once", "c", "--if-match", etag)
+    failure(capsys, "delete", "once", "--if-match", etag, code=exits.REFUSED)
+    failure(capsys, "touch", "once", code=exits.USAGE)
+    run_json(capsys, "touch", "once", "--ttl", "1h")
+    assert 3_000 < run_json(capsys, "ttl", "once")["ttl"] <= 3_600
+    run_json(capsys, "touch", "once", "--persist")
+    assert run_text(capsys, "ttl", "once")[0] == "never\n"
+    assert run_json(capsys, "get", "once")["siblings"] == ["c"]
+
+
+def test_bucket_clear_needs_confirmation(ring: Ring, capsys: Out) -> None:
+    with ring.client(timeout=10) as kv:
+        kv.bucket("cleared").put_many({"a1": 1, "a2": 2, "b": 3}).check()
+    clear = "bucket", "clear", "cleared"
+    failure(capsys, *clear, code=exits.REFUSED)
+    failure(capsys, *clear, "--yes", "--prefix", "", code=exits.USAGE)
+    assert run_json(capsys, *clear, "--yes", "--prefix", "a")["deleted"] == 2
+    assert run_json(capsys, *clear, "--yes")["deleted"] == 1
+
+
 def test_explain_tells_how_a_call_was_served_beside_the_data(ring: Ring, capsys: Out) -> None:
     out, err = run_text(capsys, "put", "traced", "tea", "--explain")
     assert out.startswith("Acknowledged by")

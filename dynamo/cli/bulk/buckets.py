@@ -8,8 +8,9 @@ from typing import Any
 import click
 
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import change, contact
+from dynamo.cli.common.changing import YES, change, confirm, contact
 from dynamo.cli.common.shared import DURATION, UNITS_S, Level, Shell, command, group
+from dynamo.client.calls.clearing import RATE
 
 Properties = Mapping[str, Any]
 
@@ -39,10 +40,11 @@ NAME = click.argument("name", type=show.KeyText(), metavar="NAME")
     dynamo bucket set sessions --conflicts newest --ttl 30d
     dynamo bucket show sessions
     dynamo bucket list
+    dynamo bucket clear sessions
     """
 )
 def bucket() -> None:
-    """View and change bucket properties.
+    """Show or set bucket properties, or empty a bucket.
 
     Properties apply to every client of the ring and provide defaults for its requests.
     """
@@ -188,5 +190,46 @@ def words(held: Properties) -> str:
     )
 
 
-for verb in (set_, show_, list_):
+@command(
+    examples="""
+    dynamo bucket clear cache
+    dynamo bucket clear sessions --prefix guest: --rate 500 --yes
+    """
+)
+@click.argument("name", metavar="NAME")
+@click.option(
+    "--prefix", type=show.KeyText(), metavar="TEXT", help="Delete only keys that start with TEXT."
+)
+@click.option(
+    "--rate",
+    type=click.IntRange(min=1),
+    default=RATE,
+    show_default=True,
+    metavar="N",
+    help="Delete at most N keys per second.",
+)
+@YES
+def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: bool) -> None:
+    """Delete every key in the bucket NAME.
+
+    This cannot be undone. The bucket keeps its properties, and a write made after its key was
+    scanned survives. If the command is interrupted, run it again to delete the rest.
+    """
+    if prefix is not None and not prefix:  # most likely an unset shell variable
+        raise click.UsageError("--prefix is empty; omit it to delete every key")
+    target = shell.bucket(name)
+    target.ping()
+    which = f"every key starting with {show.key_text(prefix)}" if prefix else "every key"
+    confirm(shell, name, yes, f"This permanently deletes {which} in bucket {show.key_text(name)}")
+    with shell.progress(None, "Deleting keys") as bar:
+        count = target.delete_all(
+            prefix or "", rate=rate, progress=lambda done: bar.advance(done - bar.done)
+        )
+    if shell.json:
+        shell.emit({"bucket": name, "deleted": count})
+    else:
+        shell.print(f"Deleted {show.plural(count, 'key')} from {show.key_text(name)}.")
+
+
+for verb in (set_, show_, list_, clear):
     bucket.add_command(verb)

@@ -17,6 +17,7 @@ from dynamo.client.errors import (
     KeyInvalid,
     KeyMissing,
     NotConverged,
+    PreconditionFailed,
     ValueTooLarge,
     WrongType,
 )
@@ -63,6 +64,7 @@ class Unfinished(DynamoError, TimeoutError):
 _KINDS: tuple[tuple[type[BaseException], int], ...] = (
     (KeyboardInterrupt, INTERRUPTED),
     (Refused, REFUSED),
+    (PreconditionFailed, REFUSED),
     (TaskEnded, TASK_FAILED),
     (Unhealthy, UNHEALTHY),
     (NotConverged, UNHEALTHY),

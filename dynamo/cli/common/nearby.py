@@ -34,6 +34,7 @@ ANSWER_S = 0.5
 # produce a file that could be mistaken for another ring's.
 READING = (
     "get",
+    "ttl",
     "siblings",
     "explain",
     "scan",

@@ -95,6 +95,8 @@ def _found(key: str | bytes, entry: Entry[Any]) -> dict[str, Any]:
         "siblings": [show.value_json(value) for value in entry.siblings],
         "context": entry.context.to_token(),
         "stamps": entry.stamps,
+        "etag": entry.etag,
+        "expires_at": entry.expires_at,
     }
 
 

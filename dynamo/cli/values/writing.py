@@ -46,6 +46,11 @@ CONTEXT = click.option(
     metavar="TOKEN",
     help="Replace only the values covered by this context, from get --json or siblings.",
 )
+IF_MATCH = click.option(
+    "--if-match",
+    metavar="ETAG",
+    help="Write only if the key still has this etag (from get --json); otherwise exit with 8.",
+)
 W = click.option(
     "--w",
     type=Level(),
@@ -74,6 +79,7 @@ Key = str | bytes
 @AS
 @BUCKET
 @CONTEXT
+@IF_MATCH
 @click.option(
     "--blind", is_flag=True, help="Write without a context, keeping existing values as siblings."
 )
@@ -101,6 +107,8 @@ def put(
     """
     if blind and token is not None:
         raise click.UsageError("--blind cannot be used with --context")
+    if levels["if_match"] is not None and (blind or token is not None):
+        raise click.UsageError("--if-match cannot be used with --blind or --context")
     content = parse_value(value, kind)
     context = None if blind else _context(token)
     place = _strict(shell, bucket)
@@ -116,6 +124,7 @@ def put(
 @KEY
 @BUCKET
 @CONTEXT
+@IF_MATCH
 @W
 @SLOPPY
 @DURABLE
@@ -128,9 +137,34 @@ def delete(
     If the key has siblings, lists them, deletes nothing and exits with 6. With --context, deletes
     only the values that the context covers.
     """
+    if levels["if_match"] is not None and token is not None:
+        raise click.UsageError("--if-match cannot be used with --context")
     context = _context(token)
     place = _strict(shell, bucket)
     return _write(shell, key, bucket, lambda: place.delete(key, context=context, **levels))
+
+
+@command(examples="dynamo add job:7 started --ttl 10m")
+@KEY
+@click.argument("value", metavar="VALUE|-")
+@AS
+@BUCKET
+@W
+@click.option("--ttl", type=DURATION, metavar="TIME", help="Expire after TIME: 30s, 10m, 24h.")
+def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **options: Any) -> int:
+    """Store VALUE only if KEY has no value.
+
+    The exit code is 8 if it already has one. This is not a lock: during node failures or network
+    partitions, more than one add can succeed.
+    """
+    content = parse_value(value, kind)
+    if not shell.bucket(bucket).add(key, content, **options):
+        raise exits.Refused(f"{show.key_text(key)} already has a value; nothing was changed")
+    if shell.json:
+        shell.emit({"key": show.key_json(key), "added": True})
+    else:
+        shell.print("Added.")
+    return exits.OK
 
 
 def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:

@@ -1,0 +1,61 @@
+"""`dynamo ttl` and `dynamo touch`: show and change when a key expires."""
+
+from __future__ import annotations
+
+import math
+
+import click
+
+from dynamo.cli.common import exits, show
+from dynamo.cli.common.shared import BUCKET, DURATION, KEY, Shell, command
+from dynamo.cli.values.reading import words
+from dynamo.client.errors import ConflictError, KeyMissing
+
+
+@command(examples="dynamo ttl session:7")
+@KEY
+@BUCKET
+def ttl(shell: Shell, key: str | bytes, bucket: str | None) -> int:
+    """Print the seconds until KEY expires, or "never".
+
+    The exit code is 4 if the key has no value.
+    """
+    left = shell.bucket(bucket).ttl(key)
+    if shell.json:
+        shell.emit({"key": show.key_json(key), "ttl": left})
+    else:
+        shell.print("never" if left is None else str(math.ceil(left)))
+    return exits.OK
+
+
+@command(
+    examples="""
+    dynamo touch session:7 --ttl 30m
+    dynamo touch session:7 --persist
+    """
+)
+@KEY
+@BUCKET
+@click.option("--ttl", type=DURATION, metavar="TIME", help="Expire TIME from now: 30s, 10m, 24h.")
+@click.option("--persist", is_flag=True, help="Remove the expiry.")
+def touch(
+    shell: Shell, key: str | bytes, bucket: str | None, ttl: float | None, persist: bool
+) -> int:
+    """Change when KEY expires, keeping its value.
+
+    The exit code is 4 if the key has no value, and 6 if it has siblings.
+    """
+    if persist == (ttl is not None):
+        raise click.UsageError("specify either --ttl TIME or --persist")
+    try:
+        found = shell.bucket(bucket).touch(key, ttl)
+    except ConflictError as error:
+        error.hint = f"Resolve them first: dynamo siblings {words(key, bucket)}"
+        raise
+    if not found:
+        raise KeyMissing(f"{key!r} has no value", op="put", key=key)
+    if shell.json:
+        shell.emit({"key": show.key_json(key), "ttl": ttl})
+    else:
+        shell.print("Expiry removed." if persist else "Expiry updated.")
+    return exits.OK
