@@ -222,7 +222,7 @@ class Node:
             self.gossip.releases,
             self.writes,
             self.reads,
-            Pacer(config, cluster, self.name, operations, replies, copy),
+            Pacer(config, cluster, routing, operations, replies, copy),
         )
 
     def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:

@@ -3,7 +3,15 @@
 An update of a few bytes rewrites and replicates the whole value. A burst of such updates would pass
 admission control and then occupy a single step for seconds. They therefore share a window of
 WINDOW_BYTES, and the rest wait in order. A write leaves the window when its client gets the
-response, or after the replica timeout, and never in the step that started it.
+response, and never in the step that started it.
+
+Two more rules apply from HEAVY_BYTES, where a single write is slow enough to affect other requests:
+
+  * After a write that others were waiting for, the window stays closed for as long as the write
+    took. That leaves half of the time for other keys, however slow the machine or its replicas are.
+  * A client's retry is rejected unless this is the first replica that is up. That node is probably
+    still working on the write. Repeating it here would keep all replicas busy, and create a sibling
+    that doubles the size of the row.
 
 A waiting request has not been started, so waiting is equivalent to a network delay, and a rejection
 guarantees that this attempt was not applied. Replication and merges are never paced.
@@ -18,13 +26,18 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations
+from dynamo.core.coordinator.routing import Routing
 
 # Costs are in bytes of stored value. Cheaper writes start immediately.
 PACED_BYTES_MIN = 16 << 10
 WINDOW_BYTES = 512 << 10
+HEAVY_BYTES = 1 << 20
+# A write that cannot reach its quorum gives up its place in the window after this time.
+HOLD_MS_MAX = 600
 # The request itself is processed element by element, which is much slower than copying.
 REQUEST_WEIGHT = 8
 # The queue may use this fraction of the node's limits for pending operations.
@@ -57,7 +70,7 @@ class Pacer:
         self,
         config: Config,
         cluster: ClusterState,
-        me: str,
+        routing: Routing,
         operations: Operations,
         replies: Replies,
         copy: LocalCopy,
@@ -66,13 +79,15 @@ class Pacer:
         self._table = cluster.table
         self._turn = cluster.turn
         self._stats = cluster.stats
-        self._me = me
+        self._me = routing.me
+        self._detector = routing.detector
         self._operations = operations
         self._replies = replies
         self._copy = copy
         self._queue: dict[Queued, None] = {}
         self._queue_bytes = 0
-        self._started: list[tuple[int, int, int]] = []  # operation number, cost, release time
+        self._started: list[tuple[int, int, int]] = []  # operation number, cost, start time
+        self._closed_until_ms = 0
         self._used = 0
         self._step = -1
         self._sizes: dict[bytes, int] = {}  # of the rows read in this step
@@ -90,7 +105,9 @@ class Pacer:
         cost = self._sizes[skey] + REQUEST_WEIGHT * size
         if cost < PACED_BYTES_MIN:
             start()
-        elif self._used < WINDOW_BYTES:
+        elif self._sizes[skey] >= HEAVY_BYTES and self._is_redundant(client, asked, arc):
+            self._fail(client, asked.req, "leaves this update of a large CRDT to the first replica")
+        elif self._is_open():
             self._run(start, cost)
         else:
             # Give up early enough for the write to finish, or for the rejection to arrive.
@@ -106,13 +123,14 @@ class Pacer:
         self._step = self._turn.step
         self._sizes.clear()
         pending, now_ms = self._operations.pending, self._turn.now_ms
-        self._started = [
-            (req, cost, until_ms)
-            for req, cost, until_ms in self._started
-            if req in pending and not pending[req].done and now_ms < until_ms
-        ]
+        started, self._started = self._started, []
+        for req, cost, began_ms in started:
+            if req in pending and not pending[req].done and now_ms - began_ms < HOLD_MS_MAX:
+                self._started.append((req, cost, began_ms))
+            elif cost >= HEAVY_BYTES and self._queue:
+                self._closed_until_ms = now_ms + min(now_ms - began_ms, HOLD_MS_MAX)
         self._used = sum([cost for _, cost, _ in self._started])
-        while self._queue and self._used < WINDOW_BYTES:
+        while self._queue and self._is_open():
             op = next(iter(self._queue))
             if op.deadline_ms <= now_ms:
                 self.reject(op)
@@ -123,9 +141,22 @@ class Pacer:
     def reject(self, op: Queued) -> None:
         """Drop a waiting write and tell its client."""
         self._dequeue(op)
+        self._fail(op.client, op.creq, "has too many updates to large CRDTs queued: batch them")
+
+    def _fail(self, client: Client, req: int, text: str) -> None:
         self._stats["overloaded"] += 1
-        text = f"{self._me} has too many updates to large CRDTs queued: slow down, or batch them"
-        self._replies.fail(op.client, op.creq, m.OVERLOADED, text)
+        self._replies.fail(client, req, m.OVERLOADED, f"{self._me} {text}")
+
+    def _is_open(self) -> bool:
+        return self._used < WINDOW_BYTES and self._turn.now_ms >= self._closed_until_ms
+
+    def _is_redundant(self, client: Client, asked: m.Put, arc: int) -> bool:
+        if not asked.attempt or isinstance(client, tuple):  # a first try, or forwarded by a node
+            return False
+        owners = self._table.owners(arc)
+        if self._me not in owners:
+            return False
+        return any(self._detector.state(name) is UP for name in owners[: owners.index(self._me)])
 
     def _run(self, start: Callable[[], None], cost: int) -> None:
         pending = self._operations.pending
@@ -133,8 +164,7 @@ class Pacer:
         self._used += cost
         start()
         if len(pending) > before:  # the write is in flight, as the newest operation
-            until_ms = self._turn.now_ms + self._config.replica_timeout_ms
-            self._started.append((next(reversed(pending)), cost, until_ms))
+            self._started.append((next(reversed(pending)), cost, self._turn.now_ms))
 
     def _enqueue(self, op: Queued) -> None:
         full = (

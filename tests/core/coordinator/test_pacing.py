@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator.pacing import QUEUE_SHARE, WINDOW_BYTES
+from dynamo.core.coordinator.pacing import HEAVY_BYTES, QUEUE_SHARE
 from dynamo.core.values import convergent as cv
 from tests.support.hand import Hand
 
@@ -17,7 +17,7 @@ def burst(count: int, timeout_ms: int = 1000, **config: int) -> tuple[Hand, str]
     hand = Hand(3, timeout_ms_max=1000, **config)
     hand.run(1000)
     node = hand.owners()[0]
-    hand.update(node, cv.MAP, [[[cv.REGISTER, "r"]], cv.WRITE, bytes(WINDOW_BYTES)], put_id="big")
+    hand.update(node, cv.MAP, [[[cv.REGISTER, "r"]], cv.WRITE, bytes(HEAVY_BYTES)], put_id="big")
     hand.replies.clear()
     for i in range(count):
         hand.update(node, cv.MAP, COUNT, put_id=f"p{i}", timeout_ms=timeout_ms, ms=0)
@@ -53,3 +53,12 @@ def test_a_full_queue_leaves_capacity_for_other_keys():
     hand, node = burst(100, pending_ops_max=4 * QUEUE_SHARE)
     assert isinstance(hand.put(node, key="other", ms=50), m.PutOk)
     assert outcomes(hand) == {"ok": 6, m.OVERLOADED: 95}
+
+
+def test_a_retry_moves_to_another_replica_only_when_the_first_is_unreachable():
+    hand, first = burst(0)
+    second, add = hand.owners()[1], [[[cv.SET, "s"]], cv.ADD, b"x"]
+    assert hand.update(second, cv.MAP, add, put_id="a", attempt=1).code == m.OVERLOADED
+    hand.isolate(first)
+    hand.run(3000)
+    assert isinstance(hand.update(second, cv.MAP, add, put_id="a", attempt=2, ms=200), m.PutOk)
