@@ -1,26 +1,29 @@
-"""The core: everything a node decides, and nothing that touches the world.
+"""The node's protocol logic, free of I/O.
 
-No clock, socket, thread, global random, `hash()` or set order in here: time and randomness are
-handed in, so that the simulator can replay any history from a seed (N2). `tests/test_tidy.py`
-enforces it, and that a package imports only from those below it:
+The core uses no clock, socket, thread, global random state, `hash()` or set order. Time and
+randomness are arguments, so the simulator can replay any history from a seed (N2).
+`tests/test_tidy.py` enforces this, and that each package imports only from those below it:
 
-    node          wires the parts; the one step
-    admin         what people ask, and change in the ring
-    rebalancing   arcs on their way to other owners
-    antientropy   comparing copies, and copying what differs
-    tombstones    when deleted rows may be erased
-    coordinator   requests of clients
-    safety        votes, lives of disks, evidence
-    hints         writes kept for owners who were away, and their delivery
-    rows          the rows of this node
-    cluster       members, owners, who answers
-    values        what is stored under a key
-    quorum        how many answers are enough
-    base          settings, messages, spaces
+    node          connects the components and runs a step
+    admin         status queries and cluster changes
+    rebalancing   moving partitions between nodes
+    antientropy   syncing replicas with Merkle trees
+    tombstones    garbage collection of deleted and expired rows
+    coordinator   client requests
+    safety        Paxos for moves, rollback and clone detection, scrubbing
+    hints         hinted handoff
+    rows          the local replica
+    cluster       membership, ownership and failure detection
+    values        vector clocks, contexts and CRDTs
+    quorum        quorum sizes
+    base          settings, messages and the storage interface
 
-Read in this order: `dvv` (what a clock means), `replica` (who may mint), `writes`, `fanout` and
-`reads` (one request each), `hints` and `hint_delivery`, `exchange`, `schedule` and `merkle_diff`,
-`node`. How it all fits together, and all numbered invariants: `dynamo/docs/internals`.
+In identifiers, an `arc` is a partition, a `register` is its ownership record, a `stand_in` is a
+fallback node, and a `home` is a hint's target replica. To `mint` is to assign a write its dot.
+
+Suggested reading order: `dvv`, `replica`, `writes`, `fanout`, `reads`, `hints`, `hint_delivery`,
+`exchange`, `schedule`, `merkle_diff`, `node`. See `dynamo/docs/internals` for the architecture and
+the numbered invariants.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which part of a node handles which kind of message, and what a step has to know of each kind."""
+"""Maps each message type to its handler and to the flags that a step needs for it."""
 
 from __future__ import annotations
 

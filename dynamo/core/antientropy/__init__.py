@@ -1,4 +1,4 @@
-"""Comparing copies by their Merkle trees in the background, and copying what differs.
+"""Anti-entropy: compares replicas using Merkle trees and repairs the differences.
 
-Begin with `exchange` and `schedule`.
+Start with `exchange` and `schedule`.
 """

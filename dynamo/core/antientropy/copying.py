@@ -1,21 +1,16 @@
-"""Copies: arcs that this node gains, and which comparisons they still need.
+"""Tracks the data transfers of partition moves.
 
-An owner to be, and an owner that lets go of an arc, compares its rows with `need` owners that
-`moves` allows one by one (see `paxos` for how many, and when they may count: V8). It asks all of
-them for their roots at once, walks what differs with one after the other (`merkle_diff`), and asks
-the others again after each walk, because the first walk brings most of what they hold. So a copy
-travels once, and what was there before is not sent again: a copy that was broken off, by whatever,
-goes on where it was. A page that is lost is asked for again from its first key, with more patience.
+A node that is gaining or releasing a partition syncs with `need` replicas, each approved by `moves`
+(see `paxos`, V8). It requests all their roots, syncs with one at a time (`merkle_diff`), and then
+rechecks the others, because the first sync brings most of the data. Rows are sent once, and an
+interrupted transfer resumes. A lost page is requested again with a longer timeout.
 
-Where a list of owners only gets shorter, those that stay have to hold what the loser did, too. So
-what the first comparison pushed is looked for in the next ones, until the other one shows it, or
-something later. Otherwise the frames might be lost, and a write be missing at a quorum of those
-that stay. (What was written since is its coordinators' business, and need not be waited for.)
+When a replica set only shrinks, the remaining replicas must receive the departing node's rows.
+Pushed rows are rechecked until the peer has them or newer versions; otherwise lost frames could
+leave a write missing from a quorum. Later writes are replicated by their coordinators.
 
-What copies bring is limited to `transfer_bytes_per_s`, by a bucket of tokens that a page may
-overdraw; the next one then waits. Ordinary repair is not held up by that.
-
-No messages here: `exchange` sends what is due, and reports what came of it.
+A token bucket, which one page may overdraw, enforces `transfer_bytes_per_s`. It does not delay
+ordinary repair. This module sends no messages; `exchange` does that and reports the results.
 """
 
 from __future__ import annotations

@@ -1,24 +1,22 @@
-"""Exchange: owners of an arc compare what they hold and bring each other up to date.
+"""The anti-entropy protocol between the replicas of a partition.
 
-    a -> b  STATE     one hash of the roots of all arcs they share
-    b -> a  STATE_IS  the same or not: at rest, that was all
+    a -> b  STATE     one hash over the roots of all shared partitions
+    b -> a  STATE_IS  whether it matches; if so, the round is complete
     a -> b  ROOTS     [[arc, root], ...]
-    b -> a  ROOTS_ARE [arc, ...]                    those that differ
-    ...               arc by arc: parents, leaves, rows (see `merkle_diff`)
+    b -> a  ROOTS_ARE the partitions that differ
+    ...               for each: parents, leaves, rows (see `merkle_diff`)
 
-Who compares: all that writes of an arc are for, as the table has it now, but for a node that is
-to become an owner. That one is *gaining*: it is not synced from the moment it knows, and counts
-only comparisons that `moves` allows (see `paxos`, V8), through `copying`, at a limited rate. It
-pulls; nobody pushes to it. An owner that lets go of an arc compares in the same way first.
+All nodes that receive a partition's writes take part, except a node that is gaining it. That node
+is unsynced and pulls data through `copying`, at a limited rate, from replicas that `moves` approves
+(see `paxos`, V8). A node that is releasing a partition first syncs in the same way.
 
-Every `exchange_ms` a node compares with each peer. Both sides would find the same difference, and
-send the same objects twice; so of each pair one is *first* for an arc, and the other looks again
-LATE_MS later, and walks only what differs still. An owner that is not synced waits for nobody.
+A node syncs with each peer every `exchange_ms`. To avoid sending objects twice, one node of each
+pair goes first for a partition, and the other rechecks LATE_MS later. An unsynced replica does not
+wait.
 
-What differs is walked in its turn (`schedule`). A difference has to last before it is
-(`merkle_diff`), unless somebody asked for the comparison: a peer that came back, an unsynced arc,
-`wait_converged`, or people. An arc in which leaves keep moving is walked as it is at the eighth
-round.
+`schedule` orders the tree walks. A difference must persist before it is repaired, unless the sync
+was triggered by a returning peer, an unsynced partition, `wait_converged` or an operator. A
+partition whose leaves keep changing is walked anyway in the eighth round.
 
 Sources: Dynamo §4.7; riak_kv's active anti-entropy.
 """

@@ -1,6 +1,6 @@
-"""The answers of an owner that is compared with: it says what it holds, and keeps nothing of it.
+"""The stateless responder side of anti-entropy.
 
-`exchange` and `merkle_diff` ask these questions, and say what follows from the answers.
+`exchange` and `merkle_diff` send the requests and interpret the responses.
 """
 
 from __future__ import annotations

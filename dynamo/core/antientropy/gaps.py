@@ -1,29 +1,26 @@
-"""Rows that a damaged disk has lost: what is no evidence any more, and what becomes of it.
+"""Recovery from rows lost to disk corruption.
 
-A block of a table that cannot be read takes some neighbouring rows with it. The store drops them,
-goes on, and tells their range from within the call that met the damage (`storage.contract`). That
-call may come from anywhere, in the middle of a scan. So there are three moments:
+An unreadable block loses a range of rows. The store drops them and reports the range from within
+the call that found the corruption, possibly during a scan (see `storage.contract`). Recovery
+therefore has three stages:
 
-    hear      within the call      notes it, in memory: the arcs are no evidence, their trees are
-                                   not known, and of an unknown put id nobody can tell
-    settle    before a row that is missing is taken for absent, and before each commit: all that has
-              to be on disk by the time at which the store tells of the loss no more
-    run       between steps        the index of hints
+    hear      inside that call: marks partitions unsynced, and trees and put ids unknown, in memory
+    settle    before a missing row is treated as absent, and before each commit: persists the loss
+    run       between steps: updates the hint index
 
-Which rows there were nobody knows; how many, the tree of the arc does (`Trees.short`). For
+The lost keys are unknown, but the Merkle tree gives their number (`Trees.short`). By space:
 
-    OBJECTS      what happens for one row that has rotted (`Replica`) happens for each arc
-    HINTS        homes that are owed something compare with this node soon, and the other owners as
-                 they always do
-    IDS          nobody here can tell whether a put was applied
-    FADING       lines are written anew while the trees are added up (`recount`)
-    TREES        are added up from the rows
-    QUARANTINE   a key whose good copy is missing stays one; after a start, its arc is compared
-    ASIDE        was for people, and is gone
-    ERASED       removed nodes are told nothing of what was deleted
+    OBJECTS      each affected partition is handled as for a corrupt row (see `Replica`)
+    HINTS        anti-entropy with the target replicas is scheduled early
+    IDS          this node cannot tell whether a put was applied
+    FADING       the expiry index is rebuilt with the trees (see `recount`)
+    TREES        the trees are rebuilt from the rows
+    QUARANTINE   unrepaired keys stay marked; after a restart, their partition is synced
+    ASIDE        the rows kept for operator review are lost
+    ERASED       removed nodes cannot be told which keys were deleted
 
-An arc with another owner is compared, and healed. One without, in a ring of one node or with N=1,
-stays evidence: its keys are gone, a read says so at once, and people are told until they accept it.
+Anti-entropy repairs a partition that has another replica. With one node or N=1, the keys are lost:
+reads report them absent at once, and the loss is reported until an operator accepts it.
 """
 
 from __future__ import annotations

@@ -1,24 +1,22 @@
-"""One arc compared with one peer: first the trees, then the rows of leaves that differ.
+"""Syncs one partition with one peer by walking their Merkle trees.
 
-    a -> b  PARENTS   arc, a's 64 parents
-    b -> a  LEAVES    the leaves of those that differ, as b has them
-    ...               a difference is confirmed: what has changed here meanwhile waits
-    a -> b  KEYS      spans of the arc, a's rows in them as [[key, check], ...]
-    b -> a  KEYS_ARE  want, objs, upto, counts    what b lacks; what a lacks, whole; how far
-    a -> b  REPLICATE for each wanted key         the ordinary write door
-    ...                                           until `upto` is the end of the arc
+    a -> b  PARENTS   the partition and a's 64 parent hashes
+    b -> a  LEAVES    b's leaves under the parents that differ
+    ...               a confirms that the differences persist
+    a -> b  KEYS      key ranges, and a's rows in them as [[key, checksum], ...]
+    b -> a  KEYS_ARE  the keys b wants, the objects a lacks, and the cursor `upto`
+    a -> b  REPLICATE one per wanted key
+    ...               until `upto` reaches the end of the partition
 
-Most differences are writes on their way: they reach one owner some milliseconds before the other.
-So a leaf is walked only if it differs and did not change here for CONFIRM_MS, unless the walk is
-`sure`. What moved is left to the next round.
+Most differences are writes in flight. Unless the walk is `sure`, a leaf is repaired only if it
+stays unchanged locally for CONFIRM_MS. Other leaves wait for the next round.
 
-Where a has no row of the arc there is nothing to tell apart: it asks for all of it, and b streams
-it, page after page. So a new owner is filled, and a wiped one, and nobody lists keys for it.
+If a has no rows in the partition, b streams all of them without key lists. This fills new and wiped
+replicas.
 
-Each side merges, so an empty or forgetful peer never wins. What a pulls comes inside the answer:
-when a walk ends, a holds everything that b held when its trees, or its pages, were compared.
-
-A page is bounded in rows, in spans, and in bytes of objects. One that is lost is asked for again.
+Both sides merge, so an empty or outdated peer never overwrites data. When a walk ends, a has
+everything that b had when the trees or pages were compared. Pages are bounded in rows, ranges and
+bytes, and a lost page is requested again.
 
 Source: Dynamo §4.7.
 """

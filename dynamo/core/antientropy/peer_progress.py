@@ -1,7 +1,7 @@
-"""Who shares which arcs with this node, and how far they have compared them.
+"""Anti-entropy progress for each peer and shared partition.
 
-Per arc and peer: when the two were last found equal, what differed then, and what it took. People
-see it (`view`), and `exchange` walks first what was not found equal for the longest time.
+It records when the replicas last matched, what differed and what the repair cost. `view` reports
+this to operators, and `exchange` repairs the least recently matched partitions first.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
-"""Which arcs that differ are walked now, with whom, and how fast.
+"""Orders and rate-limits Merkle tree walks.
 
-`exchange` finds out what differs, and `merkle_diff` compares one arc. Between them: of what
-differs, an arc that is not synced is next, and then the one that was not found equal for the
-longest time. `exchange_arcs` are walked at once with one peer, as fast as `pace` allows. A
-difference has to last before its rows are looked at (`merkle_diff`); what rests meanwhile, or waits
-for the pace, is kept here.
+`exchange` finds the partitions that differ, and `merkle_diff` syncs one. Unsynced partitions go
+first, followed by the least recently matched. Up to `exchange_arcs` walks run per peer, limited by
+`pace`. Walks wait here for the rate limit or to confirm that a difference persists.
 
-The walks of copies pass through here as well. They have a rate of their own (see `copying`).
+Walks for partition moves also pass through here, with their own rate limit (see `copying`).
 """
 
 from __future__ import annotations

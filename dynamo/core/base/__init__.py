@@ -1,4 +1,4 @@
-"""What every other package of the core uses: settings, messages and frames, numbers of spaces.
+"""Shared definitions: settings, messages, frames and the storage interface.
 
-It imports nothing of the core. Begin with `messages`, which lists all that nodes and clients say.
+This package imports no other core package. Start with `messages`.
 """

@@ -1,4 +1,4 @@
-"""What clients and nodes say to each other, and what all messages share: see `messages`."""
+"""Messages between clients and nodes, and the base classes of all messages (see `messages`)."""
 
 from __future__ import annotations
 

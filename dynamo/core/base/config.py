@@ -1,7 +1,7 @@
-"""Every knob of the core: its unit, its default, and what gets worse each way.
+"""The core's settings, with their units, defaults and trade-offs.
 
-The first block decides what the ring promises and must be equal on all members; the second is
-local timing and limits. `Config` is checked once, when it is built; the core trusts it afterwards.
+The first block determines the cluster's guarantees and must be equal on all members. The second
+holds local timing and limits. `Config` is validated once, on construction.
 """
 
 from __future__ import annotations

@@ -1,22 +1,20 @@
-"""The frame that carries messages: whole, intact and of this cluster, or refused.
+"""Encodes and validates the frames that carry messages.
 
 One frame is one ZeroMQ message, a single part, holding all messages of one step for one receiver:
 
     b"dy"  version u8  0 u8  crc32(body) u32 LE   body
     body = msgpack [tag, sender, boot, sent_ms, [message, ...]]
 
-    0         where a node will say which versions it understands, once there are two; 0 means 1
-    tag       8 bytes that name the cluster and prove nothing (the keys of CURVE will); frames
-              of another cluster are dropped
-    sender    name of the node, or a client's own random id; never trusted for routing replies
-    boot      which life of the sender: its start counter above LIFE_BITS random ones. A lower
-              counter is a ghost of an earlier process; equal counters with other bits are
-              processes whose counter began anew, with their disk
-    sent_ms   the sender's monotonic clock, from which a receiver learns how long the frame
-              was under way beyond the fastest one seen (see `Ages`)
+    0         reserved for announcing supported protocol versions; 0 means version 1
+    tag       8 bytes that identify the cluster but do not authenticate (CURVE does that);
+              frames from another cluster are dropped
+    sender    the node's name or a client's random id; never trusted for routing replies
+    boot      the sender's boot counter above LIFE_BITS random bits. A lower counter is an
+              earlier process; an equal counter with other bits means that the disk was reset
+    sent_ms   the sender's monotonic clock, used to estimate the frame's delay (see `Ages`)
 
-A message of a kind that this version does not know comes from a newer sender and is left out, as
-are fields behind those it knows. Anything else that is not in shape condemns its frame.
+Unknown message types and extra trailing fields come from newer senders and are skipped. Any other
+invalid content causes the whole frame to be rejected.
 """
 
 from __future__ import annotations

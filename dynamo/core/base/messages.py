@@ -1,20 +1,20 @@
-"""What nodes and clients say to each other: one class per kind of message, and its fields.
+"""The wire protocol: one class per message type.
 
-They are in `client_messages` and `peer_messages`; everybody else takes them from here.
+The classes are defined in `client_messages` and `peer_messages`. Import them from this module.
 
-    DO NOT RENUMBER, REORDER OR REUSE. Nodes and clients of different ages talk to each other;
-    a new field goes to the end of a kind, with what it means to those who leave it out as its
-    default, and a new kind gets a new number.
+    DO NOT RENUMBER, REORDER OR REUSE. Different releases communicate with each other.
+    Append a new field, with a default that is correct for senders that omit it.
+    Give a new message type a new number.
 
-On the wire a message is the array [number, field, ...] (see `frames`). Decoding checks the type of
-every field, so a handler never sees a message that is not in shape; what is inside of lists it has
-to check for itself. Names in capitals in diagrams are these: REPLICATE_OK is `ReplicateOk`.
+A message is encoded as the array [number, field, ...] (see `frames`). Decoding checks each field's
+type, but handlers must validate the contents of lists. Diagrams write `ReplicateOk` as
+REPLICATE_OK.
 
-A `key` is the full key: one byte length of the bucket, the bucket, the key.
-An `obj` is a DVV set in its canonical bytes (see `dvv`), b"" for absent.
-`req` numbers a request of its sender, and the answer has it, too. `timeout_ms` is the time that a
-request has left, counted from the `sent_ms` of its frame. `arc`, `ver` and `phase` name the
-register under which it was made (see `epoch_check`).
+    key              the full key: the bucket's length (one byte), the bucket, the key
+    obj              a canonically encoded DVV set (see `dvv`), or b"" if absent
+    req              the sender's request number, repeated in the response
+    timeout_ms       the remaining time, counted from the frame's `sent_ms`
+    arc, ver, phase  the partition and epoch of the request (see `epoch_check`)
 """
 
 from __future__ import annotations

@@ -1,14 +1,12 @@
-"""How fast the background may go: so many bytes a second, fewer while clients have to wait.
+"""Rate limiting for background work, with backoff when client requests are queuing.
 
-A bucket fills with time. Whoever took more than there was waits until it is full again, so a page
-of any size gets through, and the rate holds over some seconds.
+A token bucket limits bytes per second. A page may overdraw it, and the next page then waits. Pages
+of any size therefore get through, and the rate holds over several seconds.
 
-Bytes are not all that a page costs: each row is looked up, and perhaps merged, in the thread that
-serves clients. So a row counts as ROW_BYTES on top of its own, and a question as ASK_BYTES whatever
-comes of it, taken when it is asked, so that questions leave one by one. And when requests of
-clients wait before this node turns to them, everything costs more, in proportion: at ten times the
-wait that is usual in a node with nothing else to do, background work goes at a tenth of its rate.
-It never stops by itself: a ring that is always busy has to come together, too.
+Rows are looked up and merged in the thread that serves clients, so each costs ROW_BYTES on top of
+its size. Each request costs ASK_BYTES when it is sent, which spaces requests out. Costs scale with
+the clients' queuing delay: at ten times the usual delay, background work runs at a tenth of its
+rate. It never stops automatically, because a cluster that is always busy must still converge.
 
 Source: riak_kv#689 (tree building that cost a third of throughput).
 """

@@ -1,4 +1,4 @@
-"""What nodes say to each other: see `messages`."""
+"""Messages between nodes (see `messages`)."""
 
 from __future__ import annotations
 

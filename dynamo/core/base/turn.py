@@ -1,4 +1,4 @@
-"""What the parts of a node ask of the step that is under way."""
+"""The state of the current step, shared by all components of a node."""
 
 from __future__ import annotations
 

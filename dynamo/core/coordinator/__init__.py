@@ -1,4 +1,4 @@
-"""Requests of clients, from admission to the answer, and what other nodes do for them.
+"""Client requests from admission to response, on both the coordinator and the replicas.
 
-Begin with `dispatch`, which gives a request to `writes` or `reads`; a put goes on to `fanout`.
+Start with `dispatch`, which passes a request to `writes` or `reads`. A put continues in `fanout`.
 """

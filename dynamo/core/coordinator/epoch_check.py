@@ -1,27 +1,24 @@
-"""The epoch check: requests are served under equal registers only, and whoever is behind is taught.
+"""Ensures that a coordinator and a replica agree on a partition's ownership.
 
-Every request between nodes carries the (ver, phase) of its arc. Where another one holds it is
-answered REFUSED, with the register that holds there, and nothing is done. The asker takes a higher
-register and turns its operation to the owners that it names; to a peer that knows less it teaches
-its own (REGISTER), and asks again. So operations never wait for gossip: the first question to
-somebody who knows better, or less, brings both level.
+Requests between nodes carry the partition's epoch, (ver, phase). A receiver with a different epoch
+does nothing and responds REFUSED with its ownership record. If that record is newer, the sender
+adopts it and retargets the operation. Otherwise it sends its own record (REGISTER) and retries.
+Operations therefore never wait for gossip.
 
     a at phase 0                    b, c at phase 1, next = b, c, d
-      a -> b, c    REPLICATE 0      would pass by d, which has begun to copy
-      b, c -> a    REFUSED 1        a adopts it
-      a -> b, c, d REPLICATE 1      and now W of cur and W of next count
+      a -> b, c    REPLICATE 0      would bypass d, which has started copying
+      b, c -> a    REFUSED 1        a adopts phase 1
+      a -> b, c, d REPLICATE 1      needs W of cur and W of next
 
-Phases that follow on each other have quorums in common, phases two apart have not. Requests from
-above are refused as well: a replica that served phase 2 while it stands at phase 0 would serve a
-coordinator of phase 0 next, and both would succeed.
+Quorums of consecutive phases overlap, but those two phases apart may not. Newer epochs are
+therefore rejected too: otherwise a replica at phase 0 could serve phase 2 and then phase 0.
 
 Invariants
-  F1  A node never counts, stores or shows anything under another (ver, phase) than the asker's.
-      Only what is merely merged may come at any phase: hints that are brought home, and rows that
-      an exchange pushes.
-  F2  What was acknowledged stays so when an operation is turned to other owners; it is a fact about
-      a disk. What changes is which lists must be covered, and by how many.
-  F3  An operation heeds REFUSALS_MAX refusals; after that, whoever refuses counts as silent.
+  F1  A node counts, stores and returns data only under the sender's epoch. Hint deliveries and
+      anti-entropy pushes are exempt because they only merge.
+  F2  Retargeting keeps acknowledgements, because the data is still on those disks. Only the
+      required replica sets and counts change.
+  F3  An operation handles up to REFUSALS_MAX rejections and treats later ones as no response.
 """
 
 from __future__ import annotations

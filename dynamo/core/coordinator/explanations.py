@@ -1,13 +1,13 @@
-"""What a coordinator tells of one request, where its client asks for that: who was asked, and when.
+"""Request tracing on the coordinator: which nodes were contacted, and when.
 
-An operation always knows for whom it waits. One that is to be explained has a `waiting` that also
-remembers, so nothing else in the core knows of accounts, and other requests do not pay for them.
+A request with EXPLAIN gets a `waiting` dict that records its own changes. Other requests pay
+nothing for tracing.
 
-    account     [coordinator, owners, behind, events]
-    owners      of the key, as the coordinator knows them
-    behind      owners that held less than the others; they get what they lack
-    event       [ms, node, home]: asked, so long after the request came, for itself or, where
-                `home` is not "", to stand in for that owner; [ms, node]: it has answered
+    trace       [coordinator, owners, behind, events]
+    owners      the key's replicas, according to the coordinator
+    behind      stale replicas, which receive a read repair
+    event       [ms, node, home] for a request, where a non-empty `home` is a hint's target;
+                [ms, node] for a response. Times count from the start of the operation
 """
 
 from __future__ import annotations

@@ -1,36 +1,33 @@
-"""Puts and deletes, from the mint on: replicate the finished object, count, cover, answer at W.
+"""The second stage of puts and deletes: replicate, store hints and respond at W.
 
-    N=3 W=2, owners [a, b, c], c is down, d is beyond the owners:
+    N=3 W=2, replicas [a, b, c], c is down, d is a fallback node:
 
-      client -> a  PUT            a mints (a,1), stores, acked = [a]
-      a -> b, c    REPLICATE      the whole object, never the value alone
-      b -> a       REPLICATE_OK   acked = [a, b]: the client hears PUT_OK
-      ... replica_timeout_ms pass, or c is DOWN already ...
-      a -> d       REPLICATE home=c                      d keeps a hint (see `hints`)
-      d -> a       REPLICATE_OK   c's home is covered: the operation is forgotten
+      client -> a  PUT            a assigns dot (a,1) and stores; acked = [a]
+      a -> b, c    REPLICATE      the whole object, never just the value
+      b -> a       REPLICATE_OK   acked = [a, b]; the client gets PUT_OK
+      ... replica_timeout_ms passes, or c is already DOWN ...
+      a -> d       REPLICATE      with home=c; d stores a hint (see `hints`)
+      d -> a       REPLICATE_OK   the operation is complete
 
-What the answer covers (D4): only if the new value is the sole survivor does the client get a
-context without values; otherwise it gets every sibling, as a read gives it, and besides a context
-of what the put replaced and itself, for a client that goes on writing without looking.
+The response omits values only if the new value has no siblings (D4). Otherwise it lists all
+siblings and adds a second context, covering only this put and what it replaced, for clients that
+keep writing without reading. For example, A puts 1, B blindly puts 2, and A puts 3 over {a:1},
+giving a:(3,[3,2]). If A received only {a:3}, its next put would overwrite 2 unread.
 
-    A puts 1; B blind-puts 2; A puts 3 over {a:1}: the row is a:(3,[3,2]). Were {a:3} returned
-    alone, A's next put would erase 2, acknowledged and unread.
+REPLICATE_OK returns the receiver's row if it differs, and the receiver's counter if this node's
+store was rolled back (`Replica.seen`). In the latter case, the actor is retired and the value gets
+a new dot before the client gets a response.
 
-REPLICATE_OK carries back the receiver's row where it differs from what was sent, and the receiver's
-counter where this node's store has gone back in time (`Replica.seen`): then the actor is retired
-and the value minted anew before the client hears anything.
+During a partition move, a put needs W acknowledgements from both the current and the next replica
+set. A node in both sets counts in both. If a peer has a newer ownership record, the put keeps its
+acknowledgements and requests the missing ones (`retarget`):
 
-While an arc moves a put is for two lists, the owners that are and the owners to be (`ring`), and
-needs W of each; who is in both counts in both. Refused by somebody who knows a later register, the
-put goes on under that one (`retarget`): what was acknowledged stays, as a fact about a disk, and
-what it lacks of the lists that hold now is asked for.
-
-    a, b acknowledged, W=2; then c refuses: next = a, b, d       a and b are W of both: answered
-    a alone had; c refuses: next = b, d, e                       c, b or d, e must still come
+    a and b acknowledged, W=2; next = a, b, d      both sets have W: respond
+    only a acknowledged; next = b, d, e            wait for b or c, and for two of b, d, e
 
 Invariants (C1 is in `requests`, C2 and C3 in `put_state`)
-  C4  Who is no owner under the operation's register counts for nothing, also this node itself: it
-      may drop its copy.
+  C4  A row on a node that is not a replica in the operation's ownership record does not count, even
+      on the coordinator, because that node may drop it.
 
 Source: Dynamo §4.5-4.6.
 """

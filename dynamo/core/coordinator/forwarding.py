@@ -1,8 +1,8 @@
-"""Requests that an owner handles for this node, which is none.
+"""Forwards requests for keys that this node does not replicate.
 
-What comes back is the finished answer, never a second request: a put forwarded twice and minted
-twice was riak_kv#1046. If the owner stays silent the next one gets it as a further attempt of the
-same put id, which makes it ask before it mints. Where none answers, this node acts for them.
+The replica returns a final response and never forwards again, which could apply a put twice
+(riak_kv#1046). If it does not respond, the next replica gets the put as a retry and checks its id
+first. If no replica responds, this node coordinates as a fallback.
 """
 
 from __future__ import annotations

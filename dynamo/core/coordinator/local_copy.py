@@ -1,4 +1,4 @@
-"""What this node has of a key: as an owner its own row, as a stand-in the hint that it keeps."""
+"""Access to this node's data for a key: its row on a replica, or its hint on a fallback node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A put under way: what it is, for whom, and who has it."""
+"""The state of an in-flight put: its value, target replicas and acknowledgements."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Gets: the local row, R-1 others asked with its check, merged, answered at R, repaired.
+"""Quorum reads: compare the local row with R-1 other replicas, merge, respond and repair.
 
-    N=3 R=2, owners [a, b, c], those whom reads ask at the present phase of the arc (`ring`):
+    N=3 R=2, replicas [a, b, c] serve reads in the partition's current phase (see `ring`):
 
       client -> a  GET            a reads its row
       a -> b       FETCH check    "is this what you hold?"
@@ -8,20 +8,19 @@
       a -> client  GET_OK         merged, with the context of everything in it
       a -> b       REPLICATE      if b was behind
 
-If b has not answered within min(p99, cap), c is asked as well (a hedge). Owners that turn out to
-be behind are repaired after the answer, or before it where the client asked for that.
+If b does not respond within min(p99, cap), a hedged request goes to c. Read repair runs after the
+response, or before it if the client requests that.
 
-Who counts toward R is for the one who is asked to say (R4, see `serving`). An owner whose answers
-do not count, as it came back and has not compared everything yet, is asked last for a second, or
-each read that began with it would take two rounds.
+Each replica reports whether its response counts toward R (R4, see `serving`). An unsynced replica
+is queried last for one second, because reads that start with it need two round trips.
 
-Refused by somebody who knows a later register, a read begins again, under a new number, with the
-owners named there (`_restart`): answers of two phases do not add up to one quorum. A node that is
-no owner may coordinate, and does not count itself.
+If a peer has a newer ownership record, the read restarts with a new request number, because
+responses from two phases do not form a quorum. A coordinator that is not a replica does not count
+its own row.
 
-When the merge shows several values and the replicas differed, they are brought together before
-the answer, and what they return counts: another owner may remember that one of the values is a
-second dot of a superseded put (D5), which would be shown as a conflict that nobody made.
+If the replicas differ and the merge has siblings, repair runs before the response, and the rows it
+returns are merged too. Another replica may know that a sibling is a duplicate of a superseded put
+(D5), which would otherwise appear as a false conflict.
 
 Sources: Dynamo §4.5, §4.7 (read repair); CASSANDRA-14293 (hedge at min(p99, cap)).
 """

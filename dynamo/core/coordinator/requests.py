@@ -1,19 +1,14 @@
-"""What puts and gets share: the table of operations, deadlines, the answer, and who may stand in.
+"""The table of in-flight operations and their deadlines.
 
-A request becomes an *operation*, one slotted object in a bounded table, and ends exactly once:
-answered, or refused having done nothing, or answered "unknown" at its deadline. The table is keyed
-by request numbers that begin at random in each life of the node, so that a late acknowledgement of
-another life does not count here.
+Each request becomes an operation in a bounded table. It succeeds, is rejected without side effects,
+or times out with an unknown outcome. Request numbers start at a random value on each boot, so a
+late acknowledgement from an earlier run cannot count.
 
-An operation keeps the register it began with, and asks everybody under it, until somebody refuses
-it (see `epoch_check`).
-
-    dispatch ──▶ writes ──▶ fanout          each calls only what is to its right, and this module
-             ──▶ reads
-    forwarding   a request that another node coordinates
+An operation uses the ownership record it started with until a peer rejects that record (see
+`epoch_check`).
 
 Invariant
-  C1  An operation is answered exactly once.
+  C1  An operation responds exactly once.
 
 Source: Dynamo §4.5-4.6.
 """

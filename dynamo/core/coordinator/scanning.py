@@ -1,27 +1,23 @@
-"""Which keys of an arc this node knows: one page of an answer to a client that walks the ring.
+"""Lists this node's keys in a partition, one page at a time.
 
-    client -> node   SCAN arc match start limit     "what follows `start`?"
-    node -> client   SCAN_IS keys upto synced       keys in storage order; where to go on
+    client -> node   SCAN arc match start limit     list the keys after `start`
+    node -> client   SCAN_IS keys upto synced       keys in storage order, and a cursor
 
-A page goes through the object rows and the hint rows of the arc side by side, by storage key, and
-names the keys of those with a value that a reader would see here and now: no tombstone, nothing
-expired. It says nothing about what other nodes hold, so a key that is missing may exist, and one
-that is named may have been deleted elsewhere. The client asks enough owners and reads what it is
-told (`client.scan`); `synced` tells it whose silence about a key is evidence (R4, X1).
+A page merges object rows and hint rows and lists the keys with a live value. It reflects only this
+node: an omitted key may exist elsewhere, and a listed key may have been deleted. The client
+therefore queries enough replicas and reads the listed keys. `synced` says whether this node's
+omissions count toward R (R4, X1).
 
-A record that turns out to be corrupt is set aside as on any read, and is no absence: the arc is
-doubted from then on, and this very page says `synced` 0.
-
-A request's register is not compared, as for GET: a node that reads do not ask, any more or as yet,
-says `synced` 0, however much of the arc it holds.
-
-Serving comes first. Pages wait in a queue of `QUEUE_MAX`, past it the answer is OVERLOADED, and a
-step examines about `STEP_ROWS` rows or `PAGE_BYTES` for all scans together, after everything else
-that the step had to do. However many clients walk the ring, a get waits behind one such share.
-Cost of a page of 256 rows of 400 bytes, in memory or in RocksDB: 0.7 ms, 3 us a row.
+A corrupt record is quarantined, as on any read, and the same page reports `synced` 0. So does a
+node that does not currently serve reads for the partition. As with GET, the request has no epoch to
+check.
 
 A client that can reach only one node (`via=`) names a replica in each SCAN, and that node relays
 the request and the response. It does not retry or time out: the client does both.
+
+Up to `QUEUE_MAX` pages are queued; further requests get OVERLOADED. After handling requests, a step
+examines about `STEP_ROWS` rows or `PAGE_BYTES` across all scans, which bounds the delay for gets. A
+page of 256 rows of 400 bytes takes 0.7 ms, in memory or in RocksDB.
 """
 
 from __future__ import annotations

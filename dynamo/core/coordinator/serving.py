@@ -1,15 +1,12 @@
-"""What this node does for coordinators elsewhere: store an object, say what is held, know a put id.
+"""Handles requests from other coordinators: store an object, read one, or look up a put id.
 
-Such a coordinator is another node or, of a GET, the client itself.
+The coordinator is another node or, for a direct GET, the client. A replica uses the key's object
+row, and a fallback node uses its hint row. Requests that count toward a quorum are rejected if
+their epoch differs from this node's (F1, see `epoch_check`).
 
-Each handler is one message in, one message out, against the write door. As an owner it works on
-the object row, as a stand-in on the hint row of the key. Everything that counts is fenced (F1): a
-request made under another register than this node's is refused with this one, see `epoch_check`.
-
-What counts toward R (R4): the answer of an owner that is synced, and that reads ask at the present
-phase of the arc, with what it holds or with its absence; that of a stand-in only with an object,
-never with "nothing here". An empty stand-in may be the fastest to answer, and with r=1 that would
-be "not found" of a key that two owners hold (riak_cs#170).
+A response counts toward R (R4) if it comes from a synced replica that serves reads in the current
+phase, even if the key is absent. A fallback node counts only if it has an object. Otherwise a fast,
+empty fallback could make an r=1 read miss a key that two replicas hold (riak_cs#170).
 
 Source: Dynamo §4.5-4.6.
 """

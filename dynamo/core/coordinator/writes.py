@@ -1,26 +1,25 @@
-"""Puts and deletes, up to the mint: who coordinates, what is refused, what the value covers.
+"""The first stage of puts and deletes: routing, validation and assigning a dot.
 
-An owner coordinates, also one that only writes are for while its arc moves: what it may lack it
-asks of those whom reads ask. When no owner can be reached, a stand-in mints in its hint space and
-owes the object to all owners. Whatever cannot work is refused before anything is done, so that a
-refusal is a promise. What happens from the mint on is in `fanout`.
+A replica coordinates. During a partition move, this may be a replica that only receives writes; it
+fetches what it lacks from those that serve reads. If no replica is reachable, a fallback node
+stores the write as a hint for all of them. Requests that cannot succeed are rejected before any
+change, so a rejection guarantees that nothing was written. `fanout` replicates the result.
 
-A put supersedes, by mode: CAUSAL, what its context covers; BLIND, nothing. AUTO replaces what there
-is, whoever wrote it: its context is what its client was told last, and where this node holds more,
-tombstones included, it stores nothing and answers CONFLICT with all of it; the client comes back
-with that context. So the client decides about nothing that it was not shown, and a frame that was
-held up erases nothing that was acknowledged since (D4). To cover whatever the coordinator holds
-would take one round less, and lose writes.
+The mode determines what a put supersedes. CAUSAL supersedes what its context covers, and BLIND
+supersedes nothing. AUTO replaces the current value, using the last context that the client
+received. If this node holds more, including tombstones, it stores nothing and responds CONFLICT,
+and the client retries with the new context. A delayed frame therefore cannot overwrite a later
+acknowledged write (D4). Superseding whatever the coordinator holds would save a round trip but lose
+writes.
 
-Over siblings an AUTO put of somebody who has not read them is UNREAD: they stay, but for those that
-are UNREAD themselves. So any number of such puts leaves one value more.
+An AUTO put over siblings that the client has not read is marked UNREAD. It replaces only the
+siblings that are also UNREAD, so any number of such puts adds just one value.
 
-In a bucket where the last write holds, a put of any mode replaces what there is (see `newest`);
-with IF_SAME, only what its context covers.
+In a last-write-wins bucket, every put replaces the stored values (see `newest`). With IF_SAME, it
+replaces only what its context covers.
 
-A further attempt of a put asks R owners for its id before it mints (D5 holds the second dots that
-slip through all the same). Not so an update of a convergent value that counts, for which one node
-answers (see `updates`).
+A retry first asks R replicas whether they know its put id. D5 handles any duplicate dots that
+remain. Non-idempotent CRDT updates are instead deduplicated by a single node (see `updates`).
 
 Source: Dynamo §4.4-4.6.
 """

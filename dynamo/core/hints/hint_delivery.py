@@ -1,34 +1,30 @@
-"""Hints go home, and those of homes that own nothing any more go to whoever does.
+"""Delivers hints to their target replicas, and reroutes them when ownership changes.
 
-    a owner, coordinates   b owner   c owner, down      d no owner
-      a -> b REPLICATE                                   stores, acknowledges
-      a -> d REPLICATE home=c                            keeps the hint, acknowledges for c
-      ... c is heard again ...
-      d -> c REPLICATE                                   the ordinary write door
-      c -> d REPLICATE_OK                                d erases the row if it is unchanged
+    replicas a (coordinator), b and c (down); fallback node d
+      a -> b REPLICATE              b stores and acknowledges
+      a -> d REPLICATE home=c       d stores a hint and acknowledges for c
+      ... c comes back ...
+      d -> c REPLICATE              an ordinary merge
+      c -> d REPLICATE_OK           d deletes the hint if it is unchanged
 
 Invariants
-  H1  A hint is erased only after its home acknowledged, durably, exactly the object it holds. At
-      durability "interval" the delivery asks for a sync: otherwise a put with durable=True loses
-      one of its W synced copies if the home's power goes within the interval.
-  H5  A hint whose home does not own its arc any more becomes owed to all that own it, and not
-      before. Otherwise it waits for a node that is not coming back, and the owners may lack an
-      acknowledged write: a hint can be one of its W copies, and the node that replaced the home may
-      have copied the arc from owners that had none (riak_core#154). Other stores drop such hints
-      with their target, or cannot shut down for them (CASSANDRA-21217).
+  H1  A hint is deleted only after its target has durably acknowledged exactly that object. With
+      durability "interval", delivery requests a sync. Otherwise a power failure on the target could
+      cost a durable=True put one of its W synced replicas.
+  H5  A hint is rerouted to all current replicas when its target stops owning the partition, and no
+      earlier. The hint may have counted toward W, and the replacement may have copied from replicas
+      that lack the write (riak_core#154). Other stores drop such hints or cannot shut down because
+      of them (CASSANDRA-21217).
 
-A hint for a home that is merely DOWN stays what it is, and so does one for a home that was removed,
-as long as the register names it: it is one of the W copies, and waits for the owner that comes in
-its place. A node that re-routes and owns the arc itself takes the object into its own row, through
-the write door. One that does not belong to the ring takes all its hints into rows of its own,
-whichever nodes own them: the ring would not listen to its hints, and its rows it may still offer
-(see `row_handover`).
+A target that is DOWN or removed keeps its hints while the ownership record lists it. A rerouting
+node that owns the partition merges the hint into its own row. A node outside the cluster converts
+all its hints to rows, because members reject its hints but may accept its rows (see
+`row_handover`).
 
-Delivery is by window (`hint_batch` on the wire per home, fewer while clients have to wait here), so
-its rate follows the home's answers and never floods a node that just came back.
+At most `hint_batch` hints are in flight per target, and fewer while client requests are queuing.
+Delivery follows the target's response rate and cannot flood a node that has just restarted.
 
-Sources: Dynamo §4.6; riak_core#154 (fallback data nobody handed off); scylladb#8863, #12805;
-CASSANDRA-21217.
+Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 """
 
 from __future__ import annotations

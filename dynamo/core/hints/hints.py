@@ -1,22 +1,19 @@
-"""Hints: writes that belong to an owner who could not be reached, kept here until it can.
+"""Stores hints: writes kept for a replica until it is reachable.
 
-A hint row holds the object and the homes it is owed to, one row per key however many writes:
+Each key has at most one hint row, which holds the object and its target replicas (`homes`):
 
     check 8 | msgpack [[home, ...], since_wall_ms, obj, [put id, ...]]
 
-The put ids are those that `obj` superseded on its way to here: the home must remember them (D5).
-obj b"" means "read my own object row": in a ring with no node beyond the owners, an owner that
-acknowledged the write itself keeps the mark for the missing one (it is not counted twice).
-
-How they get home, and who a home is where the owners have changed, is the business of
-`hint_delivery`.
+The put ids are those that `obj` superseded; the target must remember them (D5). An empty `obj`
+refers to this node's object row. A replica uses that when no fallback node is available, and it
+does not count toward W a second time. See `hint_delivery` for delivery and rerouting.
 
 Invariants
-  H2  A hint that may have counted toward W is kept at any age. The window and the byte cap only
-      refuse new hints that the write did not need; each refusal is counted, and the home is
-      compared with as soon as it is up.
-  H3  A stand-in acts for one named absent owner, so every hint knows its home (Dynamo §4.6).
-  H4  What is owed is found on disk at start: nothing depends on the process that took it.
+  H2  A hint that may have counted toward W never expires. The time window and size cap reject only
+      new hints that the write does not need. Each rejection is counted and triggers anti-entropy
+      with the target as soon as it is up.
+  H3  A fallback node acts for one specific replica, so every hint has a target (Dynamo §4.6).
+  H4  Pending hints are recovered from disk at startup.
 """
 
 from __future__ import annotations

@@ -1,4 +1,1 @@
-"""Quorums: how many answers are enough, each formula once with its reason. Pure arithmetic.
-
-Begin with `levels`.
-"""
+"""Quorum arithmetic. Start with `levels`."""

@@ -1,8 +1,8 @@
-"""How many answers are enough: each formula once, with its reason.
+"""Quorum sizes, with the reason for each formula.
 
-N owners keep a key. Where a read hears R of them and W of them have a write, R + W > N makes the
-two meet, so that the read shows the write. All that is counted here is in owners of one list; while
-an arc moves a write counts in two lists, see `write_quorum`.
+A key has N replicas. If R + W > N, every read quorum overlaps every write quorum, so a read sees
+the write. These functions count within one replica set. During a partition move, a write must reach
+two sets (see `write_quorum`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a write must reach before it is acknowledged: one count in each list of owners."""
+"""The acknowledgements that a write needs from each replica set."""
 
 from __future__ import annotations
 

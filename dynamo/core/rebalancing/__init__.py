@@ -1,4 +1,4 @@
-"""Arcs on their way from old owners to new ones, and rows that are left over.
+"""Moves partitions between nodes and hands over the rows left behind.
 
-Begin with `moves`, then `driving`.
+Start with `moves`, then `driving`.
 """

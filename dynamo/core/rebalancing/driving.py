@@ -1,13 +1,12 @@
-"""One arc's way through the stages of a move, message by message (see `moves` and `paxos`).
+"""Drives one partition through the stages of a move (see `moves` and `paxos`).
 
-    propose   PROMISE  asks for promises      VOTE  that the version before is dead, or goes on
-    copy      CONFIRM  a quorum shall know    COPY  waits for `exchange`         AGREE  votes
-    switch    CONFIRM
+    propose   PROMISE collects promises; VOTE aborts or completes the previous version
+    copy      CONFIRM informs a quorum; COPY waits for `exchange`; AGREE collects votes
+    switch    CONFIRM informs a quorum
 
-`start` begins what a task asks for, answers carry it on, `_fail` puts it back for another try, with
-growing pauses drawn at random. What a stage counts belongs to one request number: an answer to an
-earlier question is not heard. A register that comes of it goes through `cluster_state`, and from
-there back to `moves`, which finds the next task.
+`start` begins a task, responses advance it, and `_fail` schedules a retry with randomized backoff.
+Each stage has its own request number and ignores earlier responses. A resulting ownership record
+passes through `cluster_state` to `moves`, which selects the next task.
 """
 
 from __future__ import annotations

@@ -1,25 +1,23 @@
-"""Arcs on their way from the owners they have to the owners they shall have, one replica at a time.
+"""Moves partitions towards their planned replica sets, one replica at a time.
 
     goal differs ── propose ──▶ COPYING ─ a quorum knows ── copy ── a quorum votes ─▶ SWITCHED
                        ▲                                                                 │
                        └──────────────── DONE ◀── a quorum knows phase 2 ────────────────┘
 
-The node that gains the arc drives; where none does, the first owner that can be reached. Whatever
-it has to remember is in the register; how far it got is not stored, and found out again. `paxos`
-says what each stage needs, and why.
+The gaining node drives the move or, if there is none, the first reachable replica. Only the
+ownership record is stored; progress is rediscovered after a restart. `paxos` explains each stage's
+requirements.
 
-What a node does about an arc follows from its register, its goal, and who can be reached
-(`_task`): when any of these changes, the answer is worked out anew, and what was under way for
-another answer is dropped. Every message may be lost or come again: a question is asked anew, with
-growing pauses, and only an answer to the last one counts.
+`_task` derives the work from the ownership record, the goal and peer reachability. When these
+change, obsolete work is dropped. Messages may be lost or duplicated, so requests are retried with
+backoff and only responses to the latest one count.
 
-    propose   the next step of an arc at rest, or another one than the copy under way serves
-    copy      of a version in phase 1: confirm, copy, have it voted for
-    switch    of a version in phase 2: confirm, and say that it is done. Its driver does that, and
-              after some patience the first of the other owners to be
+    propose   the next step for a stable partition, or a replacement for an obsolete move
+    copy      in phase 1: confirm, copy the data and collect votes
+    switch    in phase 2: confirm and finish; another new replica takes over after a timeout
 
-At most `transfer_arcs` are proposed and copied at once; what makes no progress does not keep others
-waiting. Two that propose at once refuse each other, and try again after times drawn at random.
+At most `transfer_arcs` partitions are proposed or copied at once, and a stalled move does not block
+others. Competing proposers retry after a random delay.
 """
 
 from __future__ import annotations

@@ -1,39 +1,36 @@
-"""Rows of arcs that this node does not own: brought to all that do, and only then dropped.
+"""Hands rows of partitions that this node does not own to all their replicas, then drops them.
 
-    a holds rows of an arc; b, c, e own it, and its register is at rest (STABLE or DONE)
-      a -> b  OFFER   arc, (ver, phase), a page of [storage key, check]
-      b -> a  OFFERED ok, want            what b lacks, or holds in another form
-      a -> b  OFFER   the wanted objects, and the next page
-      b -> a  OFFERED ok, want            the objects are in b's rows, on disk
-      a -> b  OFFER   ids of dead puts    those that these rows have superseded, if there are any
-      ...                                 the same with c and e, each at its own pace
-      a       drops the arc               when all of them have all of it
+    a has rows of a partition that b, c and e own, in phase STABLE or DONE
+      a -> b  OFFER     partition, epoch and a page of [storage key, checksum]
+      b -> a  OFFERED   the keys that b lacks or holds in another version
+      a -> b  OFFER     those objects and the next page
+      b -> a  OFFERED   the objects are on disk
+      a -> b  OFFER     the put ids that these rows superseded, if any
+      ...               likewise with c and e, independently
+      a drops the partition once every replica has everything
 
-There is one way for everybody who is left with rows: the node that lost an arc by a ring change,
-the one that leaves, the one that was removed and comes back, and the loser of a split brain.
+This covers rebalancing, decommissioning, removed nodes that return, and the losing side of a split
+brain.
 
 Invariants
-  O1  No row is dropped that the owners do not all hold, durably, under the register that names
-      them. When both sides of a partition have given an arc to other nodes, one of the two
-      registers wins after the heal, and the owners of the other one may hold acknowledged writes
-      that nobody else has.
-  O2  What is dropped is what was offered: the root of the arc is the one with which the walk began.
-      A row that changes meanwhile begins it anew; pages that the owners hold cost only digests.
-  O3  Nothing is dropped under an operation: a put that this node coordinates on the arc, begun
-      while it owned it, has its row here and may be minted anew from it.
-  O4  An owner that lost what it had confirmed counts for nothing. Each OFFERED names the store that
-      took the page; if another one answers, as after the loss of a disk between two pages, its walk
-      begins anew, and a confirmation older than FRESH_MS is asked for once more before the drop.
-  O5  Rows of a stranger are taken never, those of a removed node unless people discarded them.
-  O6  Ids of superseded puts follow when the rows that superseded them are there, and count only in
-      the store that has these. Without the ids a retry of such a put would be minted once more, as
-      a sibling of what has replaced it.
+  O1  A row is dropped only when all replicas hold it durably under the ownership record that lists
+      them. If both sides of a network partition reassigned the data, the losing side may have the
+      only replicas of acknowledged writes.
+  O2  Only what was offered is dropped: the Merkle root must be unchanged. A change restarts the
+      handover, and pages already delivered cost only checksums.
+  O3  A partition is not dropped while an operation on it is in flight, because a put may need the
+      local row to assign a new dot.
+  O4  Confirmations from a lost store do not count. Each OFFERED identifies its store, and a
+      different store restarts that handover. Confirmations older than FRESH_MS are renewed before
+      the drop.
+  O5  Rows from unknown nodes are never accepted. Rows from a removed node are accepted unless an
+      operator discarded them.
+  O6  Superseded put ids follow the rows that superseded them and count only in the store that
+      received those rows. Without them, a retry would become a sibling of its replacement.
 
-The owner takes objects through `replica.merge`, under the ordinary rules. Offers keep to
-`transfer_arcs` arcs and `transfer_bytes_per_s` of objects. Nothing is remembered of a walk: after a
-restart it begins anew.
-
-A removed node whose rows are not wanted (DISCARD) erases rows and hints as soon as it knows.
+Replicas store the objects with `replica.merge`. `transfer_arcs` and `transfer_bytes_per_s` limit
+the handover, which starts again after a restart. A node removed with DISCARD purges its rows and
+hints as soon as it learns of the removal.
 """
 
 from __future__ import annotations

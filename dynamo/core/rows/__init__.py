@@ -1,4 +1,4 @@
-"""The rows of this node: how they are changed, compared, found damaged, and owed to others.
+"""The local replica: its rows, Merkle trees, actor identity and indexes.
 
-Begin with `replica`, the one door through which rows change.
+Start with `replica`, through which all row changes pass.
 """

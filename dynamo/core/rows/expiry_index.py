@@ -1,17 +1,15 @@
-"""Rows that are over, or will be without another write: deleted keys, and values that expire.
+"""An index of deleted and expiring rows, so that `collection` need not scan every row.
 
-`collection` wants to find them without reading all others, so each has a line in a space of its
-own, written with the row:
+Each entry (`Line`) is written in the same transaction as its row:
 
     storage key -> boot | changed_ms | ends_wall_ms | since_wall_ms          4 x i64
 
-`boot` and `changed_ms`: when the row last changed, by the monotonic clock of that life of the
-process. A line of an earlier life says that the row has not changed since this one began.
-`ends_wall_ms`: when the last of its values expires, 0 if all are deleted. `since_wall_ms`: when the
-last of them was written, for people.
+`boot` and `changed_ms` give the row's last change on that run's monotonic clock. An earlier boot
+means that the row is unchanged since startup. `ends_wall_ms` is when its last value expires, or 0
+if all are deleted. `since_wall_ms` is the time of the last write, for display.
 
-A store without such rows has no lines, and pays one look at each new value. Memory: per arc that
-has lines, three numbers.
+A store without such rows pays one check per new value. Memory use is three numbers per partition
+with entries.
 """
 
 from __future__ import annotations

@@ -1,22 +1,21 @@
-"""The identity of one store: under which actors it may mint, and of which arcs it is evidence.
+"""A store's vector clock actors, and which of its partitions are synced.
 
-Who may mint (D3). An actor is 6 bytes that name (store incarnation, arc, generation) and 6 random
-bytes. On a key of which this store holds a row with an own entry, that entry continues; on any
-other, the last 6 bytes are drawn anew. So a store that lost a row - wiped, quarantined, given
-away, a hint erased, a tombstone collected - cannot continue counting where it must not:
+An actor is a 6-byte prefix derived from (store incarnation, partition, generation), plus 6 random
+bytes. A write continues this store's actor if the row has one, and otherwise draws new random bytes
+(D3). A store that has lost or deleted a row therefore never continues its old counter.
 
-    S stands in, holds nothing of k, mints (s1,1) v1, delivers it, erases its copy. S stands in
-    again and mints. Were it (s1,2), it would claim to have seen (s1,1): the merge at home would
-    erase v1, acknowledged and unread. It is (s2,1), and v1 stays as a sibling.
+For example, fallback node S writes v1 as (s1,1), delivers the hint and deletes it. If its next
+write were (s1,2), it would supersede the unread v1. It uses (s2,1), so v1 remains as a sibling.
 
-What remains is a row that went back in time (unsynced writes lost, an old copy of the directory).
-Then own entries may continue below what others know, so the whole generation is retired when
-    - the store is new, or was opened after an unclean end without synced writes;
-    - the machine or its disk failed during a commit, whose objects others may have got (N1);
-    - it has to serve before enough others have said whether its disk is an old one (`rollback`);
-    - others remember a later start of this node than its disk does (see `rollback`);
-    - a clock arrives, or a client's context, that shows more of an own entry than is held;
-    - a record of the arc is found corrupt, or rows of it are lost (see `gaps`).
+A row can also be rolled back, by losing unsynced writes or restoring an old directory. Its counter
+may then be lower than peers have seen. The whole generation is therefore retired when:
+
+    - the store is new, or was shut down uncleanly with unsynced writes;
+    - the machine or disk failed during a commit whose objects peers may have received (N1);
+    - the node must serve before enough peers confirm that its disk is current (`rollback`);
+    - peers remember a later boot of this node than its disk does;
+    - an incoming clock or context has a higher counter for a local actor than the row does;
+    - a record in the partition is corrupt, or rows are lost (see `gaps`).
 
 Sources: riak_kv#679, #1094, #1643 (actor reuse).
 """

@@ -1,6 +1,6 @@
-"""Rows that are kept for people, in the space ASIDE: how they lie there, and what is left of one.
+"""Helpers for the ASIDE space, which holds possibly deleted rows for operator review.
 
-A record is that of the row, or, of a store of before, that of a hint. Several of one key are one.
+Records use the object format, or the hint format in older stores. Records for one key are merged.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Put ids that are known as superseded: a put dies with the first of its dots (D5).
+"""Remembers superseded put ids, so that retries and duplicate dots do not restore old values (D5).
 
-A retry finds its id here, and a second dot of the same put goes with the first. Ids are kept for
-twice the longest deadline, for as long as somebody is away, and for as long as a row holds them;
-durably, in the transaction of the row that superseded them. `Replica` is built on this.
+An id is stored in the transaction of the row that superseded it. It is kept for twice the longest
+deadline, and longer while a node is down or a row still contains it.
 """
 
 from __future__ import annotations

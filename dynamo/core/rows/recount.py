@@ -1,16 +1,15 @@
-"""Trees on disk, and trees added up from rows.
+"""Saves, loads and rebuilds Merkle trees.
 
-Trees live in memory. They are written down when a node ends well, and read when it starts again: a
-million keys are known at once. After any other end they are added up from the rows, SLICE_ROWS at a
-time, while the node serves; until then it claims nothing about these arcs (M3).
+Trees are held in memory, saved on clean shutdown and loaded at startup. After a crash, they are
+rebuilt SLICE_ROWS at a time while the node serves. A partition is not compared until its tree is
+complete (M3).
 
-Why what was written down is never older than the rows (M2): it is read, and erased in the batch in
-which a life of the store begins, and names the life at whose end it was written. A tree that misses
-one write says "equal" for ever, and the write is never repaired (riak_kv#473).
+A saved tree is never older than the rows (M2): it records the boot that wrote it and is deleted in
+the next run's first batch. A tree that missed a write would hide it from repair permanently
+(riak_kv#473).
 
-A tree that counts may be checked against its rows in the same way (`Trees.recount`): slices, and
-the old one stays until the new one is whole. A mismatch is a fault, in memory, on disk or here; it
-is counted as `trees_wrong`, and the new tree holds.
+`Trees.recount` verifies a tree in the same way, using the old one until the new one is complete. A
+mismatch means corruption or a bug. It is counted as `trees_wrong`, and the new tree is used.
 """
 
 from __future__ import annotations

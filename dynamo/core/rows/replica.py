@@ -1,12 +1,10 @@
-"""This node's copies, and the one door through which they change.
+"""This node's object rows and the operations that change them.
 
-Put, replica write, read repair, hint delivery and exchange all end in `put` or `merge` here;
-nothing else writes an object row. How it is stored: see `records`.
+Puts, replication, read repair, hinted handoff and anti-entropy all write through `put` or `merge`.
+See `records` for the row format and `identity` for the choice of actors (D3).
 
-Who may mint, and under which names, is in `identity` (D3).
-
-Superseded put ids are remembered for twice the longest deadline, in the row's transaction (D5).
-A retry finds its id here, and a second dot of the same put dies with the first.
+Superseded put ids are stored in the row's transaction (D5, see `put_ids`), so that retries are
+recognised and duplicate dots are dropped.
 
 Source: Dynamo §4.4.
 """

@@ -1,17 +1,13 @@
-"""Own actors whose rows were collected: meeting one of them again means nothing, and it stays dead.
+"""Remembers local actors whose rows were garbage-collected, so that they are never reused.
 
-Whoever deleted a key may keep the context of that for years, and write the key anew with it. The
-row then has entries of actors whose counts nobody knows any more. To continue one of them could use
-a dot twice (D3):
+A client can rewrite a deleted key with an old context, which brings back actors with outdated
+counters. Continuing one could reuse a dot (D3). For example, a writes (a,1) to (a,5), and the key
+is deleted and collected. A client that saw (a,3) rewrites it through b. If a then issued (a,4), a
+context with (a,5) would supersede that value unread.
 
-    a has minted (a,1) to (a,5); the key was deleted, and collected. A client that last saw (a,3)
-    writes the key again, through b. Were the entry continued at a, it would give out (a,4) again,
-    and whoever holds a context with (a,5) would cover the new value without having seen it.
-
-Without a memory all that a node can do is to take it for a sign that its store went back in time,
-and retire all actors of the arc; with each of them every other key of the arc gets a longer clock.
-So the actors of a collected row are written down, in the same transaction. What is forgotten of
-them, beyond `BURIED_MAX`, costs such a generation, and nothing else.
+Without this record, the node would have to assume a rollback and retire all actors of the
+partition, which lengthens every other key's clock. Actors are recorded in the transaction that
+purges their row. Forgetting one beyond `BURIED_MAX` costs only such a retirement.
 """
 
 from __future__ import annotations

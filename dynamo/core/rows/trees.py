@@ -1,33 +1,29 @@
-"""Merkle trees of one store: where do its rows differ from those of another one?
+"""Merkle trees, which locate the differences between two replicas.
 
     arc ── root ── 64 parents ── 4096 leaves     a leaf: rows that share 12 bits of their hash
 
-A leaf is the xor of the 8-byte checks of its rows (see `replica`), a parent that of its leaves, the
-root that of its parents. Every arc with rows has a tree; two owners with equal roots hold equal
-rows. Parents are added up when somebody asks first, and follow each change from then on.
+A leaf is the XOR of its rows' 8-byte checksums, a parent of its leaves, and the root of its
+parents. Each non-empty partition has a tree, and equal roots mean equal rows. Parents are computed
+on first use and then updated incrementally. A tree changes in the same step as the row:
 
-How a row enters and leaves, in the step, and so in the transaction, that changes the row itself:
+    change(storage key, checksum, 1)        insert
+    change(storage key, old ^ new, 0)       replace
+    change(storage key, checksum, -1)       delete, or exclude from comparison
 
-    change(storage key, its check, 1)               a row that was not there
-    change(storage key, old check ^ new check, 0)   another object in its place
-    change(storage key, its check, -1)              gone; or still stored, and not to be compared
-
-`records.counted` says what a stored record adds to its tree, and nothing for one that is not
-compared. Trees that are added up from rows ask it too, so both ways come to the same.
+Both updates and rebuilds use `records.counted`, so they produce the same tree.
 
 Invariants
-  M1  A tree is the sum of the rows of its arc, whatever was done in which order: equal sets give
-      equal trees. (riak_core#828, #830: if a leaf that was emptied differs from one that never had
-      a row, two equal replicas repair each other for ever.)
-  M2  A tree that may be older than its rows is not believed. (riak_kv#473: the leaf says "equal",
-      the row is missing, and no repair ever looks at it.)
-  M3  An arc whose tree is not known is neither equal to another one nor different from it.
+  M1  Equal sets of rows give equal trees, regardless of history. If an emptied leaf differed from
+      an unused one, equal replicas would repair each other forever (riak_core#828, #830).
+  M2  A tree that may be older than its rows is not used, because it could hide a missing row
+      (riak_kv#473).
+  M3  A partition with an unknown tree is neither equal to nor different from another replica.
 
-A tree is added up slice by slice, in the order of storage keys, while rows change: what lies below
-`at` is in it and follows each change, what lies beyond will be read. The tree that was there counts
-until the new one is whole (`recount`), unless it is known to be wrong (`forget`).
+A rebuild reads slices in key order while writes continue. Changes below the cursor `at` update the
+new tree; later rows are still to be read. The old tree stays in use (`recount`) unless it is known
+to be wrong (`forget`).
 
-Cost: 0.6 us a change; at most 39 kB for an arc, 0.6 kB for each parent that has rows.
+Cost: 0.6 us per change; 0.6 kB per non-empty parent, and at most 39 kB per partition.
 
 Source: Dynamo §4.7.
 """

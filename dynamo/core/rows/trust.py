@@ -1,10 +1,10 @@
-"""What this life of a node may conclude from its disk: is it the latest, and who has said so?
+"""Tracks whether peers have confirmed that this node's disk is current.
 
-    asking ──▶ vouched      enough others have told all that they know (`rollback`)
-           ──▶ alone        too few answer: it serves all the same, and goes on asking
+    asking ──▶ vouched      enough peers have sent their state (see `rollback`)
+           ──▶ alone        too few responded; the node serves and keeps asking
 
-A life begins vouched where there is nobody to ask, or nothing to lose. While it asks, nothing here
-is evidence, and no client is served.
+A node starts as vouched if it has no peers or nothing to lose. While asking, it serves no clients
+and does not count toward read quorums.
 """
 
 from __future__ import annotations

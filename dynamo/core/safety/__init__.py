@@ -1,4 +1,4 @@
-"""What must hold although nodes forget and disks go back in time: votes, lives, evidence.
+"""Protects against conflicting moves, rolled-back disks, cloned nodes and corruption.
 
-Begin with `paxos` for moves of arcs, with `rollback` for disks.
+Start with `paxos` for partition moves and `rollback` for disks.
 """

@@ -1,38 +1,36 @@
-"""Two processes with the name of one node: one goes on, and the other one serves nobody.
+"""Detects two processes with the same node name and stops one from serving.
 
-A machine is cloned, a volume comes back from a snapshot, a directory is copied, a container started
-twice: both processes have the ring's secret and the node's name, and a ring that takes one for the
-other loses writes. Two processes cannot have one address; so a name that appears at another one is
-a question, put to whoever was there before.
+A cloned machine, restored volume, copied directory or duplicate container has the cluster secret
+and the node's name. Confusing it with the original loses writes. Two processes cannot share an
+address, so a name seen at a new address is checked with the old one. A process announces itself
+with:
 
     CLAIM  name rank ident answers number incarnation host client_port peer_port
 
-is what a process says of itself: this node is me. A node that hears it of another one passes it on
-to all places where it knows that name (no more than once, so that two are told of one another that
-reach the ring but not each other), and when an address changes, it tells the old one of the new.
+A node relays a claim once to every address it knows for that name, so duplicates are found even if
+they cannot reach each other. It also notifies the old address when an address changes. The process
+with the lower rank continues:
 
-Of two that claim a name the one with the lower rank goes on:
+    a number    its boot number when the cluster admitted it (see `rollback`); the earlier wins
+    ALONE +     the same, for a process that serves unconfirmed, as in a network partition
+    ASKING      it has just started and is not serving
+    REFUSED     it has yielded, and the other process missed nothing or has been informed
+    YIELDED     it has yielded, and may have accepted writes that the other process lacks
 
-    a number    of its life when the ring took it in (see `rollback`): who was there first
-    ALONE +     the same, of one that nobody had told that it may serve, as in a cut network
-    ASKING      it has just started, and serves nobody yet
-    REFUSED     it has given up, and the other one has missed nothing by it, or knows
-    YIELDED     it has given up, and may have passed for the node: what it took, the other has not
+A node also sends claims to unresponsive peers, which may be using the address of a stopped clone
+and treating this node as an earlier boot of it.
 
-A node also claims its name to whoever does not answer it: they may look for it where a copy was
-that has ended since, and take the node itself for an earlier life of that.
+A process that starts at a new address sends only claims until others have had time to respond, so a
+clone started next to its original changes nothing. A process yields only to one that has responded
+to it, because a delayed claim may outlive its sender. After yielding, it exits for a restart only
+when the other has been silent for minutes. Otherwise a clone could replace a node that is just
+restarting.
 
-A process that starts at another address than the one where its disk last served says nothing else
-until somebody had time to answer. So a copy that is started beside its original changes nothing in
-the ring. Nobody gives up for a process that has not answered it: a claim may be late, and whoever
-made it gone. Who has given up ends when the other one has been silent for minutes, to be started
-again, and not before: else a copy would take the place of a node that is merely being restarted.
+Only claims from members and from processes with the same name are trusted, so a removed node cannot
+make others yield. With authentication, a name is as trustworthy as its access key.
 
-Only members are believed, and whoever has the name itself: a node that was removed could make
-others give up. (Where nodes have keys, a name is as good as its key.)
-
-A process that was copied with its memory, as a resumed virtual machine is, has the same ident and
-address, and cannot be told from the original.
+A process cloned with its memory, such as a resumed virtual machine, has the same ident and address
+and cannot be detected.
 """
 
 from __future__ import annotations

@@ -1,63 +1,56 @@
-"""Ballots of the owners of an arc: which proposal follows a register, and does it switch?
+"""Paxos among a partition's replicas, which decides each change of ownership.
 
-A register (S, stable) is followed by proposals (X, COPYING). At most one of those ever becomes
-(X, SWITCHED), and from then on nothing but (X, DONE) follows. As many owners as make a *move
-quorum* decide; any two of those share a member. Each owner keeps, durably, per arc
+A stable ownership record S is followed by proposals (X, COPYING). At most one becomes (X,
+SWITCHED), and only (X, DONE) can follow that. Decisions need a *move quorum*; any two overlap. Each
+replica durably stores, per partition:
 
-    promised    the highest ballot it has heard; it serves none below
-    about, ballot, kill    its last vote: whether version `about` switches or is dead (`kill`)
+    promised               the highest ballot seen; lower ones are rejected
+    about, ballot, kill    its last vote: to switch to version `about`, or to abort it (`kill`)
 
-and answers, about the register that it holds (`on_promise`, `on_vote`):
+It responds according to its own record (`on_promise`, `on_vote`):
 
-    PROMISE z about (B, phase)   yes if it holds just that register and z is above all it promised
-    VOTE B switches, ballot z    yes if it holds version B and has promised nothing above z
-    VOTE B is dead, ballot z     the same, while B is in phase COPYING
-    REGISTERED                   says what it holds and what it promised
+    PROMISE z about (B, phase)   yes if it holds that record and z exceeds all its promises
+    VOTE to switch B, ballot z   yes if it holds version B and has promised nothing above z
+    VOTE to abort B, ballot z    the same, while B is COPYING
+    REGISTERED                   reports its record and its promise
 
-A proposer with base B goes through an `Attempt` of ballot z, which is the version it proposes:
+A proposer with base B runs an `Attempt` whose ballot z is the proposed version:
 
-    a quorum promised           B stable: the register (z, ...) exists from now on
-                                B copying: the vote with the highest ballot binds; without any, B
-                                is to die. VOTE with ballot z; a quorum agreed: B is switched, or
-                                it is dead and (z, ...) exists
-    a quorum REGISTERED (z, COPYING), none of them with a promise above z: the copy may begin
-    the copy is whole           VOTE z switches, with ballot z; a quorum agreed: (z, SWITCHED)
-    a quorum REGISTERED phase 2 (z, DONE)
+    1. A quorum promises. If B is stable, record z now exists. If B is COPYING, the proposer
+       repeats the vote with the highest ballot, or proposes an abort if there is none. Once
+       a quorum agrees, either B is switched, or B is aborted and z exists.
+    2. A quorum confirms (z, COPYING) with no promise above z. Copying may start.
+    3. After the copy, a quorum votes to switch z with ballot z, giving (z, SWITCHED).
+    4. A quorum confirms phase 2, giving (z, DONE).
 
-Invariants, and what happens without them
-  V1  At most one version from one stable register is ever SWITCHED, and nothing with the same
-      owners and a higher version exists beside it. Otherwise one side of a split brings X to
-      phase 3, and a loser drops its rows; the other side, which still sees phase 1, writes Y above
-      X with the old owners. The merge brings back an owner that is empty.
-  V2  Promises and votes are on disk before they are answered. Otherwise an owner promises Y, loses
-      its power, and votes for X, which Y had been told is dead.
-  V3  A version is SWITCHED only by votes. If its driver could go on to phase 2 alone, a majority
-      might supersede it before it told anybody, and its clients would read from owners that no
-      write goes to any more: stale reads at R=1.
-  V4  What was voted for binds: a proposer that finds a vote for X, and none above it that X is
-      dead, makes X switch. A driver may have died with a quorum of votes, of which any other quorum
-      shows one. It cannot be known whether it told anybody, so it has to come true.
-  V5  A base in phase COPYING dies by votes as well, never by promises alone. Otherwise A and B
-      promise z to P, which writes (z, COPYING); B and C promise y above z to Q, and C has voted
-      for X: X is switched below a version that exists.
-  V6  A confirmation of phase 1 counts only without a promise above it. Otherwise A and B promise z
-      about S, then X arrives from an earlier proposer; A confirms it, C votes for it, and a third
-      node finds that vote and makes X switch, beside z.
-  V7  An owner that is not synced abstains from all this, and one whose disk was lost also for
-      ABSTAIN_MS, the time in which what it promised in its former life may still be counted. It
-      takes over promises and votes from those that it is synced with (`learn`): as many as have
-      met every quorum it was part of. (An acceptor that forgets is no acceptor.)
-  V8  The copy comes from `need` owners that confirmed phase 1 before they were compared. (One that
-      had not may acknowledge a write under the old register after it was compared, and that write
-      reaches no owner to be.)
+Invariants
+  V1  At most one successor of a stable record is SWITCHED, and no higher version with the same
+      replicas coexists with it. Otherwise one side of a network partition could finish X and drop
+      rows while the other writes Y above X with the old replicas, restoring an empty replica.
+  V2  Promises and votes are on disk before the response. Otherwise a replica could promise Y, lose
+      power and vote for X, which Y considers aborted.
+  V3  Only votes switch a version. If a driver switched alone, a majority could supersede it
+      unaware, and its clients would get stale reads at R=1 from nodes that receive no writes.
+  V4  A proposer that finds a vote for X, and no higher vote to abort it, must switch X. A crashed
+      driver may have collected a quorum of votes and announced the result.
+  V5  Aborting a COPYING base needs votes, not just promises. Otherwise A and B promise z to P,
+      which writes (z, COPYING); B and C promise y > z to Q, and C has voted for X, so X switches
+      below an existing version.
+  V6  A phase 1 confirmation counts only if there is no higher promise. Otherwise A and B promise z
+      about S, an earlier proposal X arrives, A confirms it and C votes for it. A third node finds
+      that vote and switches X concurrently with z.
+  V7  An unsynced replica abstains. After losing its disk, it also abstains for ABSTAIN_MS, while
+      its forgotten promises may still count. It recovers promises and votes from the replicas it
+      syncs with (`learn`), which overlap every quorum it belonged to.
+  V8  Data is copied from `need` replicas that confirmed phase 1 before the sync. Any other replica
+      could still acknowledge a write under the old record, which the new replica would miss.
 
-Between phases: reads need R of the old owners or R of the new ones, and phases two apart must not
-both succeed, or reads are stale. So phase 2 ends only once len - R + 1 of `cur` know it, and
-copying begins once len - W + 1 know phase 1.
+Reads need R of either the old or the new replicas, and would be stale if operations two phases
+apart both succeeded. Copying therefore starts when len - W + 1 of `cur` know phase 1, and phase 2
+ends when len - R + 1 know it.
 
-What people have given up (`forced`) has no vote, and no quorum can be as safe as before.
-
-Everything but `Ballots` and `Elector` is pure.
+Forcibly removed nodes (`forced`) have no vote, which weakens these guarantees. Everything except
+`Ballots` and `Elector` is pure.
 
 Source: Lamport, Paxos made simple, 2001.
 """

@@ -1,40 +1,32 @@
-"""Counted lives: a node that comes back with an old disk is told so by the others.
+"""Detects that a node has restarted from an outdated disk, using boot numbers kept by its peers.
 
-A data directory can go back in time below everything that a store can notice: a snapshot of the
-volume, a copy that was put back with its times. What it forgets are clocks whose values live on
-elsewhere, so that it would mint dots that are in use: an acknowledged write is lost (D3).
+A store cannot detect a restored volume snapshot or a copy with preserved timestamps. The node would
+reuse dots and lose acknowledged writes (D3).
 
-Each life of a node's process has a number, one above the last that its disk knows, and a random
-ident. The number rises with each start, and every BEAT_ROUNDS rounds of gossip in which something
-stored: most copies are of a node that runs, and come back before it was ever started again.
-Whenever others hear of it, it rises to the next *epoch*, of 256 numbers. So an old disk that nobody
-answers, and that is started again and again, stays below what they remember, and is told so when
-they meet.
-Both are an item of the ring (`l/NAME`, see `items`), so every node remembers, on its disk, the
-latest life of every other one. What was stored since the last beat can be forgotten unnoticed.
+Each run has a random ident and a number one above the last on disk. The number also rises every
+BEAT_ROUNDS gossip rounds in which data was stored, because most snapshots are taken and restored
+within one run. Whenever peers learn of it, it advances to the next block of 256, so an old disk
+that restarts repeatedly in isolation stays below what they remember. Every node stores both fields
+for every other node (`l/NAME`, see `items`). Losing only the writes since the last increment can go
+undetected.
 
-    a starts over a copy of its disk that says (4, y):                   its item is (5, x)
-    a -> b, c, ...   its hashes, to everybody it knows                   (see `gossip`)
-    b, c -> a        what a lacks: a's own item, (6, y)                  somebody lived after (5, x)
+    a starts from a snapshot that says (4, y), so its item is (5, x)
+    a -> b, c    its gossip hashes
+    b, c -> a    a's item as they know it, (6, y), which reveals the rollback
 
-A node that finds another life than its own under its name, of a number as high or higher, has been
-rolled back. It draws a new incarnation, so that all its actors are new, is no evidence for
-any arc before it has compared it again (X1), has no say about arcs that move (V7), and takes the
-number above. Two lives of one number merge into one that is neither (`items.CONTESTED`), or the
-larger ident would win and the other life be forgotten.
+A node that finds another run with an equal or higher number under its name takes the next number
+and a new incarnation, which replaces all its actors. Until it has synced again, it does not count
+in reads (X1) or vote on moves (V7). Two runs with the same number merge to `items.CONTESTED`, so
+that neither is forgotten.
 
-Until it has been told, it serves no client, counts in no read and has no say: *unvouched*. It is
-vouched for when a majority of the others, or three of them, have told all that they know since it
-started. (One might have been away during the life in question, and have met nobody since.) Where
-too few answer for WAIT_MS, availability comes first: it serves, goes on asking, and draws its
-conclusions whenever it hears. It mints under new actors then, as the dots of the old ones may be in
-use for other writes (D1).
+A starting node serves no clients, counts in no reads and casts no votes until a majority of its
+peers, or three of them, have sent their state. A single peer might have missed the run in question.
+If too few respond within WAIT_MS, the node favours availability: it serves with new actors (D1) and
+keeps asking.
 
-Not asked is a node that has nothing to lose: a store that is new, or that knows itself that it lost
-something, has new actors already. It only takes a number above those of the disks before it.
-(Unless it may have what was collected since: see `marks`.) What
-this cannot see is a process that went back together with its disk, as a virtual machine resumed
-from a snapshot with its memory does: it is the same life.
+A store that is new or knows that it lost data already has new actors. It only takes a higher number
+and does not wait, unless it may hold garbage-collected data (see `marks`). A process rolled back
+together with its disk, such as a resumed virtual machine, cannot be detected.
 
 Sources: Cassandra's generation; riak_kv#679, #1094.
 """

@@ -1,21 +1,17 @@
-"""Scrub: read what nobody asks for, so that rot is found while there are good copies.
+"""Reads all data periodically to find corruption while other replicas are intact.
 
-All rows and hints are read in the order of their storage keys, a slice at a time, once in
-`scrub_ms`. A record that is not what was stored is set aside by the same code that meets it in a
-request: it is *unknown*, never *absent*, its arc counts for no read until it has been compared, and
-the others bring the row back. After its last row an arc's tree is added up anew beside the one that
-counts (see `recount`), so that a tree which says what the rows do not is found as well.
+Rows and hints are read in key order, in slices of up to SLICE_ROWS or SLICE_BYTES. A corrupt record
+is quarantined, as on any read. It is treated as unknown rather than absent, and its partition does
+not count in reads until anti-entropy has run. Each partition's Merkle tree is then verified against
+its rows (see `recount`).
 
-    now and then: up to SLICE_ROWS rows or SLICE_BYTES ── intact? no: Replica.record, Hints.row
+A pass takes `scrub_ms`, or less with fewer than SLICES_MIN rows. Slices are at least SLICE_MS
+apart, except after `hurry`. The position is saved once per partition, so a node that restarts daily
+still completes a pass.
 
-The pace follows the number of rows: a pass takes `scrub_ms` however many there are (less if they
-are fewer than SLICES_MIN), and a slice never comes sooner than SLICE_MS after the one before.
-`hurry` reads on without pauses until every row that there is now has been read. Where a pass stands
-is on disk, once an arc, so that a node which is restarted every day still gets to its last row.
+Cost: 2 us per cached 1 kB row. A million rows per week is 1.7 rows per second.
 
-Cost: 2 us a row of 1 kB that is in memory; a million rows in a week are 1.7 a second.
-
-Sources: riak_kv's AAE and bitcask's CRCs (rot is only found by reading).
+Sources: riak_kv's active anti-entropy and bitcask's CRCs.
 """
 
 from __future__ import annotations

@@ -1,22 +1,18 @@
-"""Which arcs this owner has compared with enough others that its "absent" is evidence (X1).
+"""Tracks which partitions are synced, so that a missing key can be reported as absent (X1).
 
-An owner new to an arc - fresh store, wiped, a record quarantined - is not *synced*: what it lacks
-may exist, and its silence does not count toward R. It becomes synced when, since then, it found
-equal roots or finished a walk with max(R, N-W+1) other owners that are synced themselves, or with
-all of them: any acknowledged write is on W owners, so at least one of those it asked had it. (Two
-owners that were both wiped have equal roots, and must not vouch for each other.)
+A replica that is new, wiped or has quarantined a record is unsynced and does not count toward R. It
+becomes synced after matching roots or completing a walk with max(R, N-W+1) other synced replicas,
+or with all the others. Every acknowledged write is on W replicas, so one of these has it. The peers
+must be synced because two wiped replicas also have equal roots.
 
-Whether the other one is evidence it says with its roots, and once more with each page: reading the
-page may be what shows it that a row has rotted, and then it is no witness any more.
+A peer reports its sync status with its roots and again with each page, because reading a page may
+reveal corruption. Two other things are transferred with the rows:
 
-With the rows come two things that an owner has to know besides:
-
-  - The ids of superseded puts (D5). Without them a retry of such a put, coming to owners that are
-    all new, is found nowhere, and minted again beside what replaced it. With them alone, what was
-    replaced is hidden, and what replaced it is not here yet: a read would show neither. So they
-    wait (`hear`) until all rows of the same peer have come (`remember`).
-  - What the others have promised about the arc (`paxos`, V7). Only those that hold the same
-    register are listened to, and counted; one of the two is taught first.
+  - Superseded put ids (D5), without which a retry would become a sibling of its replacement.
+    They are buffered (`hear`) until that peer's rows have arrived (`remember`). Otherwise a
+    read could return neither the old value nor the new one.
+  - Paxos promises (V7). Only peers with the same ownership record count; if the records
+    differ, the older one is updated first.
 
 Source: CASSANDRA-2434 (a replica that answers for what it never received).
 """

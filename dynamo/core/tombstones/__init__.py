@@ -1,4 +1,4 @@
-"""Deleted and expired rows: when they may be erased, and what must not bring them back.
+"""Garbage-collects deleted and expired rows without letting old values reappear.
 
-Begin with `collection`.
+Start with `collection`.
 """

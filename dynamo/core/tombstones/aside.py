@@ -1,19 +1,17 @@
-"""What only this node has, and nobody can bring home by himself: for people to look at.
+"""Data that exists only on this node and needs an operator's decision.
 
-There are two kinds, of which a process has one.
+A process has one of two kinds.
 
-*Taken alone.* It has given up its node's name to another process (see `duplicates`), and served
-while nobody could tell that there were two. What another node has acknowledged as well is in the
-ring. The rest is here and nowhere else: a write of which all other owners are still owed a hint.
+*Taken alone*: writes accepted by a duplicate process before it yielded (see `duplicates`). A write
+exists only here if its hints for all other replicas are still pending.
 
-*Set aside.* It missed that deleted keys were erased, be it with an old disk (`marks`) or as a
-removed node that is back (`returning`), and nobody could tell some of its values from deleted ones.
-What the ring has after all is let go of in the background, once the arc was compared; the rest
-waits until people say what becomes of it:
+*Set aside*: values that may have been deleted. The node missed a garbage collection because its
+disk was outdated (`marks`) or it had been removed (`returning`). Once the partition is synced,
+values that the cluster already knows are dropped in the background. The rest wait for a command:
 
-    STATUS "aside"             page by page, as `dynamo import` can put it beside what is there
-    CHANGE "aside" do=offer    rows again, which go to their owners by the usual ways
-    CHANGE "aside" do=forget   erased
+    STATUS "aside"             lists them in pages; `dynamo import` can add them as siblings
+    CHANGE "aside" do=offer    restores them as rows, which replicate normally
+    CHANGE "aside" do=forget   purges them
 """
 
 from __future__ import annotations

@@ -1,53 +1,47 @@
-"""Deleted keys, and those that expired, go away: once nothing is left that could bring them back.
+"""Purges tombstones and expired values once no older version can reappear.
 
-A tombstone that is forgotten too early is a delete that is undone: an owner that was away, a hint,
-a message under way still has the value, and nobody knows any more that it was deleted. Time alone
-proves nothing (Cassandra's grace seconds). So the first owner of an arc asks, and nothing goes
-while anybody is silent:
+Purging a tombstone too early undoes the delete if a replica, hint or in-flight message still has
+the value. A grace period, as in Cassandra, cannot rule that out. Instead, the partition's first
+replica checks with every member:
 
-    a first owner       b, c owners        everybody else in the ring
-      a -> all   SWEEP arcs                "is anything of these arcs where it should not be?"
-      all -> a   SWEPT                     no hint, no row of a former owner, no operation
-      ... `quiet_ms`, in which whatever was under way arrives or expires ...
-      a -> all   SWEEP                     once more
+    a is the first replica; b and c are the others
+      a -> all   SWEEP    any hints, leftover rows or operations for these partitions?
+      all -> a   SWEPT    none
+      ... `quiet_ms`, during which in-flight messages arrive or expire ...
+      a -> all   SWEEP    a second time
       all -> a   SWEPT
       ... `quiet_ms` ...
-      a -> b, c  BURY keys and checks      "do you hold exactly this, and since before the first?"
-      b, c -> a  BURIED                    those of which it is so
-      a          erases what all agreed on, and tells them to (BURY once more)
+      a -> b, c  BURY     keys and checksums: unchanged since before the first sweep?
+      b, c -> a  BURIED   the keys for which that is true
+      a purges the keys that all confirmed, and sends a second BURY so that b and c do too
 
-Why nothing older than the tombstone T is left then, by where it could be:
+No version older than the tombstone T can then remain:
 
-  owners' rows     All hold T, byte for byte, and did so for `quiet_ms` when they answered the first
-                   sweep. Each measures that by its own clock (Y2).
-  operations       Those of owners that began before T came have ended by then. Those of others are
-                   asked for in both sweeps: a node may have slept through T with one in its hands.
-  hints            What operations sent has arrived `quiet_ms` later, and the second sweep finds it.
-                   Nobody makes a hint of an old one; it goes home, or to the owners.
-  former owners    keep their rows until the owners have all of them; a sweep finds those, too.
-  under way        After the second sweep only second copies of what owners have had, for
-                   `quiet_ms`. The age of a frame is known to those who hear its sender: so each
-                   owner erases only while it hears everybody (Y4).
+  replicas         Each had held exactly T for `quiet_ms` at the first sweep (Y2).
+  operations       Those that replicas started before T have ended. Both sweeps check for
+                   operations on other nodes, which may have been suspended.
+  hints            The second sweep finds any that those operations created. Delivering a
+                   hint never creates another.
+  former replicas  They keep their rows until the handover completes, so a sweep finds them.
+  messages         After the second sweep, only duplicates remain, for at most `quiet_ms`.
+                   Estimating a frame's age requires contact with its sender, hence Y4.
 
-Between the first owner to erase and the last the tombstone lies at some and not at others. A
-comparison, a lost frame or a death in this moment may bring it back to all: it is a tombstone
-still, and goes the next time. So there is no state between "there" and "gone", as there is with
-rows that are sealed first; nothing on the path of a request has to know of collection.
-
-What comes to a key that was collected meets an owner that has no row. A new write has a new dot
-(D3), which no old context covers; an old context covers nothing that is there.
+Replicas do not purge simultaneously. Anti-entropy, a lost frame or a crash may restore the
+tombstone, which is then purged in the next round. No intermediate state is needed, so the request
+path is unaware of garbage collection. A later write gets a new dot (D3), which no old context
+covers.
 
 Invariants
-  Y1  A row is erased only when no disk and no message holds anything that it supersedes.
-  Y2  What an owner vouches for it measures by its own clock: it may have stood still, and then it
-      says no. (Why a sweep has a number, and BURY names it, and not how long ago it was.)
-  Y3  Nobody who is in the ring is passed over: a silent member keeps all tombstones, and is named.
-  Y4  An owner erases nothing while it does not hear somebody.
+  Y1  A row is purged only when no disk or message holds anything that it supersedes.
+  Y2  Each replica measures waiting times on its own clock and declines if that clock stalled. BURY
+      therefore refers to a sweep by number rather than by age.
+  Y3  No member is skipped. An unresponsive member blocks all collection and is reported.
+  Y4  A replica purges nothing while any member is unreachable.
 
-An expired value goes in the same way, when it is expired by the clocks of all its owners.
+An expired value is purged in the same way once it has expired on every replica's clock.
 
-Cost: two short messages to each member every `quiet_ms` while there is anything to collect, and
-then one page a step; without deletes one look a step.
+Cost: two short messages per member every `quiet_ms` while there is anything to collect, then one
+page per step. Without deletes, it is one check per step.
 
 Sources: riak_kv#679, #1094 ("doomstone"), #1777; scylladb#23712; CASSANDRA-6434.
 """

@@ -1,20 +1,19 @@
-"""What was deleted since a node was removed, as the owners of each arc remember it.
+"""Records the keys purged since a node was removed, in case that node returns.
 
-Nobody waits for a removed node before deleted rows are erased. If it returns, it may have values
-that were deleted meanwhile, beside writes that only it has. An owner can tell them apart, as long
-as it has been one ever since the removal: no row has been erased without it (see `collection`).
+Garbage collection does not wait for removed nodes, so a returning node may hold both deleted values
+and unique writes. A replica that has owned the partition since the removal took part in every purge
+and can tell them apart.
 
-    removal heard of      the arcs that this node owns, and is sure of, are written down
-    rows erased           their keys, and what their clocks knew, are written down with the erasing
-    ASK_DELETED           "which of these keys were deleted since?"
-    DELETED_ARE           of each the clock that is known, and whether a tombstone was in it
+    on removal     records the partitions that this node owns and has synced
+    on purge       records each key and its version vector, in the same transaction
+    ASK_DELETED    asks which of some keys have been deleted since the removal
+    DELETED_ARE    returns each key's known clock and whether it contained a tombstone
 
-The answer goes by keys and not by dots: a client may have carried a context, a retry or a read
-repair a value, to anywhere; but what has deleted a value has left its tombstone under the same key.
-It rests on no clock of a machine.
+Lookups use keys rather than dots: contexts, retries and read repair can spread a value anywhere,
+but its tombstone has the same key. Wall clocks are not involved.
 
-Nothing is written down while no removed node can return. A ring with one pays a row of some 50
-bytes per deleted key, up to KEYS_MAX; then the owner forgets them, and that it could tell.
+Nothing is recorded unless a removed node can return. Each key costs about 50 bytes. Beyond
+KEYS_MAX, the replica discards the records and reports that it cannot tell.
 """
 
 from __future__ import annotations

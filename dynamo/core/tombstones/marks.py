@@ -1,36 +1,32 @@
-"""Whether this disk knows of what was collected: an old copy that comes back does not.
+"""Detects that this disk missed a garbage collection.
 
-A disk may go back in time (see `rollback`), or belong to a node that was removed and returns. It
-has values that everybody else has seen deleted, and whose tombstones are gone: pushed to the
-others, they would be back. So collections leave a trace on both sides:
+A rolled-back disk (see `rollback`) or a returning removed node may hold values whose tombstones
+were purged. Replicating them would undo the deletes. Each collection is therefore numbered with a
+*mark*:
 
-    SWEEP [arc, ..., mark]   every sweep of an arc has a mark above all before; whoever answers
-                             writes it down first, durably
-    BURY, erase              the owners write down the mark of the first of the two sweeps that
-                             found nothing, as an item of the ring (`c/ARC`), with what they erase
+    SWEEP   carries a mark above all earlier ones, which each node persists before responding
+    BURY    replicas record the first of the two sweeps' marks as `c/ARC`, along with the purge
 
-  Y5  Who has not answered a sweep that led to a collection serves, pushes and offers nothing of its
-      arc as it is. A member sets aside what it has of the arc, for people to look at: for this arc
-      the disk is as good as lost, and is filled by the other owners. A removed node asks them first
-      what was deleted (`returning`).
+Invariant
+  Y5  A node that missed a sweep that led to a purge does not serve, push or offer its existing rows
+      of that partition. A member keeps them for operator review and refills from the other
+      replicas. A removed node first asks which keys were deleted (see `returning`).
 
-A removed node may hand over rows before it has heard of the collection: OFFER says which sweep it
-took part in last, and the owners know better. What it may answer, `asked`, does not pass for what
-it has answered: that of a node which joined late is above all marks of its time. A collection from
-before a node joined is none that it missed: what there was then is written down at its first start
-(`_before`).
+A removed node may start a handover before it learns of the collection, so OFFER carries its last
+sweep for the replicas to check. That differs from `asked`, the lower bound for new marks, which on
+a late joiner exceeds all existing marks. Collections from before a node joined are recorded at its
+first start (`_before`) and do not count as missed.
 
-Every member answered before anything was erased; so the marks of a disk that is what it was are
-never below the items. A node that joins begins `AHEAD` above them, since a sweep may be under way
-of somebody who has not heard of it.
+Every member responds before a purge, so an intact disk's marks are never below the cluster's. A
+joining node starts `AHEAD` above them, because a node that does not yet know it may be running a
+sweep.
 
-An owner without another one keeps what it has: nobody could fill it again. Its disk may have been
-mended after damage, and have lost the latest marks.
+A sole replica keeps its rows because it cannot be refilled; it may have lost only its marks to
+corruption.
 
-A store that ever answered a sweep asks the others first, at each start, and so does one that may
-have lost its latest writes; it takes no part in anything that concerns rows until it is told
-(`Node`). Where too few answer for `rollback.WAIT_MS`, availability comes first, and what it has
-counts as it is.
+A store that has taken part in a sweep, or may have lost recent writes, checks with its peers at
+startup before handling any rows (see `Node`). If too few respond within `rollback.WAIT_MS`, it
+favours availability and serves what it has.
 """
 
 from __future__ import annotations

@@ -1,21 +1,22 @@
-"""A removed node that is back: which of its rows may go to the owners, and which are set aside.
+"""Decides which rows a returning removed node may hand over.
 
-Deleted keys were erased while nobody waited for it (Y5). What it has of them must not come back,
-and what it has taken in itself, cut off from the others, should. The owners remember what they have
-erased since its removal (`deletions`), so it asks all owners of an arc, page by page:
+The node missed garbage collections (Y5). Deleted values must not reappear, but writes that it
+accepted in isolation should be kept. It asks all replicas what they purged (see `deletions`), page
+by page:
 
-    no owner has deleted the key, and one can tell       the row stays, and is offered
-    deleted, and the row knows nothing beyond that       it is gone here, too
-    deleted, and the row had seen all of that            it was written anew since, and stays
-    deleted, and each knows what the other does not      set aside: perhaps a put that was sent to
-                                                         both sides, and deleted on one
-    nobody can tell                                      set aside, if no owner knows the values
+    not deleted, and at least one replica is certain    offer the row
+    deleted, and the row has nothing newer              drop the row
+    deleted, and the row supersedes the delete          offer the row
+    deleted concurrently                                keep for review: it may be a put sent
+                                                        to both sides and deleted on one
+    no replica is certain                               keep unknown values for review
 
-An arc is offered only when it has been looked through. A collection meanwhile begins it anew, and
-so does a restart: until then the mark of the collection is not answered.
+A partition is offered, and the collection's mark recorded, only after all its rows are checked.
+Another collection or a restart begins the check again.
 
-  Y6  What a removed node hands over of an arc was deleted by nobody who took part in a collection
-      that it missed.
+Invariant
+  Y6  A removed node hands over nothing that was deleted by a participant in a collection that it
+      missed.
 """
 
 from __future__ import annotations

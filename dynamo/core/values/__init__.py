@@ -1,4 +1,4 @@
-"""What is stored under a key: its versions, and what readers get to see of them.
+"""The versions stored under a key, and which of them readers see.
 
-Pure functions over bytes and tuples: no node, no ring, no store. Begin with `dvv`.
+These are pure functions over bytes and tuples. Start with `dvv`.
 """

@@ -1,11 +1,11 @@
-"""Contexts as clients hold them: what was seen of one key, sealed so that none can be made up.
+"""Causal contexts: tamper-proof tokens that record which versions of a key a client has seen.
 
     token = version u8 | tag 10 bytes | msgpack [actor, n, actor, n, ...]
 
-The tag is a keyed hash over the full key and the body under the cluster's secret. A genuine
-context may name dots that the receiving node has not seen yet, so nothing but a secret tells it
-from a forged one, and a forged `(actor, 2^62)` would cover writes that nobody read (D4). Binding
-the key stops a context of one key from covering the values of another.
+The tag is a hash of the full key and the body, keyed with the cluster secret. A valid context may
+contain dots that the receiver has not seen, so only the tag distinguishes it from a forgery. A
+forged `(actor, 2^62)` would supersede unread writes (D4). Including the key prevents a context from
+being used for another key.
 """
 
 from __future__ import annotations

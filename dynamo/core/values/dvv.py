@@ -11,22 +11,22 @@ A *clock* (the object of one key) is a list of entries sorted by actor:
     A, meanwhile, blind v3 [(A, 2, [v3, v1])]                                    value is gone
     merged                 [(A, 2, [v3]), (B, 1, [v2])]      v3 and v2 are siblings
 
-A value is a tuple `(put_id, flags, stamp_ms, expires_ms, payload)`: the id the client chose for
-the put, a sum of TOMBSTONE, MERGES and UNREAD, the coordinator's wall clock for people to read, the
-wall clock at which it expires (0 never), and the client's bytes.
+A value is `(put_id, flags, stamp_ms, expires_ms, payload)`: the client's id for the put, bit flags
+such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) and the client's
+bytes.
 
-An actor is 12 bytes: 6 that name an arc of one store's life, 6 that are random per key. See
-`replica` for who may use which (D3).
+An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
+`identity`).
 
 Invariants
-  D1  A dot (actor, n) names one write for ever.
-  D2  Merge is commutative, associative, idempotent; equal clocks have equal bytes.
-  D3  An actor mints on a key only while its store holds everything it minted there before.
-  D4  A context covers only what someone saw.
-  D5  One put, many dots: once any dot of a put is superseded, all are. Not so where it MERGES: such
-      a value holds more than its own put, has one dot, and goes only with that. (Otherwise an
-      owner that has heard of a put as superseded, and not yet what by, lets go of its value, and
-      the next update there takes all that was in it for removed.)
+  D1  A dot (actor, n) permanently identifies one write.
+  D2  Merge is commutative, associative and idempotent. Equal clocks have equal bytes.
+  D3  An actor writes to a key only while its store holds all of that actor's earlier writes to it.
+  D4  A context covers only what a client has seen.
+  D5  Once any dot of a put is superseded, all of its dots are. CRDT values (MERGES) are exempt:
+      they contain earlier updates, have one dot and are dropped only with that dot. Otherwise a
+      replica could drop the state before its successor arrives, and the next update would treat its
+      contents as removed.
 
 Sources: Preguiça et al. 2012; Almeida et al., DAIS 2014 (sync, discard, update).
 """

@@ -1,23 +1,19 @@
-"""Buckets in which the last write holds: `conflicts` is "newest". By request, never the default.
+"""Last-write-wins buckets, enabled by setting `conflicts` to "newest".
 
-    read   shows the value with the greatest stamp of all that stand beside each other, and nothing
-           where that is a delete, or has expired
-    put    never meets a conflict, and replaces all that its coordinator holds
+    read   returns the sibling with the highest timestamp, or nothing if it is deleted or expired
+    put    never conflicts, and replaces everything that its coordinator holds
 
-What replicas hold, exchange and compare is what it always is. What was written on two sides of a
-split stands beside each other until the next write, and only one value of it is shown; a bucket
-that goes back to siblings shows the others again. Deletes count like other writes: else what was
-written before one, on the other side, would come back with it.
+Storage and replication are unchanged. Writes from both sides of a network partition remain as
+siblings until the next write, and reappear if the bucket returns to sibling mode. Deletes compete
+like other writes; otherwise an older concurrent value would reappear.
 
-A stamp is max(wall clock, greatest stamp in the row + 1). So a write that follows another one at
-the same node wins, whatever the clocks say; and a node whose clock is ahead wins against those that
-have not heard of its write yet, and against nobody afterwards.
+A timestamp is max(wall clock, highest timestamp in the row + 1). A later write on the same node
+always wins, and a fast clock wins only against nodes that have not received its write.
 
-A further attempt of a put replaces only what its client has seen: it may come late, and would cover
-what its client has written since. It may still be shown in its place; but as a second dot of a put
-that was superseded it goes, once replicas meet, and what it stood beside is there again (D5).
+A retry replaces only what its client has seen, because it may arrive after that client's later
+writes. It can hide them temporarily, but is dropped as a duplicate when replicas sync (D5).
 
-Values that merge by themselves have no last one. Where the last write is one, all of them count.
+If the last write is a CRDT value, all CRDT siblings are returned.
 
 Sources: Kulkarni et al., Logical Physical Clocks, 2014.
 """

@@ -1,10 +1,9 @@
-"""How rows are stored, hints and objects alike.
+"""The on-disk record format of objects and hints.
 
     check 8 bytes | body          check = hash of body seeded by its storage key
 
-So a record that rots, or lies under the wrong key, is found on read, and two nodes can compare an
-object by 8 bytes. Checks also make up the trees by which arcs are compared (see `trees`): what a
-row adds to the tree of its arc is said by `counted` alone.
+The checksum detects corrupt or misplaced records on read, and lets two nodes compare an object
+using 8 bytes. `counted` defines its contribution to the Merkle tree (see `trees`).
 """
 
 from __future__ import annotations
