@@ -33,6 +33,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.frames import IDENT, LIFE_BITS
 from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.base.spaces import RING
+from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.items import (
     BUCKET,
@@ -94,7 +95,7 @@ class ClusterState:
         config: Config,
         me: Member,
         founders: Sequence[Member],
-        store: Any,
+        store: Store,
         events: list[tuple[Any, ...]],
         stats: Counter[str],
         keys: Mapping[str, Key] | None = None,

@@ -83,6 +83,11 @@ class Register(NamedTuple):
         return (self.cur, self.next) if self.next else (self.cur,)
 
     @property
+    def epoch(self) -> tuple[int, int]:
+        """The version and phase, which every request between nodes carries."""
+        return self.ver, self.phase
+
+    @property
     def round(self) -> int:
         return self.ver >> BALLOT_BITS
 

@@ -132,7 +132,7 @@ class Forward(Operation):
             if not self.open:
                 self._operations.enter(self, due_ms)
             self._replies.ahead.append(
-                (owner, m.Forward(self.req, pack(asked), *self.register[:2]))
+                (owner, m.Forward(self.req, pack(asked), *self.register.epoch))
             )
             self._patient_ms = due_ms
             return due_ms

@@ -316,7 +316,7 @@ class Driver:
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(base, target)
         self.stats["moves_proposed"] += 1
-        question = m.Promise(move.req, move.arc, target.ver, *base[:2])
+        question = m.Promise(move.req, move.arc, target.ver, *base.epoch)
         self._ask_electors(move, base, question)
         self._decide(move)
 
@@ -376,7 +376,7 @@ class Driver:
                 int(bool(message.voted_ballot and not message.voted_ver)),
             )
         else:
-            question = m.Promise(message.req, message.arc, attempt.target.ver, *attempt.base[:2])
+            question = m.Promise(message.req, message.arc, attempt.target.ver, *attempt.base.epoch)
             self._refused(move, sender, message.code, message.ballot, question)
         self._decide(move)
 
@@ -513,6 +513,6 @@ class Driver:
             return
         move.heard[sender] = None
         mine = move.task.register
-        counts = register[:2] == mine[:2] and sender in self._electors(mine)
+        counts = register.epoch == mine.epoch and sender in self._electors(mine)
         if counts and sender not in move.confirmed:
             self._confirmed(move, sender, message.promised)

@@ -131,7 +131,7 @@ class Moves:
         if driver == self._me or self._me not in register.next:
             return driver == self._me
         known, since_ms = self._watched.get(arc, (register, self.now_ms))
-        if known[:2] != register[:2] or self.now_ms - since_ms < self._config.suspicion_ms:
+        if known.epoch != register.epoch or self.now_ms - since_ms < self._config.suspicion_ms:
             return False
         others = tuple(name for name in register.next if name != driver)
         return self._leader(others) == self._me

@@ -331,7 +331,7 @@ class RowHandover:
         self._free_ms = max(self._free_ms, now_ms) + size * 1_000 // rate
         self._sent[walk.req] = (orphan.arc, name)
         self.stats["offers"] += 1
-        ver, phase = orphan.register[:2]
+        ver, phase = orphan.register.epoch
         evidence = (self._marks.took_part(orphan.arc), walk.store, dead)
         offer = m.Offer(walk.req, wait_ms, orphan.arc, ver, phase, page, objs, *evidence)
         self._outbox.append((name, offer))
@@ -421,7 +421,7 @@ class RowHandover:
             self._outbox.append((sender, m.DeletedAre(req, arc, 0, latest, [])))
             return
         register = table.registers[arc]
-        if (message.ver, message.phase) != register[:2]:
+        if (message.ver, message.phase) != register.epoch:
             self._outbox.append((sender, m.Refused(req, arc, *register.fields)))
             return
         if cluster.name not in table.writers(arc):

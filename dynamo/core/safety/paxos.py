@@ -151,8 +151,8 @@ def on_promise(
     held: Held, register: Register, ballot: int, ver: int, phase: int
 ) -> tuple[int, Held]:
     """The answer to PROMISE, and what is held from then on."""
-    if register[:2] != (ver, phase):
-        return (BEHIND if register[:2] < (ver, phase) else AHEAD), held
+    if register.epoch != (ver, phase):
+        return (BEHIND if register.epoch < (ver, phase) else AHEAD), held
     if phase == SWITCHED or ballot <= max(held.promised, register.ver):
         return NO, held
     return YES, held._replace(promised=ballot)

@@ -164,7 +164,7 @@ class SyncStatus:
 
     def ballot(self, arc: int) -> list[int]:
         """What an owner that is not synced has to know of this one."""
-        return [arc, *self._table.registers[arc][:2], *self._ballots.held(arc)]
+        return [arc, *self._table.registers[arc].epoch, *self._ballots.held(arc)]
 
     def learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Take over a peer's promises about arcs that are not synced here.
@@ -179,7 +179,7 @@ class SyncStatus:
             arc, ver, phase, *held = row
             if arc not in self.open:
                 continue
-            if self._table.registers[arc][:2] == (ver, phase):
+            if self._table.registers[arc].epoch == (ver, phase):
                 self._ballots.learn(arc, Held(*held))
                 self._taught[arc][sender] = None
             else:

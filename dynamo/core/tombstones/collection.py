@@ -104,7 +104,7 @@ class _Sweep:
         self.people = people
         self.arcs = arcs
         # The arcs and their registers as SWEEP has them.
-        self.asked = [[arc, *register[:2], mark] for arc, (register, _, mark) in arcs.items()]
+        self.asked = [[arc, *register.epoch, mark] for arc, (register, _, mark) in arcs.items()]
         self.waiting = dict.fromkeys(waiting)
         self.kept: dict[int, tuple[str, int]] = {}  # arc -> who keeps it from going, and why
         self.due_ms = 0  # when to ask again
@@ -359,7 +359,7 @@ class TombstoneGC:
 
     def _why_kept(self, arc: int, ver: int, phase: int, busy: bool) -> int:
         register = self._cluster.table.registers[arc]
-        if register[:2] != (ver, phase) or register.next:
+        if register.epoch != (ver, phase) or register.next:
             return MOVING
         if self._hints.owes(arc):
             return HINTED
@@ -378,7 +378,7 @@ class TombstoneGC:
         arc, proof = next(iter(self._ready.items()))
         register, number, _ = proof
         known = self._expiry_index.arcs.get(arc)
-        if known is None or not self._stands(arc, *register[:2]):
+        if known is None or not self._stands(arc, *register.epoch):
             self._leave(arc)
             return
         low, end = ring.arc_range(arc)
@@ -408,7 +408,7 @@ class TombstoneGC:
         """Ask those who have not answered, again if it is time; take the next step if all have."""
         register, sweep, mark = page.proof
         if not page.waiting and not page.erase and page.rows:
-            if not self._stands(page.arc, *register[:2]):
+            if not self._stands(page.arc, *register.epoch):
                 self._page = None
                 return
             page.erase = True
@@ -426,7 +426,7 @@ class TombstoneGC:
             page.tries += 1
             rows = [[skey, check] for skey, check in page.rows.items()]
             mark *= page.erase
-            question = m.Bury(page.req, wait_ms, page.arc, *register[:2], sweep, mark, rows)
+            question = m.Bury(page.req, wait_ms, page.arc, *register.epoch, sweep, mark, rows)
             self._outbox += [(name, question) for name in page.waiting]
 
     def on_buried(self, sender: str, message: m.Buried, born_ms: int) -> None:
@@ -465,7 +465,7 @@ class TombstoneGC:
         """Whether this node is an owner under this register, sure of its rows, and hears all."""
         register = self._cluster.table.registers[arc]
         return (
-            register[:2] == (ver, phase)
+            register.epoch == (ver, phase)
             and not register.next
             and self._cluster.name in register.cur
             and self._replica.identity.counts(arc)

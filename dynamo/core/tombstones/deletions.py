@@ -225,7 +225,7 @@ class Deletions:
         if not message.keys:
             return
         register = table.registers[arc]
-        if (message.ver, message.phase) != register[:2]:
+        if (message.ver, message.phase) != register.epoch:
             refusal = m.Refused(message.req, arc, *register.fields)
             self._outbox.append((sender, refusal))
         elif cluster.name in register.cur:

@@ -175,7 +175,7 @@ class Returning:
 
     def _question(self, req: int, arc: int, keys: list[bytes]) -> Message:
         wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
-        ver, phase = self._cluster.table.registers[arc][:2]
+        ver, phase = self._cluster.table.registers[arc].epoch
         mark, kept = self._marks.took_part(arc), self._aside.kept
         return m.AskDeleted(req, wait_ms, arc, ver, phase, mark, kept, keys)
 
