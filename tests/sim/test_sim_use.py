@@ -426,11 +426,11 @@ def test_a_failed_seed_is_printed_with_all_that_is_needed(
 @pytest.mark.parametrize(
     ("args", "complaint"),
     [
-        (("run", "--seeds", "9..3"), "write 0..199"),
-        (("run", "--seeds", "1..3", "--count", "4"), "give one"),
+        (("run", "--seeds", "9..3"), "such as 0..199"),
+        (("run", "--seeds", "1..3", "--count", "4"), "cannot be used with --count"),
         (("run", "--profile", "sunny"), "there are default"),
         (("run", "--plant", "nothing-supersedes"), f"did you mean {MISTAKE}"),
-        (("replay", "nowhere.json"), "neither a seed, which is a number, nor"),
+        (("replay", "nowhere.json"), "neither a seed number nor"),
         (("replay", "3", "--profile", "short", "--key", "k77"), "they wrote"),
     ],
 )

@@ -31,7 +31,7 @@ def longest(carts):  # "the fullest cart must be the latest"
     return max(carts, key=len)
 
 
-def together(carts):  # an item is in, unless somebody took it out: for good, unlike with a set
+def together(carts):  # keep an item unless it was removed; unlike in a CRDT set, removal wins
     items = {item for cart in carts for item in cart}
     return {item: all(cart.get(item, True) for cart in carts) for item in items}
 
@@ -54,14 +54,14 @@ def bob(kv):
 def shop(seed, merge):
     with dynamo.sim.Ring(nodes=3, seed=seed, faults="mild") as ring:
         put(ring.client(timeout=10), "soap")
-        ring.run(ann, bob, merge=merge, timeout=10)  # side by side, as the seed has it
+        ring.run(ann, bob, merge=merge, timeout=10)  # concurrently, interleaved by the seed
         ring.heal()
         ring.wait_converged()
         cart = ring.client(merge=merge)["cart"]
         assert cart == {"tea": True, "jam": True, "milk": True, "soap": False}
 
 
-def test_nobody_loses_an_item():
+def test_no_item_is_lost():
     for seed in dynamo.sim.seeds(50):
         shop(seed, together)  # with `longest` it fails, and names the seed
 """
@@ -73,7 +73,7 @@ def test_the_example_passes_with_the_merge_function_that_is_right(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("DYNAMO_SEED", raising=False)
-    USER["test_nobody_loses_an_item"]()
+    USER["test_no_item_is_lost"]()
 
 
 def failed(seed: int, merge: str) -> AssertionError | None:
