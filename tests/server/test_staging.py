@@ -268,9 +268,9 @@ def test_a_ring_whose_secret_was_replaced_since_is_the_same(saved: Path, tmp_pat
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("partitions = 16", "partitions = 64", "write partitions = 16 in the files of all nodes"),
-        ("n = 3", "n = 2", "write n = 3 for all nodes"),
-        ('"n3"', '"n4"', "its ring has the nodes n1, n2, n3, and this one n1, n2, n4"),
+        ("partitions = 16", "partitions = 64", "set partitions = 16 in every node's"),
+        ("n = 3", "n = 2", "set n = 3 for all nodes"),
+        ('"n3"', '"n4"', "has the nodes n1, n2, n3, but this one has n1, n2, n4"),
     ],
 )
 def test_a_ring_of_another_shape_is_refused_before_anything_is_changed(

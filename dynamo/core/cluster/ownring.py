@@ -1,12 +1,11 @@
-"""A copy of a ring becomes a ring of its own: the same rows and owners, at other addresses.
+"""Turns a copy of a ring into an independent ring with the same data at new addresses.
 
-What decides where a key lies stays: registers, goals, marks of collections, ballots and the
-properties of buckets. Who belongs to the ring, and where, is what its files say, as if they had
-founded it. All else was about the nodes of the other ring: their lives, the keys by which they and
-their clients are known, and what people had planned for them.
+Everything that determines data placement is kept: ownership registers, goals, tombstone collection
+marks, ballots and bucket properties. Members and addresses come from the new configuration files,
+as at bootstrap. Boot records, access keys and planned changes belong to the original ring and are
+dropped.
 
-Nodes keep their names. A key is found by the names of its owners, so a copy can have neither fewer
-nodes nor others.
+Ownership is recorded by node name, so the copy must have exactly the same node names.
 """
 
 from __future__ import annotations
@@ -27,15 +26,16 @@ _decode = msgspec.msgpack.Decoder(list[Any]).decode
 
 
 class Unfit(ValueError):
-    """Why these members cannot have the rows; the sentence says how they could."""
+    """The new ring's configuration does not match the data. The message says what to change."""
 
 
 def settle(
     rows: Mapping[bytes, bytes], me: str, members: Sequence[Member], partitions: int, n: int
 ) -> dict[bytes, bytes | None]:
-    """What to write into the space RING of `me`, by key; None for what is to be deleted.
+    """Return the updates to the RING space of node `me`, with None for a deletion.
 
-    `rows` are all that it holds, the others what the files of the new ring say. Raises Unfit.
+    `rows` is the current content. The other arguments come from the new ring's configuration.
+    Raises Unfit.
     """
     _check(rows, members, partitions, n)
     changes: dict[bytes, bytes | None] = {
@@ -58,21 +58,23 @@ def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: i
     registers, goals, wishes = (_items(rows, kind) for kind in "rgw")
     if len(registers) != partitions:
         raise Unfit(
-            f"its ring has {len(registers)} partitions, and this one {partitions}: write "
-            f"partitions = {len(registers)} in the files of all nodes"
+            f"the source ring has {len(registers)} partitions, but this one has {partitions}: set "
+            f"partitions = {len(registers)} in every node's configuration file"
         )
     owners = [(*found.cur, *found.next) for found in registers.values()]
     owners += [found.owners for found in goals.values()]
     copies = max(len(found.cur) for found in registers.values())
     if copies > n:
-        raise Unfit(f"its ring has {copies} copies of a key: write n = {copies} for all nodes")
+        raise Unfit(
+            f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"
+        )
     needed = {name for names in owners for name in names}
     known = needed | {name for name, wish in wishes.items() if wish.status in (IN, LEAVING)}
     given = {member.name for member in members}
     if not needed <= given <= known:
         raise Unfit(
-            f"its ring has the nodes {_listed(known)}, and this one {_listed(given)}: list the "
-            "same names in the files of all nodes"
+            f"the source ring has the nodes {_listed(known)}, but this one has {_listed(given)}: "
+            "list the same names in every node's configuration file"
         )
 
 

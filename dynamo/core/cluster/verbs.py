@@ -1,18 +1,18 @@
-"""What people may want of a node of the ring, and when it makes no sense.
+"""Membership operations (verbs) and their validation.
 
-    join N [weight]          a node that is out becomes a member; one that is leaving stays
-    leave N                  a member that answers gives its arcs away, and is gone for good
-    remove N [force,discard] a node that does not answer is gone for good
-    replace N by M [weight]  M takes exactly the places of N, which leaves or is removed
-    reweight N weight        a member's share of the ring
+    join N [weight]          make N a member, or cancel its leave
+    leave N                  a running member hands off its partitions and leaves permanently
+    remove N [force,discard] remove an unreachable node permanently
+    replace N by M [weight]  M takes over exactly the partitions of N, which leaves or is removed
+    reweight N weight        change a member's share of the ring
 
-`leave` and `remove` are two verbs because the copies of a node that answers are worth having, and
-those of one that does not must be made from others. Each is refused where the other is meant.
+`leave` and `remove` are separate because a running node can hand off its data, while the replicas
+of an unreachable one must be rebuilt from other nodes. Each is rejected where the other applies.
 
-Names are never used again (G2): a node that comes back under the name of a removed one could not be
-told from it.
+Names are never reused (G2), because a new node could not be distinguished from the removed one.
 
-A verb waits in `Staged.args`, and stays in `Task.verbs`, as four texts: by, weight, flags, dead.
+A verb is stored in `Staged.args`, and after its commit in `Task.verbs`, as four strings: by,
+weight, flags, dead.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ State = Callable[[str], str]
 
 
 class Refusal(Exception):
-    """Something that is not done: why, and the command that may be meant, or ""."""
+    """A rejected operation, with the reason and a suggested command (or "")."""
 
     def __init__(self, error: str, advice: str = "") -> None:
         super().__init__(error)
@@ -52,7 +52,7 @@ class Refusal(Exception):
 
 
 class Verb(NamedTuple):
-    """One thing that people want of one node."""
+    """One membership operation on one node."""
 
     verb: str
     node: str
@@ -63,16 +63,16 @@ class Verb(NamedTuple):
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """As they are staged."""
+        """Return the arguments in their staged form."""
         return self.by, str(self.weight), str(self.flags), "dead" if self.dead else ""
 
     @property
     def entry(self) -> tuple[str, ...]:
-        """As a task has it."""
+        """Return the operation as a task entry."""
         return self.verb, self.node, *self.parts
 
     def shown(self) -> dict[str, Any]:
-        """As plain values for people; what does not matter to a verb is left out."""
+        """Return plain values for display, omitting fields that do not apply."""
         said: dict[str, Any] = {"verb": self.verb, "node": self.node}
         if self.by:
             said["by"] = self.by
@@ -84,7 +84,7 @@ class Verb(NamedTuple):
         return said
 
     def sentence(self) -> str:
-        """What happens, for people."""
+        """Describe the operation. Released CLIs parse the words "joins", "takes" and "leaves"."""
         if self.verb == "join":
             return f"{self.node} joins with weight {self.weight}"
         if self.verb == "leave":
@@ -93,18 +93,18 @@ class Verb(NamedTuple):
             return f"{self.node} is removed{_given_up(self.flags)}"
         if self.verb == "replace":
             goes = f"is removed{_given_up(self.flags)}" if self.dead else "leaves"
-            return f"{self.by} takes the places of {self.node}, which {goes}"
+            return f"{self.by} takes over from {self.node}, which {goes}"
         return f"{self.node} gets weight {self.weight}"
 
 
 def _given_up(flags: int) -> str:
-    words = ["its copies given up"] * bool(flags & FORCED)
-    words += ["its rows unwanted should it come back"] * bool(flags & DISCARD)
+    words = ["its replicas abandoned"] * bool(flags & FORCED)
+    words += ["its data discarded if it returns"] * bool(flags & DISCARD)
     return f" ({', '.join(words)})" if words else ""
 
 
 def read(verb: str, node: str, args: Iterable[str]) -> Verb | None:
-    """A verb as it was staged or carried out; None for anything that is none."""
+    """Parse a staged or committed operation. Return None if it is invalid."""
     try:
         by, weight, flags, dead = args
         if verb not in VERBS or not weight.isdecimal() or not flags.isdecimal():
@@ -119,18 +119,18 @@ def read(verb: str, node: str, args: Iterable[str]) -> Verb | None:
 
 
 def verb_of(entry: tuple[str, ...]) -> Verb | None:
-    """The verb in an entry of a task, None for an entry that is none."""
+    """Return the operation in a task entry, or None for other entries."""
     return read(entry[0], entry[1], entry[2:]) if len(entry) > 2 else None
 
 
 def asked(body: dict[str, Any], cluster: ClusterState, state: State) -> Verb:
-    """The verb that a request to stage names. Raises `Refusal`."""
+    """Parse the operation in a staging request. Raises `Refusal`."""
     verb, node, by = (body.get(field) or "" for field in ("verb", "node", "by"))
     weight = body.get("weight")
     if verb not in VERBS:
-        raise Refusal(f"{verb!r} is no change of the ring: there are {', '.join(VERBS)}")
+        raise Refusal(f"unknown membership operation {verb!r}: choose from {', '.join(VERBS)}")
     if type(node) is not str or type(by) is not str:
-        raise Refusal("a node is named by a text")
+        raise Refusal("a node name must be a string")
     flags = FORCED * bool(body.get("force")) | DISCARD * bool(body.get("discard"))
     if verb not in ("remove", "replace"):
         flags = 0
@@ -139,10 +139,10 @@ def asked(body: dict[str, Any], cluster: ClusterState, state: State) -> Verb:
         weight = 0
     elif weight is None or weight == 0:
         if verb == "reweight":
-            raise Refusal(f"which weight is {node} to have? It is a whole number from 1 up")
+            raise Refusal(f"specify a weight for {node}: a whole number of at least 1")
         weight = held.weight if held else 1
     if type(weight) is not int or not (0 <= weight <= WEIGHT_MAX):
-        raise Refusal(f"a weight is a whole number from 1 to {WEIGHT_MAX:,}, not {weight!r}")
+        raise Refusal(f"a weight must be a whole number from 1 to {WEIGHT_MAX:,}, not {weight!r}")
     dead = verb == "replace" and state(node) != UP
     return Verb(
         verb=verb,
@@ -162,7 +162,7 @@ def _known(cluster: ClusterState) -> dict[str, None]:
 
 
 def check(verb: Verb, cluster: ClusterState, state: State | None = None) -> None:
-    """Raise `Refusal` if the ring as it is has no use for this; with `state`, or those in it."""
+    """Raise `Refusal` if the operation is invalid now. With `state`, also check liveness."""
     _check_known(verb.node, cluster)
     _CHECKS[verb.verb](verb, cluster)
     if state is not None:
@@ -175,11 +175,11 @@ def _check_known(name: str, cluster: ClusterState) -> None:
         return
     close = get_close_matches(name, list(known), 1)
     if close:
-        raise Refusal(f"nothing was ever heard of {name!r}; did you mean {close[0]}?")
+        raise Refusal(f"unknown node {name!r}; did you mean {close[0]}?")
     shown = ", ".join(list(known)[:NAMES_SHOWN]) + ("..." if len(known) > NAMES_SHOWN else "")
     raise Refusal(
-        f"nothing was ever heard of {name!r}; known are {shown}. If it runs, its log and "
-        "theirs say what keeps it apart",
+        f"unknown node {name!r}; the known nodes are {shown}. If it is running, check its log and "
+        "theirs to see why it cannot connect",
         "dynamo config init --join FILE",
     )
 
@@ -190,58 +190,60 @@ def _check_newcomer(name: str, cluster: ClusterState) -> None:
     if status in (LEFT, REMOVED):
         how = "left the ring" if status == LEFT else "was removed from the ring"
         raise Refusal(
-            f"{name} {how}, and names are never used again: give the machine an empty directory "
-            f"and a new name",
+            f"{name} {how}, and names are never used again: give the machine an empty data "
+            "directory and a new name",
             "dynamo config init --join FILE",
         )
     if name not in cluster.records:
-        raise Refusal(f"nobody knows the address of {name}: it has never been heard of")
+        raise Refusal(f"the address of {name} is unknown: it has never contacted the ring")
 
 
 def _check_join(verb: Verb, cluster: ClusterState) -> None:
     _check_newcomer(verb.node, cluster)
     if cluster.status(verb.node) == IN:
-        raise Refusal(f"{verb.node} is a member already", f"dynamo cluster reweight {verb.node}")
+        raise Refusal(f"{verb.node} is already a member", f"dynamo cluster reweight {verb.node}")
 
 
 def _check_leave(verb: Verb, cluster: ClusterState) -> None:
     node, status = verb.node, cluster.status(verb.node)
     if status == OUT:
-        raise Refusal(f"{node} is no member, so it has nothing to leave: just stop it")
+        raise Refusal(f"{node} is not a member, so it does not need to leave: just stop it")
     if status == LEAVING:
-        raise Refusal(f"{node} is leaving already", "dynamo tasks")
+        raise Refusal(f"{node} is already leaving", "dynamo tasks")
     if status in (LEFT, REMOVED):
-        raise Refusal(f"{node} is not in the ring any more")
+        raise Refusal(f"{node} is no longer in the ring")
 
 
 def _check_remove(verb: Verb, cluster: ClusterState) -> None:
     node, status = verb.node, cluster.status(verb.node)
     if status == LEFT:
-        raise Refusal(f"{node} has left the ring already")
+        raise Refusal(f"{node} has already left the ring")
     # That the copies of a removed node are given up may turn out to be necessary later on.
     late = bool(verb.flags & FORCED) and not cluster.forced(node)
     if status == REMOVED and not late:
-        raise Refusal(f"{node} was removed already", f"dynamo cluster remove {node} --force")
+        raise Refusal(f"{node} was already removed", f"dynamo cluster remove {node} --force")
 
 
 def _check_replace(verb: Verb, cluster: ClusterState) -> None:
     node, by = verb.node, verb.by
     if not by:
-        raise Refusal(f"who is to replace {node}? Name a node that has started with --join")
+        raise Refusal(f"specify a replacement for {node}: a node that was started with --join")
     if by == node:
         raise Refusal(f"{node} cannot replace itself: start the new machine under a new name")
     _check_newcomer(by, cluster)
     if cluster.status(by) != OUT:
-        raise Refusal(f"{by} is a member already; {node} is to be replaced by one that is not")
+        raise Refusal(f"{by} is already a member: the replacement for {node} must be a new node")
     if cluster.status(node) == OUT:
-        raise Refusal(f"{node} is no member, so it has no places", f"dynamo cluster join {by}")
+        raise Refusal(
+            f"{node} is not a member, so it cannot be replaced", f"dynamo cluster join {by}"
+        )
     if cluster.status(node) in (LEFT, REMOVED):
-        raise Refusal(f"{node} is not in the ring any more", f"dynamo cluster join {by}")
+        raise Refusal(f"{node} is no longer in the ring", f"dynamo cluster join {by}")
 
 
 def _check_reweight(verb: Verb, cluster: ClusterState) -> None:
     if cluster.status(verb.node) != IN:
-        raise Refusal(f"{verb.node} is no member, or does not stay one: only those have a weight")
+        raise Refusal(f"cannot change the weight of {verb.node}: it is not a member, or is leaving")
 
 
 _CHECKS = {
@@ -255,19 +257,21 @@ def _check_state(verb: Verb, state: State) -> None:
     up = state(node) == UP
     if verb.verb == "leave" and not up:
         raise Refusal(
-            f"{node} does not answer, so it cannot give its arcs away: if it will not come back, "
-            f"remove it",
+            f"{node} is unreachable, so it cannot hand off its partitions: if it will not come "
+            "back, remove it",
             f"dynamo cluster remove {node}",
         )
     if verb.verb == "remove" and up:
         raise Refusal(
-            f"{node} answers: let it leave, so that its copies are of use; or stop it first",
+            f"{node} is still running: let it leave so that it hands off its data, or stop it "
+            "first",
             f"dynamo cluster leave {node}",
         )
     if verb.verb == "replace" and verb.dead == up:
-        now = "answers" if up else "does not answer"
+        now = "is now reachable" if up else "is now unreachable"
         raise Refusal(
-            f"{node} {now}, which was not so when this was staged: stage it again",
+            f"the state of {node} has changed since this was staged (it {now}): stage the change "
+            "again",
             f"dynamo cluster replace {node} {verb.by}",
         )
 
@@ -276,9 +280,9 @@ def _check_state(verb: Verb, state: State) -> None:
 
 
 def staged(cluster: ClusterState) -> tuple[list[Verb], list[str]]:
-    """What waits for its commit, by node; and sentences on what waits and makes no sense now.
+    """Return the staged operations by node, and notes on those that have become invalid.
 
-    (A change that two people staged on two sides of a split has been committed on one of them.)
+    For example, a change may be staged on both sides of a network partition and committed on one.
     """
     good: list[Verb] = []
     stale: list[str] = []
@@ -289,19 +293,19 @@ def staged(cluster: ClusterState) -> tuple[list[Verb], list[str]]:
         verb = read(item.verb, node, item.args)
         try:
             if verb is None:
-                raise Refusal(f"{item.verb!r} is nothing that this version knows")
+                raise Refusal(f"this version does not support the operation {item.verb!r}")
             check(verb, cluster)
             if verb.by in taken:
-                raise Refusal(f"{verb.by} is to replace {taken[verb.by]}")
+                raise Refusal(f"{verb.by} is staged to replace {taken[verb.by]}")
         except Refusal as refusal:
-            stale.append(f"{item.verb} {node} is left out: {refusal.error}")
+            stale.append(f"{item.verb} {node} is skipped: {refusal.error}")
             continue
         if verb.by:
             taken[verb.by] = node
         good.append(verb)
     rest = [verb for verb in good if verb.node not in taken]
     stale += [
-        f"{verb.verb} {verb.node} is left out: it is to replace {taken[verb.node]}"
+        f"{verb.verb} {verb.node} is skipped: the node is staged to replace {taken[verb.node]}"
         for verb in good
         if verb.node in taken
     ]
@@ -309,7 +313,7 @@ def staged(cluster: ClusterState) -> tuple[list[Verb], list[str]]:
 
 
 def check_beside(verb: Verb, cluster: ClusterState) -> None:
-    """Raise `Refusal` if what is staged already stands in the way of one more."""
+    """Raise `Refusal` if an operation conflicts with those already staged."""
     if len(cluster.staged) >= NODES_MAX:
         raise Refusal(
             f"{NODES_MAX:,} changes are staged: commit or clear them", "dynamo cluster plan"
@@ -318,18 +322,19 @@ def check_beside(verb: Verb, cluster: ClusterState) -> None:
     for other in others:
         if other.by and other.by in (verb.node, verb.by):
             raise Refusal(
-                f"{other.by} is to replace {other.node} already",
+                f"{other.by} is already staged to replace {other.node}",
                 f"dynamo cluster clear {other.node}",
             )
         if verb.by and other.node == verb.by:
             raise Refusal(
-                f"{verb.by} is to {other.verb} already", f"dynamo cluster clear {verb.by}"
+                f"{verb.by} already has a staged change ({other.verb})",
+                f"dynamo cluster clear {verb.by}",
             )
     stay = {**cluster.wishes, **wishes([*others, verb], cluster)}
     if not any(wish.status == IN for wish in stay.values()):
         raise Refusal(
-            f"without {verb.node} nobody would be left, and the last member cannot go: to end the "
-            f"ring, stop it",
+            f"{verb.node} is the last member and cannot leave or be removed: to shut down the "
+            "ring, stop the node",
             "dynamo node stop",
         )
 

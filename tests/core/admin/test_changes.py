@@ -67,7 +67,7 @@ def test_a_leave_of_a_node_that_does_not_answer_names_remove() -> None:
     hand = Hand(5)
     down(hand, "n3")
     error, advice = stage_refused(hand, "n1", "leave", "n3")
-    assert "does not answer" in error
+    assert "is unreachable" in error
     assert advice == "dynamo cluster remove n3"
     assert stage(hand, "n1", "remove", "n3")["staged"] == [
         {"verb": "remove", "node": "n3", "force": False, "discard": False}
@@ -90,7 +90,7 @@ def test_a_name_that_nobody_has_heard_of_is_met_with_the_nearest() -> None:
 
 def test_a_join_wants_a_node_that_is_out() -> None:
     hand = Hand(3)
-    assert "member already" in stage_refused(hand, "n1", "join", "n2")[0]
+    assert "already a member" in stage_refused(hand, "n1", "join", "n2")[0]
     for status, word in ((LEFT, "left the ring"), (REMOVED, "was removed")):
         introduce(hand, "n9")
         hand.nodes["n1"].cluster.take("w/n9", Wish(9, status, 1, 0))
@@ -102,9 +102,9 @@ def test_a_join_wants_a_node_that_is_out() -> None:
 def test_a_replacement_wants_a_newcomer_that_is_out_and_not_taken() -> None:
     hand = Hand(5)
     introduce(hand, "n6", "n7")
-    assert "who is to replace" in stage_refused(hand, "n1", "replace", "n2")[0]
+    assert "specify a replacement" in stage_refused(hand, "n1", "replace", "n2")[0]
     assert "itself" in stage_refused(hand, "n1", "replace", "n2", by="n2")[0]
-    assert "member already" in stage_refused(hand, "n1", "replace", "n2", by="n3")[0]
+    assert "already a member" in stage_refused(hand, "n1", "replace", "n2", by="n3")[0]
     assert stage_refused(hand, "n1", "replace", "n6", by="n7")[1] == "dynamo cluster join n7"
     stage(hand, "n1", "replace", "n2", by="n6")
     assert "already" in stage_refused(hand, "n1", "replace", "n3", by="n6")[0]
@@ -229,7 +229,7 @@ def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
     plan = done(hand, "n1", "plan")
     hand.start("n2")
     hand.run(300)
-    assert "answers" in refused(hand, "n1", "commit", plan=plan["plan"])[0]
+    assert "is still running" in refused(hand, "n1", "commit", plan=plan["plan"])[0]
 
 
 def test_the_plan_names_the_single_failures_that_would_cost_a_quorum() -> None:
@@ -397,7 +397,7 @@ def test_a_stale_stage_is_left_out_and_said_so() -> None:
     stage(hand, "n1", "join", "n7")
     plan = done(hand, "n1", "plan")
     assert [verb["node"] for verb in plan["staged"]] == ["n7"]
-    assert any("n6 is a member already" in text for text in plan["warnings"])
+    assert any("n6 is already a member" in text for text in plan["warnings"])
 
 
 # --- abort and resume -----------------------------------------------------------------------------

@@ -293,7 +293,7 @@ def test_an_aborted_task_and_a_taken_over_one_say_so() -> None:
     last = commit(hand, "n1")
     tasks = ask(hand, "n1", "tasks")["tasks"]
     assert tasks[0]["task"] == last, "the last one first"
-    assert tasks[0]["changes"] == ["n6 takes the places of n1, which leaves"]
+    assert tasks[0]["changes"] == ["n6 takes over from n1, which leaves"]
     for task in tasks[1:]:
         if task["state"] == "superseded":
             assert task["waiting"] == [f"its arcs go on under {last}"]

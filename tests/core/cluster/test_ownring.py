@@ -102,5 +102,5 @@ def test_who_owns_nothing_and_never_belonged_cannot_be_listed(store: MemoryStore
     rows = dict(store.scan(RING))
     more = [*NEW, Member("n4", "10.0.9.9", 8004, 8104)]
     for members in (NEW[:2], more):
-        with pytest.raises(ownring.Unfit, match="its ring has the nodes n1, n2, n3, and this one"):
+        with pytest.raises(ownring.Unfit, match="has the nodes n1, n2, n3, but this one"):
             ownring.settle(rows, "n1", members, PARTITIONS, 3)
