@@ -1,9 +1,8 @@
-"""Where a client comes from: which line made it, and whether this process is a fork since.
+"""Process lifecycle support for clients: forks, interpreter exit and unclosed-client warnings.
 
-A forked child has a copy of all clients, and only the thread that forked. So a lock that another
-thread held would stay locked for ever, and sockets are the parent's. In the child, before anything
-else runs there, locks are freed, and each client lets go of what is not its own; it begins anew
-with its first call.
+A forked child inherits every client but only the forking thread. Locks held by other threads would
+stay locked, and the sockets belong to the parent. A fork hook therefore resets the locks and has
+each client release the parent's resources. The client reconnects on its first call in the child.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ log = logging.getLogger("dynamo.client")
 
 
 class Inherited(Protocol):
-    """What a child has a copy of."""
+    """An object that must react to a fork."""
 
     def forked(self) -> None:
-        """In the child: let go of the parent's descriptors. May not raise."""
+        """Release the parent's descriptors in the child. Must not raise."""
 
 
 _locks: WeakSet[Any] = WeakSet()
@@ -35,26 +34,26 @@ _kept: list[object] = []
 
 
 def freed_in_children(lock: Any) -> Any:
-    """A `threading.Lock` that a forked child finds free, whoever held it in the parent."""
+    """Register a lock to be reset in forked children, and return it."""
     _locks.add(lock)
     return lock
 
 
 def keep(thing: object) -> None:
-    """In a child: never finalize what would reach into the parent.
+    """Keep an inherited object alive, because finalizing it would affect the parent.
 
-    An event loop closes itself, and takes its descriptors out of an epoll that both share.
+    For example, an event loop would remove its descriptors from the epoll instance both share.
     """
     _kept.append(thing)
 
 
 def told_of_forks(client: Inherited) -> None:
-    """Have `client.forked()` called in each child, as long as there is the client."""
+    """Call `client.forked()` in every forked child, without keeping the client alive."""
     _clients.add(client)
 
 
 def warn_unclosed(client: object, made_at: str) -> None:
-    """Say where a client was made that is dropped without `close`, if that was written down."""
+    """Warn that a client was dropped without `close`, unless `made_at` is empty."""
     if made_at:
         warnings.warn(
             f"unclosed dynamo client, made at {made_at}",
@@ -65,16 +64,16 @@ def warn_unclosed(client: object, made_at: str) -> None:
 
 
 class Lineage:
-    """Counts the forks between the first process and this one; clients compare, once per call.
+    """Counts the forks that led to this process. Clients check the count on every call.
 
-    They ask for the process id, too, an asyncio client where the event loop is another one: uWSGI
-    forks without Python's hooks, unless told otherwise. Alone it would not do, as ids come again.
+    Clients also check the process id (asyncio clients only when the loop changes), because uWSGI
+    forks without running Python's hooks by default. The id alone is not enough, as ids are reused.
     """
 
     forks = 0
     pid = os.getpid()
     _noticing: ClassVar[dict[int, threading.RLock]] = {}  # by process, so none is the parent's
-    # Held by the thread that begins a client anew, the first that uses it in a child.
+    # Held while a client moves to a new process or event loop.
     arriving: threading.RLock = freed_in_children(threading.RLock())
 
     @classmethod
@@ -88,7 +87,7 @@ class Lineage:
 
     @classmethod
     def notice(cls) -> None:
-        """Catch up on a fork of which Python has not told."""
+        """Detect and handle a fork that bypassed Python's hooks."""
         pid = os.getpid()
         if cls.pid != pid:
             with cls._noticing.setdefault(pid, threading.RLock()):
@@ -133,11 +132,11 @@ def creation_line() -> str:
 
 
 def unseen(summary: str) -> Callable[[], None]:
-    """Logs failures that nobody has looked at, with the line whose call returned them."""
+    """Return a callback that logs unchecked failures and the line that received them."""
     return partial(_log_unseen, summary, creation_line())
 
 
 def _log_unseen(summary: str, line: str) -> None:
     log.error(
-        "%s (returned at %s, and nobody looked: see .failed, or call .check())", summary, line
+        "%s (returned at %s and never checked: inspect .failed, or call .check())", summary, line
     )

@@ -1,11 +1,10 @@
-"""The directory of a local ring that was copied: what it holds becomes a ring of its own.
+"""Turns a copied ring directory into an independent ring.
 
-`ring.place` notes which directory the ring was last opened in, and its path. Where both are others
-it was copied, or moved to another file system, and whoever is at the old place may be running. A
-ring that was renamed, or put back from a backup, has one of the two.
+`ring.place` records the path and identity of the directory in which the ring was last opened. If
+both differ, it was copied or moved to another file system, and the original may still be running.
+A renamed directory keeps its identity, and a backup restored in place keeps its path.
 
-All nodes are in the directory, so they get their new ring together: another secret, and addresses
-that the original does not have.
+All nodes of a copy are converted together, with a new cluster secret and new addresses.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ LEFT_OUT = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*", "rin
 
 
 def note(path: Path) -> None:
-    """Write down where the ring is."""
+    """Record the directory's path and identity."""
     text = json.dumps({"path": str(path), "born": birth_of(path)}) + "\n"
     file = path / PLACE
     if not file.exists() or file.read_text("utf-8") != text:
@@ -38,7 +37,7 @@ def note(path: Path) -> None:
 
 
 def is_copy(path: Path) -> bool:
-    """Whether the ring was last opened in another directory; one that has no note was in this."""
+    """Whether the ring was last opened in another directory. False if there is no record."""
     try:
         noted = json.loads((path / PLACE).read_text("utf-8"))
         return noted["path"] != str(path) and not is_same(noted["born"], birth_of(path))
@@ -47,17 +46,17 @@ def is_copy(path: Path) -> bool:
 
 
 def leave_out(path: Path) -> None:
-    """Remove what a copy has of the original's processes."""
+    """Delete the files that refer to the original's processes."""
     for pattern in LEFT_OUT:
         for file in path.glob(pattern):
             file.unlink()
 
 
 def settle(path: Path, places: Sequence[Place], partitions: int, n: int) -> None:
-    """Make the nodes of a copy a ring of its own, at the ports in `places`.
+    """Convert the nodes of a copy into an independent ring on the ports in `places`.
 
-    Again after it was broken off: the new secret is the same until it is in place, and that comes
-    last. Raises ConfigurationError.
+    Safe to repeat after an interruption: the new secret is deterministic and is written last.
+    Raises ConfigurationError.
     """
     # Only a copy needs the native library in the process of its user.
     from dynamo.server import rehome
@@ -82,11 +81,10 @@ def settle(path: Path, places: Sequence[Place], partitions: int, n: int) -> None
         secret.write(path / SECRET, replace=True)
     except StoreDamaged as error:
         raise ConfigurationError(
-            f"{path} is a copy that is not whole, as of a ring that stored much meanwhile: copy it "
-            "again while nobody uses the ring"
+            f"{path} is an incomplete copy, probably made while the ring was writing: copy it "
+            "again while the ring is closed"
         ) from error
     except (rehome.Unfit, StoreError, SecretFileError) as error:
         raise ConfigurationError(
-            f"{path} is a copy of the directory of another ring, and cannot become one of its own: "
-            f"{error}"
+            f"{path} is a copy of another ring's directory and cannot be made independent: {error}"
         ) from error

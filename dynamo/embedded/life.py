@@ -1,12 +1,10 @@
-"""The life of a ring of `dynamo.local`: its processes, from the first user to the last.
+"""The lifecycle of a `dynamo.local` ring: opening, sharing, restarting and closing.
 
-A ring with a path is shared: who opens it founds it, or joins those that use it already, in other
-processes or in this one, and its nodes stop with the last user (see `sharing`). Every user can
-do with it what the founder can, who may have gone. A ring without a path is of one process, and
-its forks may use it for as long as that is there.
+A ring with a path is shared. Its first user starts it, later users in any process join it, and the
+nodes stop when the last user leaves (see `sharing`). All users have the same control over it. A
+ring without a path belongs to one process, whose forks can use it while that process is running.
 
-Every node is a child of whoever has started it. It outlives that process if others use the ring,
-and nobody if none does.
+Each node is a child of the process that started it, and outlives it only if other users remain.
 """
 
 from __future__ import annotations
@@ -47,11 +45,11 @@ from dynamo.server.config import Address
 ASK_S = 5.0
 START_TRIES = 5
 READY_S = 60.0
-# With a peer away some arcs may be unable to sync; then serving is as ready as it gets.
+# While a peer is down, some partitions cannot sync, so a node is ready once it serves.
 READY_ALONE_S = 3.0
-# Whoever leaves while others are busy does not wait longer: the nodes see it go.
+# How long closing waits for the lock. The nodes notice the last user's exit in any case.
 LEAVE_S = 10.0
-NOT_OPEN = "this ring is not open: it was closed, and open() or a with block starts it again"
+NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with block to restart it"
 
 
 class Life:
@@ -112,9 +110,9 @@ class Life:
         self.close()
 
     def open(self) -> Self:
-        """Start the nodes, or join who uses them already; returns when they are ready to serve.
+        """Start the nodes, or join a running ring, and wait until they are ready.
 
-        The first use does the same. Nothing happens if it is open.
+        The first use of the ring calls this automatically. It does nothing if the ring is open.
         """
         with self._opening:
             if self._path is None:
@@ -130,9 +128,9 @@ class Life:
         return self
 
     def close(self) -> None:
-        """Stop all nodes and reap them, unless others use the ring; remove what was temporary.
+        """Leave the ring. The last user stops the nodes, and temporary data is deleted.
 
-        Again: nothing happens.
+        Closing a closed ring does nothing.
         """
         if self._leaver is not None:
             if self._given_path is not None:
@@ -147,15 +145,15 @@ class Life:
         self._is_open, self._is_entered, self._was_closed = False, False, True
 
     def _collect(self) -> None:
-        """Have rings of this path that nothing refers to any more leave it now, not some time.
+        """Finalize unreferenced rings on this path now, so that they do not count as users.
 
-        A notebook makes one with every run of a cell, and a client holds it in a cycle.
+        A notebook creates one each time a cell runs, and its client holds it in a reference cycle.
         """
         if any(x is not self and x._path == self._path for x in list(_rings)):
             gc.collect()
 
     def _use(self) -> None:
-        """Open it, if nobody has yet. Raises RuntimeError if it was closed."""
+        """Open the ring on first use. Raises RuntimeError if it was closed."""
         if self._is_open:
             return
         with self._opening:
@@ -223,7 +221,8 @@ class Life:
         if getattr(sys, "frozen", False):
             # `sys.executable` is the program itself there, and would start itself as a node.
             raise ConfigurationError(
-                "a frozen program has no Python to run nodes with: start them apart, and connect"
+                "a frozen program has no Python interpreter to run nodes: start them separately "
+                "and use dynamo.connect"
             )
         for attempt in range(1, START_TRIES + 1):
             try:
@@ -241,7 +240,7 @@ class Life:
     # --- what other users know --------------------------------------------------------------------
 
     def _remember(self) -> None:
-        """Write down what the ring is made of: for who opens it next, and for who uses it now."""
+        """Save the ring's layout for current and future users."""
         if self._durability != "memory":
             inside = [self._places[name] for name in self._members]
             shape.remember(self.path, inside, self._options)
@@ -259,7 +258,7 @@ class Life:
         )
 
     def _catch_up(self) -> None:
-        """Take in what other users have changed."""
+        """Load changes made by other users."""
         now = self._share.news() if self._share is not None else None
         if now is None:
             return
@@ -275,7 +274,7 @@ class Life:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """A block that changes what the ring is made of, while no other user does."""
+        """Hold the ring's lock, with an up-to-date view of its layout."""
         self._use()
         assert self._share is not None
         with self._share.alone():
@@ -340,7 +339,7 @@ class Life:
         done = self._asking.faults(blocked, self._addresses(names), ASK_S)
         for name in names:
             if name not in done:
-                raise NodeFailed(f"{name} did not confirm the partition within {ASK_S:g} s")
+                raise NodeFailed(f"{name} did not confirm the network partition within {ASK_S:g} s")
 
     def _add_process(self, place: Place) -> NodeProcess:
         client, peer = Address(HOST, place.client_port), Address(HOST, place.peer_port)
@@ -353,7 +352,7 @@ class Life:
         return made
 
     def _config_of(self, name: str) -> dict[str, Any]:
-        """The sections of a node's file: a founder lists all founders, others join."""
+        """A node's configuration. Initial members list each other; later ones join by seeds."""
         found: dict[str, Any] = shape.sections(self._durability, self._options)
         others = [self._processes[other] for other in self.nodes if other != name]
         if self._places[name].founder or not others:  # one that is left alone has its ring on disk
@@ -373,7 +372,7 @@ class Life:
 
     @property
     def path(self) -> Path:
-        """Where the ring is kept."""
+        """The ring's directory."""
         self._use()
         if self._path is None:
             raise RuntimeError(NOT_OPEN)
@@ -387,15 +386,16 @@ class Life:
         return self._processes[name]
 
     def _reachable(self) -> list[str]:
-        """Those that can answer, nodes that are out of the ring for good among them."""
+        """The nodes that are running and not paused, including former members."""
         self._use()
         self._catch_up()
         return [name for name, process in self._processes.items() if process.answers]
 
     def _await_ready(self, names: list[str]) -> None:
-        """Until `names` are synced and see, and are seen by, all they can reach.
+        """Wait until `names` are synced, and they and their reachable peers see each other as up.
 
-        Bounded: with a peer away an arc may be unable to sync, and a large copy takes its time.
+        The wait is bounded: a partition may be unable to sync while a peer is down, or may be
+        large.
         """
         names = [name for name in names if name in self.nodes]
         others = [name for name in self._reachable() if name in self.nodes]
@@ -427,7 +427,7 @@ class Life:
         return True
 
     def _blocked_at(self, name: str) -> list[str]:
-        """Whom a node is to be cut off from."""
+        """The nodes that the network partition separates from `name`."""
         side = self._sides.get
         return [other for other in self._processes if side(other, -1) != side(name, -1)]
 
@@ -450,7 +450,7 @@ class Life:
     # --- forks ------------------------------------------------------------------------------------
 
     def _forked(self) -> None:
-        """In the child of a fork: it has not started the nodes, and is no user of a path so far."""
+        """Reset state in a forked child, which did not start the nodes and is not yet a user."""
         self._opening = threading.RLock()  # another thread of the parent may have held it
         for process in self._processes.values():
             process.forget()
@@ -471,7 +471,7 @@ def _leave(
     supervisor: Supervisor | None,
     opened_by: int,
 ) -> None:
-    """What a user does in the end; it stops the nodes if it is the last one."""
+    """Stop using the ring, and stop its nodes if this is the last user."""
     if supervisor is not None:
         supervisor.stop()
     if os.getpid() != opened_by:

@@ -1,8 +1,7 @@
-"""Which process runs, whoever started it: a file with its pid, locked for as long as it lives.
+"""Pid files that stay locked for the lifetime of their process.
 
-The process inherits the open file, and the lock belongs to that: it goes with the process, however
-that ends. So a pid without a lock is one of a run that is over, and is never signalled. Nor is one
-of another container, where it means another process.
+The process inherits the locked descriptor, so the lock is released however it exits. An unlocked
+file is stale, and its pid is never signalled. Neither is a pid from another pid namespace.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ class PidFile:
         self._path = path
 
     def take(self) -> int:
-        """Lock it for a process that is about to start and inherits the descriptor; -1 if one runs.
+        """Lock the file and return a descriptor for a new process, or -1 if one is running.
 
-        Where files cannot be locked nobody sees that the process runs but who started it.
+        On a file system without locks, only the parent can tell that the process is running.
         """
         if not self.runs:
             # A fork that was made while the last process was started may hold the old file's lock.
@@ -44,18 +43,18 @@ class PidFile:
 
     @staticmethod
     def name(file: int, pid: int) -> None:
-        """Write down the process that has inherited this descriptor."""
+        """Record the process that inherited this descriptor."""
         os.write(file, f"{pid} {namespace('pid')} {_born(pid)}".encode())
 
     @property
     def runs(self) -> bool:
-        """Whether there is a process."""
+        """Whether the process is running."""
         runs, _ = self._look()
         return runs
 
     @property
     def pid(self) -> int:
-        """Of the process that runs; 0 if none does, or none that can be signalled from here."""
+        """The process id, or 0 if it is not running or cannot be signalled from here."""
         _, pid = self._look()
         return pid
 
@@ -84,12 +83,12 @@ class PidFile:
                 os.kill(pid, number)
 
     def terminate(self) -> None:
-        """Ask it to stop; a paused one goes on, for it could not hear otherwise."""
+        """Send SIGTERM, and SIGCONT so that a paused process can handle it."""
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)
 
     def end(self, seconds: float) -> bool:
-        """Wait until it has ended; after so long enforce it, and say False."""
+        """Wait for the process to exit. After `seconds`, kill it and return False."""
         if until(lambda: not self.runs, seconds):
             return True
         self.signal(signal.SIGKILL)
@@ -141,7 +140,7 @@ def is_paused(pid: int) -> bool:
 
 
 def until(condition: Callable[[], bool], seconds: float) -> bool:
-    """Wait for a condition, so long at most; whether it holds."""
+    """Wait up to `seconds` for a condition, and return whether it became true."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:

@@ -1,13 +1,13 @@
-"""A pipe that processes of one user find by a file, though it has no name in the file system.
+"""An unnamed pipe that processes of one account can find through a regular file.
 
-A program that copies directories trips over a named pipe, and people copy the directories of rings
-that run. So the file says who holds the pipe, and the kernel leads there:
+A named pipe would break tools that copy the directory of a running ring. Instead, a file lists the
+processes that hold the pipe, which is then opened through /proc:
 
-    DEVICE:INODE DEVICE:INODE   of the file itself, or it is a copy, and of the pipe
-    PID DESCRIPTOR              of one who holds it; a line each
+    DEVICE:INODE DEVICE:INODE   the file itself (to detect copies), and the pipe
+    PID DESCRIPTOR              one line per holder
 
-Each of them has a shared lock on the file. Forks are not listed, and hold both: where only they are
-left, a node leads there, whose stdin the pipe is. Where there is no /proc the pipe keeps its name.
+Each holder has a shared lock on the file. Forked children inherit both but are not listed; if only
+they remain, the pipe is found as a node's stdin. Without /proc, the pipe stays a named pipe.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from dynamo.embedded.pidfile import TAKE_S, lock, until
 
 
 class OutOfReach(Exception):
-    """Somebody holds the pipe, and this process cannot get at it."""
+    """The pipe is held by processes that this one cannot see."""
 
 
 def writing_end(path: Path) -> int:
-    """One more writing end of the pipe at a path. Raises OSError if there is none."""
+    """Open a write end of the pipe at `path`. Raises OSError if there is no pipe."""
     # Without waiting it opens only while there is a reading one.
     ear = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
@@ -37,12 +37,12 @@ def writing_end(path: Path) -> int:
 
 
 def reading_end(pipe: int) -> int:
-    """A reading end of a pipe of which this process holds the other one."""
+    """Open a read end of a pipe, given its write end."""
     return os.open(_of(os.getpid(), pipe), os.O_RDONLY | os.O_NONBLOCK)
 
 
 def hide(pipe: int, file: Path) -> int:
-    """Put such a file in the place of the pipe's name; its lock, -1 if the name has to stay."""
+    """Replace the named pipe with a holder list. Return its locked descriptor, or -1 if unable."""
     try:
         if os.stat("/proc/self").st_uid != os.geteuid():
             return -1  # a process with privileges, into which others of its user cannot look
@@ -61,10 +61,10 @@ def hide(pipe: int, file: Path) -> int:
 
 
 def find(file: Path, readers: Iterable[int]) -> tuple[int, int]:
-    """A writing end of the pipe that a file leads to, and the lock on the file, -1 for a name.
+    """Return a write end of the pipe and the locked holder list (-1 for a named pipe).
 
-    `readers`: processes that may have the pipe as their stdin. Raises FileNotFoundError if nobody
-    holds it any more, and OutOfReach.
+    `readers` are processes that may have the pipe as stdin. Raises FileNotFoundError if no process
+    holds the pipe, and OutOfReach if no holder is visible.
     """
     if stat.S_ISFIFO(file.stat().st_mode):
         return writing_end(file), -1
@@ -86,7 +86,7 @@ def find(file: Path, readers: Iterable[int]) -> tuple[int, int]:
 
 
 def _reach(held: int, lines: list[str]) -> int:
-    """-1 if none of those who are listed holds the pipe."""
+    """Open the pipe through a listed holder. Return -1 if none has it."""
     own, _, pipe = lines[0].partition(" ") if lines else ("", "", "")
     if own != _ident(os.fstat(held)):
         return -1

@@ -1,7 +1,7 @@
-"""Node processes as those see them who start and stop them: launch, signals, ports.
+"""Launches and signals node processes, and finds free ports for them.
 
-Several processes may share a ring, and each may stop a node or start it again. Who has started a
-node is its parent and waits for it; all others find it by its pid file.
+Any process that shares a ring can stop or start its nodes. The process that started a node is its
+parent and reaps it. All others find it through its pid file.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _left: list[int] = []
 
 
 class NodeFailed(DynamoError, RuntimeError):
-    """A node process did not do what was asked of it; ends with the last lines of its log."""
+    """A node failed to start, stop or respond. The message ends with the tail of its log."""
 
     def __init__(self, sentence: str, process: NodeProcess | None = None) -> None:
         tail = process.tail() if process is not None else ""
@@ -76,8 +76,7 @@ class NodeProcess:
         peer: Address,
         lifeline: Callable[[], int] | None = None,
     ) -> None:
-        """`lifeline`: opens what the node gets as stdin, and with whose end it stops; without it
-        that is a pipe from this process."""
+        """`lifeline` opens the node's stdin, by default a pipe from this process. EOF stops it."""
         self.name = name
         self.client = client
         self.peer = peer
@@ -100,7 +99,7 @@ class NodeProcess:
         _reap_left()
         held = self._file.take()
         if held < 0:
-            raise NodeFailed(f"{self.name} runs already", self)
+            raise NodeFailed(f"{self.name} is already running", self)
         self.exit_code = None
         stdin = subprocess.PIPE
         try:
@@ -135,7 +134,7 @@ class NodeProcess:
         return "\n".join(lines) + "\n"
 
     def await_serving(self) -> None:
-        """Until the ready line; raises if the process ends or takes too long."""
+        """Wait for the ready line. Raises NodeFailed if the process exits or takes too long."""
         assert self._popen is not None
         assert self._popen.stdout is not None
         deadline = time.monotonic() + START_S
@@ -144,7 +143,7 @@ class NodeProcess:
             left = deadline - time.monotonic()
             if left <= 0 or not _readable(self._popen.stdout, left):
                 self._kill()
-                raise NodeFailed(f"{self.name} did not serve within {START_S:g} s", self)
+                raise NodeFailed(f"{self.name} did not start within {START_S:g} s", self)
             part = os.read(self._popen.stdout.fileno(), 4096)
             if not part:
                 self.await_end()
@@ -157,7 +156,7 @@ class NodeProcess:
         (self._directory / RUN_FILE).unlink(missing_ok=True)
 
     def check_alive(self) -> None:
-        """Raise if the process has ended by itself."""
+        """Raise NodeFailed if the process has exited."""
         if not self.running:
             self._raise_ended()
 
@@ -165,7 +164,7 @@ class NodeProcess:
         # Its own words: a port that was in use at the start before says nothing of this one.
         taken = self.exit_code == 1 and re.search(r"port \S+ is in use", self.tail(self._log_began))
         kind = PortTaken if taken else NodeFailed
-        raise kind(f"{self.name} ended with exit code {self.exit_code}", self)
+        raise kind(f"{self.name} stopped with exit code {self.exit_code}", self)
 
     @property
     def running(self) -> bool:
@@ -190,13 +189,13 @@ class NodeProcess:
         return self._popen if self.exit_code is None else None
 
     def leave(self) -> None:
-        """Let it go on without this process, for others who use the ring."""
+        """Leave the node running for the ring's other users."""
         if self._popen is not None and self._own is not None:
             _left.append(self._popen.pid)
         self.forget()
 
     def forget(self) -> None:
-        """It is not, or no longer, for this object to wait for."""
+        """Stop tracking the process as a child."""
         if self._popen is not None:
             self._close_pipes()
             self._popen.returncode = self._popen.returncode or 0  # or it warns that it still runs
@@ -205,7 +204,7 @@ class NodeProcess:
     # --- signals ----------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """SIGKILL, and wait: the kernel has let go of its ports and files afterwards."""
+        """Send SIGKILL and wait until the node's ports and files are released."""
         self.keep_down()
         self._kill()
 
@@ -220,7 +219,7 @@ class NodeProcess:
         self._close_pipes()
 
     def terminate(self) -> None:
-        """Ask it to stop; a paused one goes on, for it could not hear otherwise."""
+        """Send SIGTERM, and SIGCONT so that a paused node can handle it."""
         self.keep_down()
         if own := self._own:
             own.terminate()
@@ -230,7 +229,7 @@ class NodeProcess:
             self._signal_other(signal.SIGCONT)
 
     def await_end(self) -> None:
-        """Wait for the end that was asked for; after too long a time, enforce it."""
+        """Wait for the process to exit, and kill it after `STOP_S`."""
         if own := self._own:
             try:
                 self.exit_code = own.wait(STOP_S)
@@ -245,12 +244,12 @@ class NodeProcess:
         if not self._file.runs:
             return
         if not self._file.pid:
-            raise NodeFailed(f"{self.name} runs in another container: only there it can be stopped")
+            raise NodeFailed(f"{self.name} is running in another container: stop it from there")
         self.forget()  # what this object has started is over, and its exit code of no interest
         self._file.signal(number)
 
     def _await_other(self) -> None:
-        """Wait for the end of a process that somebody else has started."""
+        """Wait for a node started by another user to exit."""
         if self._popen is None:
             # Its exit code goes to its parent.
             self.exit_code = 0 if self._file.end(STOP_S) else -signal.SIGKILL
@@ -278,7 +277,7 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """Of the process that runs, or else of the last one that this object has started."""
+        """The id of the running process, or else of the last one that this object started."""
         if own := self._own:
             return own.pid
         return self._file.pid or (self._popen.pid if self._popen is not None else 0)
@@ -354,7 +353,7 @@ def _environment() -> dict[str, str]:
 
 
 def _reap_left() -> None:
-    """Take note of the end of children that were left to others, so that none stays a zombie."""
+    """Reap children that were left running for other users and have since exited."""
     for pid in list(_left):
         try:
             ended, _ = os.waitpid(pid, os.WNOHANG)
@@ -366,11 +365,10 @@ def _reap_left() -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, outside the range from which the kernel takes its own.
+    """Find unused ports outside the kernel's ephemeral range.
 
-    Inside that range any outgoing connection may sit on the port of a node that is down for a
-    moment, and the node cannot come back. (Nothing keeps another program from binding a port
-    between this look and the node's; the caller tries again.)
+    Inside that range, an outgoing connection could take the port of a stopped node and prevent its
+    restart. Another program can still bind a port before the node does, so callers must retry.
     """
     low, high = _ephemeral_range()
     candidates = [*range(PORT_LOW, low)] if low - PORT_LOW > 2_000 else [*range(high + 1, 65_536)]
@@ -387,7 +385,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def are_free(ports: list[int]) -> bool:
-    """Whether nobody listens on any of these ports."""
+    """Whether all these ports are unused."""
     return all(_is_free(port) for port in ports)
 
 

@@ -1,19 +1,15 @@
-"""A whole ring on this machine: `ring = dynamo.local(nodes=3)`, in a with block or without.
+"""`dynamo.local` and the operations on a running local ring.
 
-Every node is a real process on loopback ports of its own, with its configuration, log and data
-under `path/<name>`, so that what is tried here is what runs elsewhere: kill -9, SIGSTOP, restarts
-from disk. Partitions are made by the nodes themselves, which drop each other's frames, and need no
-root.
+Each node is a real process with its own loopback ports, and its configuration, log and data under
+`path/<name>`. Kills, pauses and restarts therefore behave as in production. Network partitions need
+no root access: the nodes drop each other's frames. The nodes stop when the last process using them
+exits, for any reason (see `life`).
 
-No process stays behind: the nodes stop with the last process that uses them, however that went. See
-`life`; this module has what can be done to a ring while it runs.
+`add_node` starts another process, `change` assigns it partitions, and `leave` and `remove`
+decommission nodes.
 
-The ring may grow and shrink: `add_node` starts one more process, `change` gives it arcs, `leave`
-and `remove` take them away again.
-
-Timing is quicker than a node's defaults, so that tests and demonstrations need not wait;
-`shape.LOCAL` has the values. They leave room for a busy machine with two cores, where a
-process may not run for a few hundred milliseconds.
+Timers are shorter than a node's defaults (see `shape.LOCAL`), so that tests and demos run quickly.
+They still tolerate a busy two-core machine that stalls a process for a few hundred milliseconds.
 """
 
 from __future__ import annotations
@@ -52,37 +48,40 @@ def local(
     zones: Sequence[str] = (),
     **node_options: Any,
 ) -> Ring:
-    """A ring of `nodes` processes named n1, n2, ...; started by the first use, or a with block.
+    """Create a ring of `nodes` local processes, named n1, n2, ... It starts on first use.
 
-    Without `nodes` it has as many as the ring at `path`, and a new one has 3.
+    `nodes` defaults to the size of the ring at `path`, or 3 for a new ring.
 
-    `path`: where everything is kept, to be opened again later. Who opens a path that is in use
-    joins the ring there, and its nodes end with the last user. None: a temporary directory, private
-    to this process and removed in the end. `durability`: "fsync", "interval" or "memory". `zones`:
-    those of the nodes, in turn. `node_options`: any knob of `dynamo.core.config.Config` (n, r, w,
-    partitions, value_bytes_max, ...), and interval_ms, requests_per_s, log, log_level. Raises
-    ConfigurationError for what cannot work, NodeFailed if a node does not start.
+    With `path`, data is kept in that directory, crashed nodes restart automatically, and all
+    processes that open the path share the ring until the last one leaves. Without it, the ring is
+    private and its data is deleted on close.
+
+    `durability` is "fsync", "interval" or "memory". `zones` are assigned to the nodes in rotation.
+    `node_options` accepts the core settings (n, r, w, partitions, value_bytes_max, ...) and
+    interval_ms, requests_per_s, log and log_level.
+
+    Raises ConfigurationError for invalid options, and NodeFailed if a node does not start.
     """
     return Ring(nodes, path, durability, node_options, zones)
 
 
 class Ring(Life):
-    """The nodes of one `local`. A context manager; every method returns when it is done.
+    """A ring of local node processes. Every method blocks until its work is done.
 
-    Each may be called without a with block: the first one opens the ring.
+    It is a context manager. Without a with block, the first method call opens the ring.
     """
 
     # --- addresses and clients --------------------------------------------------------------------
 
     @property
     def url(self) -> str:
-        """All nodes, as `dynamo.connect` takes them."""
+        """The URL of all nodes, for `dynamo.connect`."""
         self._use()
         addresses = [str(self._process(name).client) for name in self.nodes]
         return f"dynamo://{','.join(addresses)}"
 
     def url_of(self, name: str) -> str:
-        """One node, as a seed."""
+        """A URL with one node as its only seed."""
         return f"dynamo://{self._process(name).client}"
 
     def client(self, via: str | None = None, **options: Any) -> Client:
@@ -116,17 +115,20 @@ class Ring(Life):
     # --- one node ---------------------------------------------------------------------------------
 
     def kill(self, name: str) -> None:
-        """kill -9. Nothing happens if it is not running."""
+        """Kill a node with SIGKILL, if it is running. It stays down until `start`."""
         self._keep_down(name).kill()
 
     def stop(self, name: str) -> None:
-        """SIGTERM; returns once it has ended cleanly, raises NodeFailed if it did not."""
+        """Stop a node with SIGTERM. It stays down until `start`.
+
+        Raises NodeFailed if the node does not exit cleanly.
+        """
         process = self._keep_down(name)
         if process.running:
             process.terminate()
             process.await_end()
             if process.exit_code != 0:
-                raise NodeFailed(f"{name} ended with exit code {process.exit_code}", process)
+                raise NodeFailed(f"{name} stopped with exit code {process.exit_code}", process)
 
     def _keep_down(self, name: str) -> NodeProcess:
         with self._changing():  # waits for an automatic restart that is in progress
@@ -148,11 +150,11 @@ class Ring(Life):
         return self._await_ready([name])
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: it keeps its connections and does nothing."""
+        """Pause a node with SIGSTOP. Its connections stay open, but it does not respond."""
         self._running(name).pause()
 
     def resume(self, name: str) -> None:
-        """SIGCONT. Nothing else happens if it was not paused."""
+        """Resume a paused node with SIGCONT. Does nothing if the node is not paused."""
         process = self._running(name)
         if process.paused:
             process.resume()
@@ -168,10 +170,10 @@ class Ring(Life):
     # --- partitions -------------------------------------------------------------------------------
 
     def partition(self, *sets: Iterable[str]) -> None:
-        """Cut the ring into `sets`: no message passes between them from now on.
+        """Create a network partition: no messages pass between the given sets of nodes.
 
-        Nodes that are not named form one further group. Replaces an earlier partition. Nodes that
-        are down or paused are cut off when they come back.
+        Unlisted nodes form one more set. This replaces any earlier network partition, and applies
+        to stopped or paused nodes when they return.
         """
         side_of: dict[str, int] = {}
         for number, names in enumerate(sets):
@@ -182,7 +184,7 @@ class Ring(Life):
         self._set_sides(side_of, True)
 
     def heal(self) -> None:
-        """End the partition."""
+        """Remove the network partition."""
         self._set_sides({}, False)
 
     def _set_sides(self, side_of: dict[str, int], cut: bool) -> None:
@@ -194,9 +196,9 @@ class Ring(Life):
     # --- the ring grows and shrinks ---------------------------------------------------------------
 
     def add_node(self, name: str | None = None, zone: str = "") -> str:
-        """Start one more process, known to the ring and owning nothing yet; its name.
+        """Start a node that owns no partitions yet, and return its name.
 
-        `change([{"verb": "join", "node": name}])` gives it its share.
+        `change([{"verb": "join", "node": name}])` then rebalances data onto it.
         """
         with self._changing():
             # Names of nodes that have left are never used again, and their directories stay.
@@ -204,7 +206,7 @@ class Ring(Life):
             taken = [*self._processes, *self.nodes, *kept]
             name = name or next(x for x in map("n{}".format, range(1, 10_000)) if x not in taken)
             if name in taken:
-                raise ValueError(f"there is a node {name!r} already")
+                raise ValueError(f"a node named {name!r} already exists")
             self._launch_one(Place(name, zone, False))
             self.nodes.append(name)
             self._remember()
@@ -215,10 +217,10 @@ class Ring(Life):
     def change(
         self, changes: Iterable[Mapping[str, Any]], timeout: float = CHANGE_S
     ) -> dict[str, Any]:
-        """Stage, plan and commit `changes`, and wait until they are carried out; the plan.
+        """Stage, plan and commit membership changes, wait for them, and return the plan.
 
-        A change is what `dynamo cluster` stages: {"verb": "join", "node": "n4"}, and "leave",
-        "remove", "replace", "reweight" with what belongs to them. Raises ChangeFailed.
+        Changes are those of `dynamo cluster`, such as {"verb": "join", "node": "n4"}. The other
+        verbs are "leave", "remove", "replace" and "reweight". Raises ChangeFailed.
         """
         listed = list(changes)
         removed = [change["node"] for change in listed if change["verb"] == "remove"]
@@ -235,9 +237,10 @@ class Ring(Life):
         return plan
 
     def _await_noticed(self, dead: list[str], deciding: list[str]) -> None:
-        """Wait until nodes that decide know that these have ended: what can be done depends on it.
+        """Wait until the `deciding` nodes have detected that the `dead` nodes are not up.
 
-        `remove` right after `kill` would else be refused now and then, as the node "answers".
+        Otherwise, `remove` directly after `kill` could be rejected because the node appears to be
+        up.
         """
         deadline = time.monotonic() + NOTICED_S
         while dead and time.monotonic() < deadline:
@@ -247,7 +250,7 @@ class Ring(Life):
             time.sleep(0.05)
 
     def leave(self, *names: str, timeout: float = CHANGE_S) -> None:
-        """Let live nodes hand over what they own, and stop them."""
+        """Decommission running nodes: hand off their data, then stop them."""
         self.change([{"verb": "leave", "node": name} for name in names], timeout)
         for name in names:
             self._let_go(name)
@@ -256,9 +259,9 @@ class Ring(Life):
     def remove(
         self, *names: str, force: bool = False, discard: bool = False, timeout: float = CHANGE_S
     ) -> None:
-        """Give up dead nodes; the others make new copies of what they owned.
+        """Remove dead nodes from the ring. The remaining nodes re-replicate their partitions.
 
-        They can be started again, to be told that they are out.
+        A removed node can be started again, and then learns that it is not a member.
         """
         how = {"force": force, "discard": discard}
         self.change([{"verb": "remove", "node": name, **how} for name in names], timeout)
@@ -272,7 +275,7 @@ class Ring(Life):
                 self._remember()
 
     def _deciding(self, without: Iterable[str]) -> list[str]:
-        """Whom to tell of a change: of a ring that is cut, the largest side that answers."""
+        """The nodes to send a change to: the largest reachable side of any network partition."""
         found = [name for name in self._reachable() if name in self.nodes and name not in without]
         sides = Counter(self._sides.get(name, -1) for name in found)
         largest = max(sides, key=lambda side: sides[side], default=-1)
@@ -281,18 +284,18 @@ class Ring(Life):
     # --- what is going on -------------------------------------------------------------------------
 
     def wait_converged(self, timeout: float = 30.0) -> None:
-        """Until all hints are delivered and all owners of every arc hold equal clocks.
+        """Wait until all hints are delivered and the replicas of every partition agree.
 
-        Covers what was acknowledged before the call. Raises `dynamo.NotConverged` with the arcs
-        and nodes that kept it from ending, nodes that are down or paused among them.
+        This covers writes acknowledged before the call. On timeout, `dynamo.NotConverged` lists the
+        partitions and nodes responsible, including stopped and paused nodes.
         """
         with self.client() as kv:
             kv.wait_converged(timeout)
 
     def status(self) -> dict[str, Any]:
-        """{"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring": {...}}.
+        """Return {"cluster", "nodes": [{"name", "address", "state"}], "hints", "ring": {...}}.
 
-        A node's state is what most of the nodes that answer say of it: up, suspect or down.
+        A node's state is the one that most responding nodes report: up, suspect or down.
         """
         answers = self._ask_status(self._reachable(), 1.0)
         first = next(iter(answers.values()), None)

@@ -1,8 +1,7 @@
-"""A change of a running ring from beginning to end: stage, plan, commit, wait.
+"""Runs a membership change from start to finish: stage, plan, commit and wait.
 
-What an operator does by `dynamo cluster` in a few commands, as one call for programs that start
-their nodes themselves: `dynamo.local`, the demo, tests. Nothing is asked back; what could lose data
-is refused by the ring itself unless the change says "force".
+This is the programmatic form of `dynamo cluster`, for `dynamo.local`, the demo and tests. It asks
+for no confirmation. The ring rejects changes that could lose data unless they set "force".
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ Change = Mapping[str, Any]
 
 
 class ChangeFailed(DynamoError, RuntimeError):
-    """A change of the ring was refused, or is not done yet."""
+    """A membership change was rejected or did not finish in time."""
 
 
 class Changing:
@@ -36,7 +35,7 @@ class Changing:
         self._deadline = time.monotonic() + timeout
 
     def commit(self, changes: Iterable[Change]) -> tuple[str, dict[str, Any]]:
-        """Stage, plan and commit; the task that carries the changes out, and the plan."""
+        """Stage, plan and commit the changes. Return the task id and the plan."""
         serving = self._await_somebody()
         self._tell(serving, "clear", {})
         for change in changes:
@@ -46,9 +45,9 @@ class Changing:
         return task, plan
 
     def await_done(self, task: str) -> None:
-        """Until every node that serves has the task as done, and whoever was to leave has left."""
+        """Wait until every serving node reports the task as done and no node is still leaving."""
         pause = FIRST_PAUSE_S
-        waiting = ["nobody has told of it"]
+        waiting = ["no node has reported it"]
         while time.monotonic() < self._deadline:
             waiting = self._open_parts(task)
             if not waiting:
@@ -60,7 +59,7 @@ class Changing:
         )
 
     def gone(self) -> list[str]:
-        """Who is out of the ring for good, as far as anybody who serves knows."""
+        """The nodes that have left or been removed, according to any serving node."""
         told = [answer for answer in self._members().values() if not answer["closed"]]
         found = [member for answer in told for member in answer["members"]]
         return sorted({x["node"] for x in found if x["status"] in ("left", "removed")})
@@ -71,7 +70,7 @@ class Changing:
                 if not answer["closed"]:
                     return name
             time.sleep(FIRST_PAUSE_S)
-        raise ChangeFailed(f"no node serves: {', '.join(self._nodes)} were asked")
+        raise ChangeFailed(f"no node is serving requests (tried {', '.join(self._nodes)})")
 
     def _members(self) -> dict[str, dict[str, Any]]:
         answers = self._admin.status(self._nodes, "members", ROUND_S)
@@ -81,7 +80,7 @@ class Changing:
         left = max(1.0, self._deadline - time.monotonic())
         answer = self._admin.change(self._nodes[name], verb, body, left)
         if answer is None:
-            raise ChangeFailed(f"{name} did not answer {verb!r}, so it may have been done")
+            raise ChangeFailed(f"{name} did not respond to {verb!r}, which may have taken effect")
         done: bool
         found: dict[str, Any]
         done, found = answer
@@ -90,27 +89,29 @@ class Changing:
         return found
 
     def _open_parts(self, task: str) -> list[str]:
-        """What keeps the change from being over, in sentences; none when it is."""
+        """Describe what the change is still waiting for. Empty when it is complete."""
         open_parts = []
         serving = {name: x for name, x in self._members().items() if not x["closed"]}
         if not serving:
-            return ["no node serves"]
+            return ["no node is serving requests"]
         told = self._admin.status({name: self._nodes[name] for name in serving}, "tasks", ROUND_S)
         for name in serving:
             found = [x for x in told.get(name, {}).get("tasks", ()) if x["task"] == task]
             if not found:
-                open_parts.append(f"{name} does not know of it yet")
+                open_parts.append(f"{name} has not received the task yet")
                 continue
             state = found[0]["state"]
             if state in ("aborted", "superseded"):
                 raise ChangeFailed(f"task {task} was {state}")
             if state != "done":
-                done = f"{name} has {found[0]['arcs_done']} of {found[0]['arcs']} arcs done"
+                done = f"{name} has {found[0]['arcs_done']} of {found[0]['arcs']} partitions done"
                 open_parts.append("; ".join([done, *found[0]["waiting"][:1]]))
         for name, answer in serving.items():
             leaving = [x["node"] for x in answer["members"] if x["status"] == "leaving"]
             if leaving:
-                open_parts.append(f"{', '.join(leaving)} {_is(leaving)} leaving, says {name}")
+                open_parts.append(
+                    f"{', '.join(leaving)} {_is(leaving)} still leaving (from {name})"
+                )
         return open_parts
 
 
@@ -119,6 +120,6 @@ def _is(names: list[str]) -> str:
 
 
 def hashes(admin: Admin, nodes: Mapping[str, Address]) -> dict[str, str]:
-    """What each node that answers knows of the ring, as one hash: equal when they agree."""
+    """Each responding node's hash of the ring state. The hashes are equal when the nodes agree."""
     answers = admin.status(nodes, "members", ROUND_S)
     return {name: answer["hash"] for name, answer in answers.items() if "hash" in answer}

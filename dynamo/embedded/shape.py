@@ -1,9 +1,9 @@
-"""What a ring of `dynamo.local` is made of: checked options, and the shape that a path remembers.
+"""Validates the options of `dynamo.local` and stores the ring's layout.
 
-`ring.json` in the ring's directory says how many nodes with which n and partitions it holds, so
-that nobody opens it in a shape that would look for its keys in other places; and, node by node,
-its name, zone and ports, and whether it was there when the ring was founded. Ports are kept because
-the nodes remember one another by them; where one is taken meanwhile, fresh ones do as well.
+`ring.json` records the node count, replication factor and partition count, so that the ring cannot
+be reopened with values that would misplace its keys. It also records each node's name, zone and
+ports, and whether it is an initial member. Ports are reused because nodes store their peers'
+addresses; if one is taken, new ports are chosen.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ HOST = "127.0.0.1"
 
 
 class InUse(ConfigurationError):
-    """Others use the ring at a path, and it is not the one that was asked for."""
+    """The ring at this path is already running with other settings, or in another container."""
 
 
 class Place(NamedTuple):
-    """One node as the path remembers it; ports 0 for none yet."""
+    """A node's entry in `ring.json`. A port of 0 is not assigned yet."""
 
     name: str
     zone: str = ""
@@ -56,7 +56,7 @@ NODES = 3  # of a new ring, if nothing else is asked for
 
 
 def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
-    """Raise ConfigurationError for what cannot work."""
+    """Raise ConfigurationError if the options are invalid."""
     if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
         raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {nodes!r}")
     if durability not in DURABILITIES:
@@ -106,9 +106,9 @@ def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, An
 
 
 def whole_path(path: str | Path) -> Path:
-    """`~` is the home directory, unless there is a ring in a directory that is called so.
+    """Resolve `path`, expanding `~` unless a ring exists at the literal path.
 
-    An earlier version took it literally, and its rings keep their data.
+    Release 0.1.0 did not expand it, and its rings must still open.
     """
     literal = Path(path).resolve()
     if (literal / "ring.json").exists():
@@ -126,9 +126,9 @@ def founders(nodes: int, zones: Sequence[str]) -> list[Place]:
 
 
 def recall(path: Path, new: list[Place], options: dict[str, Any], is_counted: bool) -> list[Place]:
-    """The nodes of the ring at `path`; if there is none, those of a new one.
+    """Return the nodes of the ring at `path`, or `new` if there is none.
 
-    Raises ConfigurationError if there is one of another shape; of another number, if `is_counted`.
+    Raises ConfigurationError if the layout differs. The node count matters only if `is_counted`.
     """
     file = path / "ring.json"
     if not file.exists():
@@ -138,8 +138,8 @@ def recall(path: Path, new: list[Place], options: dict[str, Any], is_counted: bo
     shape = _shape(len(new) if is_counted else found["nodes"], options)
     if found != shape:
         raise ConfigurationError(
-            f"{path} holds a ring with {_words(found)}, not {_words(shape)}: open it as it is, or "
-            "choose another path. A ring grows and shrinks while it runs: `add_node`, `change`"
+            f"{path} holds a ring with {_words(found)}, not {_words(shape)}: use the same settings "
+            "or another path. To resize a ring, open it and call `add_node` and `change`"
         )
     return places
 
@@ -160,14 +160,14 @@ def check_running(path: Path, now: Mapping[str, Any], wanted: Mapping[str, Any])
         seeds = ",".join(f"{HOST}:{ports[name]}" for name in now["nodes"])
         raise InUse(
             f"{path} is in use as a ring with {_words({x: theirs[x] for x in other})}, not "
-            f"{_words({x: mine[x] for x in other})}: ask for the same, or take it as it is by "
-            f'dynamo.connect("dynamo://{seeds}"). It can be opened in another way when all who use '
-            "it have closed it or ended, this process included"
+            f"{_words({x: mine[x] for x in other})}: use the same settings, or call "
+            f'dynamo.connect("dynamo://{seeds}"). To change the settings, first close the ring '
+            "in every process, including this one"
         )
 
 
 def remember(path: Path, places: Iterable[Place], options: dict[str, Any]) -> None:
-    """Write down what `recall` will need."""
+    """Save the layout for `recall`."""
     listed = list(places)
     shape = _shape(len(listed), options) | {"places": listed}
     draft = path / "ring.json.new"

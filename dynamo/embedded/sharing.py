@@ -1,14 +1,12 @@
-"""How processes of one user share the ring at a path: who uses it, who goes last, what it is now.
+"""Coordinates the processes that share the ring at a path.
 
-    ring.run/lock    held by whoever opens, closes or changes the ring; for moments
-    ring.run/users   leads to a pipe. Every user holds its writing end open and a shared lock on it;
-                     every node has its reading end as stdin, and stops when that ends, with the
-                     last user (see `pipes`)
-    ring.run/now     what the ring is made of while it runs, for those that come later
+    ring.run/lock    held briefly while a user opens, closes or changes the ring
+    ring.run/users   identifies a pipe (see `pipes`). Each user holds its write end and a shared
+                     lock. Each node has the read end as stdin, and stops at EOF
+    ring.run/now     the layout of the running ring
 
-Nothing of this has to be cleaned up: locks and ends of pipes go with their processes, also after
-kill -9, and files without them are of a run that is over. They are closed to other users of the
-machine.
+No cleanup is needed: the kernel releases locks and pipes even after kill -9, and unlocked files are
+recognized as stale. Other accounts cannot access these files.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ _mine = threading.local()
 
 
 class Share:
-    """The part of one user. Threads may share it; a fork needs one of its own."""
+    """One user's hold on a ring. Threads can share it, but a forked child needs its own."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -51,10 +49,7 @@ class Share:
 
     @contextmanager
     def alone(self, seconds: float = LOCK_S) -> Iterator[None]:
-        """Nobody else opens, closes or changes the ring in this block. Raises NodeFailed.
-
-        Threads that share this object take turns, and a thread may be in such a block already.
-        """
+        """Hold the ring's lock, excluding other users and threads. Reentrant. Raises NodeFailed."""
         if not self._turn.acquire(timeout=seconds):
             raise self._busy(seconds)
         try:
@@ -84,14 +79,14 @@ class Share:
 
     def _busy(self, seconds: float) -> NodeFailed:
         return NodeFailed(
-            f"the ring at {self._path} has been opened, closed or changed by somebody else for "
-            f"{seconds:g} s"
+            f"the ring at {self._path} is locked: another process or thread has been opening, "
+            f"closing or changing it for {seconds:g} s"
         )
 
     # --- users ------------------------------------------------------------------------------------
 
     def join(self) -> bool:
-        """Become one more user; False if there is none. Raises NodeFailed."""
+        """Join the existing users. Return False if there are none. Raises NodeFailed."""
         try:
             nodes = [PidFile(file).pid for file in self._path.glob("*/node.pid")]
             file, seat = pipes.find(self._folder / "users", filter(None, nodes))
@@ -100,8 +95,7 @@ class Share:
         except pipes.OutOfReach:
             raise NodeFailed(
                 f"the ring at {self._path} is in use by processes that cannot be seen from here, "
-                "as those of another container: give this one the url of the ring for "
-                "dynamo.connect"
+                "probably in another container: use dynamo.connect with the ring's URL"
             ) from None
         # In this order: a user's lock goes before its end of the pipe does. So whoever is seen here
         # was there when this end was opened, and the nodes have never been without a user.
@@ -115,7 +109,7 @@ class Share:
         return True
 
     def found(self) -> None:
-        """Become the first user. What is left of an earlier run ends. Raises NodeFailed."""
+        """Become the first user, stopping any nodes left from an earlier run. Raises NodeFailed."""
         sole = self._folder / "sole"
         if sole.exists():
             self._be_sole(sole)
@@ -135,8 +129,8 @@ class Share:
             self._sole = _open(file)
         if not lock(self._sole, fcntl.LOCK_EX):
             raise NodeFailed(
-                f"the ring at {self._path} is in use, and its file system has no named pipes, by "
-                "which others could join: give them the url of the ring for dynamo.connect"
+                f"the ring at {self._path} is in use, and its file system has no named pipes, "
+                "which sharing requires: use dynamo.connect with the ring's URL"
             )
 
     def lifeline(self) -> int:
@@ -149,11 +143,11 @@ class Share:
 
     @property
     def is_last(self) -> bool:
-        """Whether nobody else uses the ring. Only for a user that leaves: its lock may be gone."""
+        """Whether this is the only user. Check only when leaving: it may drop the shared lock."""
         return self._user >= 0 and lock(self._user, fcntl.LOCK_EX)
 
     def end(self) -> None:
-        """Stop every node of the ring, whoever has started it, and forget who used it."""
+        """Stop every node of the ring and delete the state of this run."""
         running = [x for x in map(PidFile, self._path.glob("*/node.pid")) if x.runs]
         for process in running:
             process.terminate()
@@ -163,17 +157,17 @@ class Share:
             (self._folder / name).unlink(missing_ok=True)
 
     def leave(self) -> None:
-        """Be no user any more."""
+        """Stop being a user."""
         for file in self._held():
             _unlock(file)
         self.abandon()
 
     def forked(self) -> None:
-        """In the child of a fork: another thread of the parent may have had its turn."""
+        """Reset the thread lock in a forked child."""
         self._turn, self._turns = threading.RLock(), 0
 
     def abandon(self) -> None:
-        """Close what a fork has inherited, and leave the parent a user."""
+        """Close inherited descriptors without releasing the parent's locks."""
         for file in self._held():
             os.close(file)
         self._user = self._seat = self._ear = self._sole = -1
@@ -185,7 +179,7 @@ class Share:
     # --- what the ring is now ---------------------------------------------------------------------
 
     def tell(self, now: dict[str, Any]) -> None:
-        """Write down what the ring is made of."""
+        """Publish the ring's layout."""
         draft = self._folder / "now.new"
         draft.unlink(missing_ok=True)
         with open(_open(draft), "w", encoding="utf-8") as file:
@@ -194,7 +188,7 @@ class Share:
         self._seen = self._version()
 
     def news(self) -> dict[str, Any] | None:
-        """What the ring is made of, if somebody else has changed it since the last look."""
+        """Return the ring's layout if another user has changed it since the last call."""
         version = self._version()
         if version == self._seen or version is None:
             return None
@@ -225,6 +219,6 @@ def _open(path: Path) -> int:
 
 
 def _unlock(file: int) -> None:
-    """In so many words: a fork may hold the same open file, and closing it here would not do."""
+    """Unlock explicitly. Closing is not enough while a forked child has the file open."""
     with suppress(OSError):
         fcntl.flock(file, fcntl.LOCK_UN)

@@ -840,7 +840,7 @@ def test_a_timeout_tells_who_answered_and_who_did_not() -> None:
     assert isinstance(error, TimeoutError)
     assert (error.required, error.received, error.asked) == (2, 1, 3)
     assert (error.coordinator, error.key, error.op) == ("n1", "cart", "put")
-    assert "got 1 of 2 answers in 850 ms (n1 ok; n2 no answer; n3 no answer)" in str(error)
+    assert "got 1 of 2 responses in 850 ms (n1 ok; n2 no response; n3 no response)" in str(error)
     assert error.maybe_applied
     assert error.timeout
 

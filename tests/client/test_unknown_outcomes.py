@@ -15,7 +15,7 @@ def test_the_same_value_put_again_after_a_timeout_is_no_conflict() -> None:
         kv = FakeClient()
         kv["k"] = 1
         kv.time_out("k", applied=applied, op="put")
-        with pytest.raises(dynamo.QuorumTimeout, match="does no harm"):
+        with pytest.raises(dynamo.QuorumTimeout, match="same value is safe"):
             kv["k"] = 2
         kv["k"] = 2
         assert kv["k"] == 2

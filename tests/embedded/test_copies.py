@@ -167,9 +167,7 @@ def test_a_copy_that_is_not_whole_is_refused_and_says_why(tmp_path: Path) -> Non
     assert tables
     for table in tables:
         table.unlink()
-    with pytest.raises(
-        dynamo.ConfigurationError, match=r"a copy that is not whole.*: copy it again"
-    ):
+    with pytest.raises(dynamo.ConfigurationError, match=r"is an incomplete copy.*: copy it again"):
         ring(play).open()
 
 

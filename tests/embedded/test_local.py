@@ -158,7 +158,7 @@ def test_a_ring_is_not_opened_in_another_shape(tmp_path: Path) -> None:
     with local(nodes=1, path=tmp_path, partitions=16):
         pass
     with (
-        pytest.raises(ValueError, match=r"nodes=1, n=3, partitions=16, not nodes=2.*open it as it"),
+        pytest.raises(ValueError, match=r"nodes=1, n=3, partitions=16, not nodes=2.*same settings"),
         local(nodes=2, path=tmp_path, partitions=16),
     ):
         pass
@@ -214,7 +214,7 @@ def test_a_node_that_is_added_is_known_to_all_and_owns_nothing(tmp_path: Path) -
         ):
             there.get("a", timeout=0.5)
         kv["a"] = 2
-        with pytest.raises(ValueError, match="there is a node 'n2' already"):
+        with pytest.raises(ValueError, match="'n2' already exists"):
             ring.add_node("n2")
         ring.partition({"n1", "n3"}, {"n2"})
         assert ring.add_node("late") == "late"

@@ -261,7 +261,7 @@ def test_every_user_can_do_what_the_founder_can(path: Path) -> None:
 def test_who_wants_another_ring_is_told_which_one_runs(path: Path) -> None:
     with one(path) as ring:
         for options, sentence in (
-            ({"nodes": 3}, r"with nodes=1, not nodes=3: ask for the same, or .*connect\(\"{}\"\)"),
+            ({"nodes": 3}, r"with nodes=1, not nodes=3: use the same .*connect\(\"{}\"\)"),
             ({"durability": "interval"}, "durability=fsync, not durability=interval"),
             ({"n": 2}, "n=3, not n=2"),
         ):

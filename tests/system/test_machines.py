@@ -134,11 +134,11 @@ def test_a_ring_on_four_machines(machines: Machines, tmp_path: Path) -> None:
     assert machines.run("get", "greeting").strip() == "hello"
 
     # Strangers: no key, and a key that the ring does not know.
-    assert "has this client a key of their ring" in machines.run("get", "greeting", key="", code=3)
+    assert "If the ring requires authentication" in machines.run("get", "greeting", key="", code=3)
     server = read_client_key(tmp_path / "ring" / "admin.key").server
     write_key(tmp_path / "stranger.key", "admin", new_pair(), server)
     refused = machines.run("get", "greeting", key="stranger.key", code=1)
-    assert "the ring does not know its key" in refused
+    assert "the ring does not know its access key" in refused
     machines.run("keys", "new", "reader", "--allow", "read")
     assert machines.run("get", "greeting", key="reader.key").strip() == "hello"
     assert "needs the role 'write'" in machines.run(

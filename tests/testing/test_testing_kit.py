@@ -285,7 +285,7 @@ def test_a_timeout_is_of_unknown_outcome_whatever_happened(fake: FakeClient, app
         3,
     )
     assert error.elapsed == pytest.approx(30, abs=0.01)
-    assert "got 1 of 2 answers in 30,0" in str(error)
+    assert "got 1 of 2 responses in 30,0" in str(error)
     assert fake["k"] == (2 if applied else 1)
 
 
@@ -366,7 +366,7 @@ def test_slow_calls_take_virtual_time_and_run_into_their_timeout(fake: FakeClien
     fake.put("k", 1)
     assert fake.now == pytest.approx(0.301)
     assert fake.read("k").trace.elapsed == pytest.approx(0.301)
-    with pytest.raises(dynamo.QuorumTimeout, match="no answer in 200 ms") as caught:
+    with pytest.raises(dynamo.QuorumTimeout, match="no response in 200 ms") as caught:
         fake.put("k", 2, timeout=0.2)
     assert caught.value.maybe_applied
     fake.reset()

@@ -1,4 +1,4 @@
-"""What carries an engine: sockets, and whoever waits for them.
+"""Drivers connect the protocol engine to sockets and wait for responses.
 
-Read `wires` first, then `thread_driver`; `asyncio_driver` does the same inside an event loop.
+Read `wires` first, then `thread_driver`. `asyncio_driver` does the same inside an event loop.
 """

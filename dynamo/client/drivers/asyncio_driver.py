@@ -1,13 +1,12 @@
-"""Engine and sockets inside an event loop: what `thread_driver` is for threads.
+"""The asyncio driver: runs the engine and its sockets inside an event loop.
 
-What one turn of the loop issues travels in one frame per node: the first call of a turn schedules a
-flush for the next, by which time every other task has added its own. Only reads do not wait for all
-others, so that a node has work while this process still asks. Sockets are plain ones whose
-descriptors the loop watches; `zmq.asyncio` costs three times as much per message.
+Requests made in one loop iteration travel in one frame per node: the first call schedules a flush
+for the next iteration. Reads are also flushed in smaller groups, so that nodes can work while this
+process is still issuing requests. The loop watches the descriptors of plain sockets, because
+`zmq.asyncio` costs three times as much per message.
 
-No I/O happens in finalizers: an unclosed client warns, with the line that made it.
-
-A forked child begins anew with its first call, in an event loop of its own: see `thread_driver`.
+A client belongs to one loop until that loop closes. A forked child reconnects on its first call, in
+its own loop. Finalizers do no I/O: an unclosed client warns with the line that created it.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ from dynamo.core.base import messages as m
 
 R = TypeVar("R")
 
-# Reads of one turn that are handed over together. 64 tasks at one node get half as much again by
-# it, as they would otherwise take turns with the node. Writes rather share one commit there.
+# Reads are flushed in groups of this size, which gives 64 tasks on one node 50% more throughput.
+# Writes wait for the end of the iteration, so that they share one commit on the node.
 READS_TOGETHER = 32
 
 
@@ -59,16 +58,16 @@ class AsyncCore:
         key = read_key(options.key)  # before there is anything to close
         self.callers = Callers()
         self.ident = os.urandom(16)  # the same in all processes that this client goes to
-        self.created_at = origin.creation_line()  # "": nobody has to close it
+        self.created_at = origin.creation_line()  # "": no unclosed warning
         self._options = options
         self._key = key
         self._discover: Discover | None = None
         self._move_in()
         origin.told_of_forks(self)
-        self.closed = False  # last: what was never whole is nobody's to close
+        self.closed = False  # set last, so `__del__` skips a partly built core
 
     def _move_in(self) -> None:
-        """Everything that belongs to one process."""
+        """Create the per-process state."""
         origin.Lineage.notice()
         forks, options = origin.Lineage.forks, self._options
         self.figures = Figures()
@@ -97,13 +96,13 @@ class AsyncCore:
         self._discover = self._wires.discover = discover
 
     def _arrive(self) -> None:
-        """Begin anew in a child, in its event loop."""
+        """Reinitialize in a forked child, inside its own event loop."""
         try:
             asyncio.get_running_loop()
         except RuntimeError:
             raise ClientForked(
-                "this process was forked inside an event loop, which is the parent's alone. "
-                "Begin one in the child, with asyncio.run()"
+                "this process was forked inside an event loop, which belongs to the parent. "
+                "Start a new loop in the child with asyncio.run()"
             ) from None
         origin.Lineage.notice()
         with origin.Lineage.arriving:
@@ -119,7 +118,7 @@ class AsyncCore:
 
     async def run(self, flow: Flow[R]) -> R:
         """Carry out a flow in this task."""
-        told = True  # that the client was closed; or there is nothing yet to be said of it
+        told = True  # whether ClientClosed may bypass the flow
         try:
             op = next(flow)
             while True:
@@ -145,7 +144,7 @@ class AsyncCore:
         return await self.run(_alone(op))
 
     def _submit(self, op: Op) -> asyncio.Future[None]:
-        """Begin one operation; what is returned is done when it has ended."""
+        """Start an operation and return a future for its completion."""
         loop = self._begin()
         op.waiter = future = loop.create_future()
         self.engine.submit(now_ms(), op)
@@ -275,7 +274,7 @@ class AsyncCore:
                 self._settle()
 
     def _settle(self) -> None:
-        """Resume whoever's operation has ended, and be called when the next thing is due."""
+        """Resume the tasks whose operations have finished, and arm the next timer."""
         if self.engine.completed:
             for op in self.engine.take_completed():
                 _resume(op)
@@ -299,7 +298,7 @@ class AsyncCore:
     # --- the end ------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Fail what is under way, close the sockets. In a child that never called: forget them."""
+        """Fail calls in flight and close the sockets, unless they belong to a parent process."""
         origin.Lineage.notice()
         if self.closed:
             return
@@ -309,7 +308,7 @@ class AsyncCore:
         if self._timer is not None:
             self._timer.cancel()
         self.engine.fail_all(
-            now_ms(), lambda: ClientClosed("the client was closed while this call was under way")
+            now_ms(), lambda: ClientClosed("the client was closed while this call was in progress")
         )
         with suppress(RuntimeError):  # the loop is closed, and nobody waits in it
             for op in self.engine.take_completed():

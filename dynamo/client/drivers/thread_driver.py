@@ -1,26 +1,26 @@
-"""How threads share one set of sockets without a thread of their own.
+"""The blocking driver: calling threads share one set of sockets, with no background thread.
 
-One of the calling threads is the *leader*. It sleeps on the descriptors of the sockets, with the
-lock released, then takes the lock, receives for everybody and wakes whose operation has ended.
-When its own operation is done it hands leadership to another sleeper. The others send for
-themselves (under the lock) and sleep.
+One calling thread is the *leader*. It waits on the socket descriptors without the lock, then takes
+the lock, receives for all threads and wakes those whose operations have finished. When its own call
+is done, it wakes a successor. The other threads send their own requests under the lock and sleep.
 
     thread A   lock: submit, send | no leader: lead | select ......... | lock: receive, wake B
     thread B          lock: submit, send | sleep ......................................| return
 
 Rules
-  * Sockets and engine are touched under the lock only. The leader's select looks at bare
-    descriptors, which is safe while others send.
-  * A sender may take in frames too (see `wires`), the leader's answer among them. Then it rings
-    the leader's bell, a socket pair that is part of every select.
-  * A call that leaves, by an answer, an error or Ctrl-C, gives up leadership and wakes a successor.
-  * Ctrl-C may come between any two lines, under the lock too, and leave engine and sockets half
-    changed. So each section under the lock notes when it begins and ends, and a thread that finds
-    one that never ended makes engine and sockets anew. What other threads had under way goes on in
-    the new engine, as further tries under the same put ids. Otherwise a client might wait for ever
-    for a leader that has gone.
-  * A forked child begins anew with its first call: with locks, sockets and put ids of its own, and
-    without what the parent had seen of keys. It never touches the parent's sockets (see `origin`).
+  * Sockets and the engine are used only under the lock. The leader selects on raw descriptors,
+    which is safe while other threads send.
+  * A sender may also receive frames (see `wires`), including the leader's response. It then wakes
+    the leader through the *bell*, a socket pair that is part of every select.
+  * A call gives up leadership however it ends: with a response, an error or Ctrl-C.
+  * Ctrl-C can interrupt a critical section and leave the engine and sockets inconsistent. Each
+    section therefore marks its start and end, and a thread that finds an unfinished one rebuilds
+    both. Other threads' operations continue in the new engine as retries with the same put ids.
+  * A signal handler or finalizer can suspend a call at any point. Calls that it makes go to a spare
+    core with separate sockets. Meanwhile, sleeping threads poll in place of a suspended leader, and
+    stop waiting for the lock after their deadline.
+  * A forked child creates its own locks, sockets and put ids on its first call, and forgets the
+    parent's read contexts. It never uses the parent's sockets (see `origin`).
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ STUCK_S = 0.25  # a thread that holds the lock for this long counts as suspended
 
 
 class Waiter:
-    """One waiting call: its operations, those that have ended, and what it sleeps on."""
+    """A waiting call: its operations, the finished ones, and the lock that it sleeps on."""
 
     __slots__ = ("bell", "done", "engine", "ops")
 
@@ -69,7 +69,7 @@ class Waiter:
 
 
 class Core:
-    """Engine, sockets, the lock and who leads. Shared by all views of one client."""
+    """The engine, sockets, lock and leader. Shared by all views of one client."""
 
     def __init__(self, options: Options, parent: Core | None = None) -> None:
         """`parent` is the core whose reentrant calls this one serves."""
@@ -87,10 +87,10 @@ class Core:
         self._close_pending = False
         self._move_in()
         origin.told_of_forks(self)
-        self.closed = False  # last: what was never whole is nobody's to close
+        self.closed = False  # set last, so `__del__` skips a partly built core
 
     def _move_in(self) -> None:
-        """Everything that belongs to one process."""
+        """Create the per-process state."""
         origin.Lineage.notice()
         forks = origin.Lineage.forks
         self.figures = Figures()
@@ -107,7 +107,7 @@ class Core:
         self._forks = forks  # last: who finds its own process here uses all of this
 
     def _arrive(self) -> None:
-        """Begin anew in a child, by the first of its threads that calls."""
+        """Reinitialize on the first call in a forked child."""
         origin.Lineage.notice()
         with origin.Lineage.arriving:
             if self.closed:
@@ -117,7 +117,7 @@ class Core:
                 self._move_in()
 
     def forked(self) -> None:
-        """In a child: close its copies of what wakes the leader, not the parent's."""
+        """Close the child's copies of the selector and the bell."""
         for thread in self._calling.keys() - {threading.get_ident()}:
             del self._calling[thread]
         self._wires.leave()
@@ -126,7 +126,7 @@ class Core:
                 copy.close()
 
     def _begin(self) -> None:
-        """An engine, its sockets, and what sleeps on them."""
+        """Create an engine, its sockets and their selector."""
         options = self._options
         self.engine = Engine(
             self._seeds,
@@ -162,7 +162,7 @@ class Core:
 
     def run(self, flow: Flow[R]) -> R:
         """Carry out a flow in this thread."""
-        told = True  # that the client was closed; or there is nothing yet to be said of it
+        told = True  # whether ClientClosed may bypass the flow
         try:
             op = next(flow)
             while True:
@@ -303,7 +303,7 @@ class Core:
         self._wires.flush()
 
     def _tick(self) -> int | None:
-        """Do what is due; for how long the leader may sleep, None for ever."""
+        """Run due timers. Return how many ms the leader may sleep, or None for no limit."""
         pause_ms = self._wires.tick()
         self._wakes_ms = NEVER_MS if pause_ms is None else now_ms() + pause_ms
         return pause_ms
@@ -338,7 +338,7 @@ class Core:
         self._sections += 1
 
     def _submit(self, waiter: Waiter, ops: Iterable[Op]) -> None:
-        """Have operations carried out; after a renewal all that the waiter has."""
+        """Submit `ops`, or all unfinished operations if the engine was rebuilt."""
         if waiter.engine is not self.engine:
             if waiter.engine is not None:
                 ops = _unfinished(waiter)
@@ -358,10 +358,10 @@ class Core:
             self._submit(waiter, ())
 
     def _renew(self) -> None:
-        """Somebody was interrupted in a section: begin anew with what cannot be half changed.
+        """Rebuild the engine and sockets after an interrupted critical section.
 
-        It may be interrupted itself, and is then done again. The old selector is not closed, for
-        the leader may sleep on it; it goes with its last user.
+        If this is interrupted too, it runs again. The old selector is left to the garbage
+        collector, because the leader may be waiting on it.
         """
         if self.closed:
             return
@@ -374,7 +374,7 @@ class Core:
             self._wake(waiter)
 
     def _addresses(self) -> dict[str, None]:
-        """Whom the next engine may ask for the ring: the seeds, and all members known so far."""
+        """The seeds for a new engine: the configured ones and all known members."""
         ring = self.engine.ring
         if ring is None:
             return self._seeds
@@ -401,7 +401,7 @@ class Core:
             self._bell.send(b"!")
 
     def _leave(self, waiter: Waiter, abandoned: Iterable[Op]) -> bool:
-        """Give up leadership, drop what nobody waits for, wake a successor."""
+        """Give up leadership, cancel abandoned operations and wake a successor."""
         try:
             if not self._lock._is_owned() and not self._try_lock():
                 # The operations expire at their deadlines, and sleepers notice the vacancy.
@@ -439,7 +439,7 @@ class Core:
         self._selector.unregister(descriptor)
 
     def close(self) -> None:
-        """Fail what is under way, close the sockets. In a child that never called: forget them."""
+        """Fail calls in flight and close the sockets, unless they belong to a parent process."""
         origin.Lineage.notice()
         if self._spare is not None:
             self._spare.close()
@@ -467,7 +467,7 @@ class Core:
                 pass
 
     def _shut(self) -> None:
-        """Close everything, as nobody selects any more. Done again it does nothing."""
+        """Close all descriptors once no thread is selecting. Idempotent."""
         self._wires.drop()
         self._selector.close()
         self._bell.close()
@@ -480,7 +480,7 @@ class Core:
 
 
 def _unfinished(waiter: Waiter) -> list[Op]:
-    """What an engine that is gone had under way for a waiter, as new. What had ended is done."""
+    """Reset and return the operations that a discarded engine did not finish."""
     again = []
     for op in waiter.ops:
         if op in waiter.done:
@@ -494,9 +494,9 @@ def _unfinished(waiter: Waiter) -> list[Op]:
 
 
 def loosely(method: Callable[..., None]) -> Callable[..., None]:
-    """A method for what its object owns, without a cycle that only the collector would end.
+    """Wrap a method in a weak reference, to avoid a reference cycle.
 
-    It finalizes in any order: sockets would warn before their client could close them.
+    Cycles are finalized in any order, so sockets could warn before their client closes them.
     """
     weak = WeakMethod(method)
 
@@ -513,4 +513,4 @@ def end(op: Op, error: ClientClosed) -> None:
 
 
 def _closed_meanwhile() -> ClientClosed:
-    return ClientClosed("the client was closed while this call was under way")
+    return ClientClosed("the client was closed while this call was in progress")

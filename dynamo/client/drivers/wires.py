@@ -1,31 +1,30 @@
-"""ZeroMQ sockets under an engine: one DEALER per node, plain, never blocking.
+"""The engine's ZeroMQ sockets: one non-blocking DEALER per node.
 
-Both drivers call the same few functions, always from one thread at a time:
+Both drivers use the same methods, from one thread at a time:
 
-    flush()      hand over whatever the engine wants sent
-    arrived(a)   the descriptor of the socket to `a` is readable: take in what is there
-    tick()       what is due
+    flush()      send everything that the engine has queued
+    arrived(a)   receive from the socket for address `a`, whose descriptor is readable
+    tick()       run due timers
 
-Things learnt the hard way:
-  * A ZeroMQ descriptor is edge-triggered, and sending may swallow its edge. So EVENTS is read
-    again after every send, until nothing is left to receive.
-  * IMMEDIATE refuses a frame while there is no connection. Without it the frame would be kept and
-    delivered when the node comes back, long after its deadline.
-  * A connection that breaks takes POLLOUT with it, and the descriptor tells: in-flight requests
-    move to other owners at once instead of waiting out their patience.
-  * ZeroMQ gives up for ever on a node whose greeting it does not understand, and one flipped bit on
-    the wire is enough. So a socket without a connection is replaced after a while.
-  * Who is gone with its machine is noticed by the kernel, unless frames are on the way. Or somebody
-    in between keeps a connection open that has lost its other end. So one to a node that answers
-    nothing is replaced as well. Not by TCP_MAXRT: it would cut off a node that stands still, and no
-    call would end sooner. Nor by ZeroMQ's heartbeats: where frames wait to be received as the
-    connection breaks, the next one ends the process (libzmq#4364), and that is the application's.
-  * LINGER 0: a client that is closed must not hang in exit for the sake of unsent frames.
-  * ZeroMQ looks host names up in its only I/O thread, and a slow name server would stop all clients
-    of the process. So it is given addresses (see `names`). A name may lead elsewhere later: it is
-    looked up again while there is no connection, and ever more seldom while there is one.
-  * A node that refuses the client's key says so once, and the socket never tries again. A monitor
-    tells; after a pause the socket is closed, and the next request opens a new one.
+ZeroMQ behaviour that shapes this module:
+  * Descriptors are edge-triggered, and a send can consume the edge. EVENTS is therefore read after
+    every send, until nothing is left to receive.
+  * IMMEDIATE rejects a frame while there is no connection. Otherwise the frame would be queued and
+    delivered when the node returns, long after its deadline.
+  * A broken connection clears POLLOUT and signals the descriptor, so requests in flight move to
+    other replicas without waiting for a timeout.
+  * ZeroMQ stops reconnecting after a malformed greeting, which one flipped bit can cause. A socket
+    that stays disconnected is therefore replaced.
+  * TCP keepalive misses a dead host while data is unacknowledged, and a proxy can keep a dead
+    connection open, so a socket that gets no responses is replaced too. TCP_MAXRT would disconnect
+    stalled nodes without ending any call sooner. ZeroMQ heartbeats can abort the application if
+    a connection breaks with unread frames (libzmq#4364).
+  * LINGER is 0, so unsent frames never delay exit.
+  * ZeroMQ resolves host names in its only I/O thread, where slow DNS would stall every client. It
+    is given IP addresses instead (see `names`). Names are resolved again while disconnected, and at
+    growing intervals while connected.
+  * After a node rejects the access key, the socket never reconnects. A monitor reports this, the
+    socket is closed after a pause, and the next request opens a new one.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ from dynamo.storage.secretfile import ClientKey, SecretFileError, read_client_ke
 
 log = logging.getLogger("dynamo.client")
 
-# Reconnecting: 20 ms after a loss, doubling to 500 ms while the node stays away.
+# Reconnecting: 20 ms after a loss, doubling to 500 ms while the node stays down.
 RECONNECT_MS, RECONNECT_MS_MAX = 20, 500
 GREETING_MS_MAX = 3_000
 # Frames, not bytes: the engine bounds bytes. Reached only by a node that takes nothing.
@@ -56,7 +55,7 @@ MESSAGE_BYTES_MAX = 512 << 20
 SOCKETS_MAX = 16_384  # of all clients of a process
 RENEW_MS = 5_000  # after which a socket that has no connection, or no answers, is replaced
 LOOK_MS = 500
-SEARCH_MS = 1_000  # how old it may be what is known of a host name, or of why nobody answers
+SEARCH_MS = 1_000  # maximum age of a DNS result or connection diagnosis
 KNOCK_MS = 50  # without a connection, before it is found out why
 DENIED_MS = 500  # after which a node that refused the key is asked again
 DISCOVER_MS = 100  # between two lookups of further seeds
@@ -125,7 +124,7 @@ class Wires:
         self._leaving: dict[str, None] = {}  # not in it, and closed when nothing waits for them
 
     def flush(self) -> None:
-        """Hand over everything the engine has, and take in what came meanwhile."""
+        """Send the engine's queued frames and receive any responses."""
         engine = self.engine
         while True:
             now = now_ms()
@@ -152,7 +151,7 @@ class Wires:
             self._let_go()
 
     def arrived(self, address: str) -> bool:
-        """Take in what a node has sent, and how its connection is. True if there is more."""
+        """Receive from a node and update its connection state. Return True if more is waiting."""
         socket = self._sockets.get(address)
         if socket is None:
             return False
@@ -165,7 +164,7 @@ class Wires:
         return True
 
     def tick(self) -> int | None:
-        """Do what is due. Returns how many ms later something is due, None for never."""
+        """Run due timers. Return the ms until the next one, or None if there is none."""
         engine = self.engine
         now = now_ms()
         if self._down and self.discover is not None and now >= self._discover_ms:
@@ -260,9 +259,9 @@ class Wires:
     # --- host names -------------------------------------------------------------------------------
 
     def _reach(self, now: int, address: str) -> tuple[str, bool]:
-        """Why there is no connection, as far as that is known; and whether there is no such host.
+        """Return why there is no connection, if known, and whether the host name is unknown.
 
-        Whoever sends asks, so that a name is followed while it is needed, and no longer.
+        Called when sending, so that a name is resolved only while it is needed.
         """
         since = self._down.get(address, now)  # one that is up takes nothing more at the moment
         named, knocks = address in self._places, now - since >= KNOCK_MS
@@ -274,7 +273,7 @@ class Wires:
         return lead.trouble, lead.unknown
 
     def _follow(self, now: int, address: str, lead: Lead) -> None:
-        """Connect to where a name leads, unless that is done."""
+        """Connect to the address that a name resolves to, if it has changed."""
         place = self._places[address]
         if not lead.place or lead.place == place:
             return
@@ -288,7 +287,7 @@ class Wires:
             self._replace(now, address)
 
     def _look_again(self, now: int, address: str) -> None:
-        """The address that a name had may be another node's by now, and take the connection."""
+        """Resolve a name again, since its old address may now belong to another node."""
         since = self._up.get(address)
         if since is None:
             if not self._places[address]:
@@ -306,7 +305,7 @@ class Wires:
             if since is None:
                 if int(self._monitors[address].getsockopt(_EVENTS)) & _IN:
                     self._denied[address] = now
-                    log.info("%s refuses this client's key", address)
+                    log.info("%s rejected this client's access key", address)
                     self.engine.denied(now, address)
             elif now - since >= DENIED_MS:
                 self._close(address)
@@ -325,7 +324,7 @@ class Wires:
         self._leaving = {address: None for address in self._sockets if address not in wanted}
 
     def _let_go(self) -> None:
-        """Close what leads to nodes outside the ring, once nobody waits for their answers."""
+        """Close the sockets of former members once no request is waiting for them."""
         for address in [a for a in self._leaving if self.engine.let_go(a)]:
             del self._leaving[address]
             if address in self._sockets:  # else it was to be replaced, and could not be
@@ -346,7 +345,7 @@ class Wires:
         socket.close(0)
 
     def drop(self) -> None:
-        """Close all sockets, also those of an object that was left half changed; tell nobody."""
+        """Close all sockets without notifying the driver. Safe after an interrupted update."""
         for socket in (*self._monitors.values(), *self._sockets.values()):
             socket.close(0)
 

@@ -1,5 +1,5 @@
-"""How a request gets its answer: which node is asked, when again, and how it ends.
+"""The client protocol: routing, retries, timeouts and the resulting errors.
 
-No socket, clock or thread, so that the simulator runs the same code. Read `engine` first, then
-`op` (one request and its tries) and `routing` (the ring as a client sees it).
+It uses no socket, clock or thread, so the simulator runs the same code. Read `engine` first, then
+`op` (a request and its attempts) and `routing` (the client's view of the ring).
 """

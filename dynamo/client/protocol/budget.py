@@ -1,4 +1,4 @@
-"""How often something may be done that adds to the load: a share of what is asked, and a burst."""
+"""Token buckets that limit retries and hedged reads to a fraction of all requests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ UNEQUAL = (1 / 8, 64.0)
 
 
 class Budget:
-    """Each request earns `share`; what was not spent is kept, up to `burst`."""
+    """Each request earns `share` of a token. Up to `burst` unused tokens are kept."""
 
     __slots__ = ("_burst", "_paid", "_share", "asked", "owed")
 
@@ -25,14 +25,14 @@ class Budget:
         self.owed = 0.0
 
     def allows(self) -> bool:
-        """Whether it may be done once more."""
+        """Whether a token is available."""
         if self.owed:
             self.owed = max(0.0, self.owed - (self.asked - self._paid) * self._share)
         self._paid = self.asked
         return self.owed <= self._burst - 1
 
     def spend(self) -> bool:
-        """Whether it may be done once more; that counts."""
+        """Take a token. Return False if none is available."""
         if not self.allows():
             return False
         self.owed += 1

@@ -1,32 +1,30 @@
-"""The client without I/O: requests in, frames out; frames in, finished requests out.
+"""The client's state machine: turns requests into frames, and frames into results, without I/O.
 
-    submit(op) ─▶ route to an owner ─▶ outgoing() ─▶ (the driver sends) ─▶ handle() ─▶ completed
-                     ▲      │ silent, refused, connection lost
-                     └──────┘ another owner, same put id, attempt + 1
+    submit(op) ─▶ route to a replica ─▶ outgoing() ─▶ (the driver sends) ─▶ handle() ─▶ completed
+                     ▲      │ no response, rejected, connection lost
+                     └──────┘ another replica, same put id, attempt + 1
 
-An operation is one `Op`; it ends exactly once, by its deadline at the latest, with `answer` or
-`error`. Each time it is handed to a node is a *try* with a request number of its own. A try that
-was silent stays open: the first good answer wins, and what arrives after the end is dropped by its
-number. A connection that breaks ends its tries at once; those that were not sent do not count.
+An operation (`Op`) finishes with an `answer` or an `error`. Each attempt (`Try`) has its own
+request number. An unanswered attempt stays open: the first successful response wins, and later ones
+are dropped. A broken connection ends its attempts immediately. Unsent attempts do not count.
 
-Time per try. The remaining time is shared among the remaining tries, so that the next owner is
-asked early. Requests carry all of it, less a margin in which the coordinator's account of a timeout
-can arrive. A read asks one more owner at 8 times the node's usual latency, from a budget of one
-read in sixteen: a ring that is slow because it is loaded must not get twice the load. So one
-request in ten may go on after a refusal for load, or where a node answers others; those of a batch
-wait (see `batch`).
+Timeouts. The remaining time is divided among the remaining attempts, so the next replica is tried
+early. Each request carries the full remaining time, less a margin for the coordinator's timeout
+report to arrive. A read is hedged after 8 times the node's usual latency. To avoid adding to an
+overload, only one read in sixteen is hedged, and only one request in ten is retried after load
+shedding or while the node is serving other requests. Batches wait instead (see `batch`).
 
-Routing. The first owner in the arc's preference list that is not avoided, the same for all
-operations on a key, for read-your-writes; then the other owners; then any node. Reads of several
-copies ask their owners at once (see `direct_reads`). A node that has left the ring is asked nothing
-new, its answers still count, and it is forgotten when none is waited for (`let_go`).
+Routing. All operations on a key go to the first healthy replica in its preference list, for
+read-your-writes; then to the other replicas; then to any node. Quorum reads go to several replicas
+at once (see `direct_reads`). A node that has left the ring gets no new requests, and is forgotten
+when no response from it is outstanding (`let_go`).
 
 Invariants
-  CL1 An operation ends exactly once, and not after its deadline.
-  CL2 All tries of a put carry its one id, in all its rounds (see `overwrite`); the attempt number
-      counts the tries handed over before, unless they are known to have done nothing.
-  CL3 An answer counts only from the node asked, under the try's number, while the operation runs.
-  CL4 Same calls, same times, same random source: same frames. No clock, no hash order.
+  CL1  An operation finishes exactly once, no later than its deadline.
+  CL2  All attempts and rounds of a put carry the same id (see `overwrite`). The attempt number
+      counts earlier attempts that were sent, unless they are known to have had no effect.
+  CL3  A response counts only if its node and request number match an unfinished operation.
+  CL4  The same calls, times and random source produce the same frames, whatever the hash order.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ STALL_MS = 50  # a driver that runs this late was blocked
 
 
 class Engine:
-    """All requests of one client. Every method takes the time; none takes long."""
+    """All requests of one client. Methods are given the current time and never block."""
 
     def __init__(
         self,
@@ -99,7 +97,7 @@ class Engine:
     # --- requests in --------------------------------------------------------------------------
 
     def submit(self, now_ms: int, op: Op) -> None:
-        """Take up an operation. It may be among `completed` already when this returns."""
+        """Start an operation. It may already be in `completed` when this returns."""
         op.started_ms = now_ms
         self._ops[op] = None
         self.in_flight += 1
@@ -133,13 +131,13 @@ class Engine:
         return outcomes.overloaded(op, now_ms, self.in_flight - 1, self.queued_bytes - op.size)
 
     def cancel(self, now_ms: int, op: Op) -> None:
-        """Nobody waits any more: forget the operation. It is not reported as completed."""
+        """Drop an abandoned operation without reporting it as completed."""
         if not op.done:
             self.end(now_ms, op)
             self.completed.remove(op)
 
     def fail_all(self, now_ms: int, error: Callable[[], DynamoError]) -> None:
-        """End everything under way, as when the client is closed."""
+        """Fail every operation in flight, for example when the client is closed."""
         for op in list(self._ops):
             failure = error()
             failure.maybe_applied = op.maybe_applied
@@ -153,7 +151,7 @@ class Engine:
     # --- frames out ---------------------------------------------------------------------------
 
     def outgoing(self, now_ms: int) -> list[tuple[str, list[Message]]]:
-        """What to send now: (address, messages of one frame). Each is handed over or `unsent`."""
+        """The frames to send, as (address, messages). Report send failures to `unsent`."""
         return self._outbox.take(now_ms, self.ring)
 
     @property
@@ -168,7 +166,7 @@ class Engine:
     def unsent(
         self, now_ms: int, address: str, messages: list[Any], why: str = "", gone: bool = False
     ) -> None:
-        """Nobody will ever see a batch of `outgoing`. `gone`: there is no host of this name."""
+        """Report that a frame could not be sent. `gone` means that the host name is unknown."""
         if (node := self._nodes.get(address)) is None:
             return
         first = node.refused(now_ms, why, gone)
@@ -211,14 +209,14 @@ class Engine:
                 tag = frames.frame_tag(frame)
         except Malformed as error:
             self.stats["malformed"] += 1
-            node.note = f"answered, but {error}"
+            node.note = f"invalid response: {error}"
             return
         if not node.name:
             node.name = sender
         self.handle(now_ms, address, messages, tag)
 
     def handle(self, now_ms: int, address: str, messages: Iterable[Any], tag: bytes = b"") -> None:
-        """Answers of a node, already decoded. `tag` is pinned with the first ring."""
+        """Process a node's decoded responses. `tag` is pinned when the ring is first learned."""
         node = self._nodes.get(address)
         if node is None:
             return
@@ -280,14 +278,14 @@ class Engine:
             self._wheel.add(op, due_ms)
 
     def _spare(self) -> bool:
-        """Whether nodes that live, and have too much to do, are not to be asked once more."""
+        """Whether to skip a retry because the retry budget is exhausted."""
         self.stats["retries_spared"] += (spared := not self._retries.spend())
         return spared
 
     # --- connections --------------------------------------------------------------------------
 
     def lost(self, now_ms: int, address: str) -> None:
-        """The connection broke. Answers to what was sent will not come; ask others at once."""
+        """Report a broken connection. Its requests are retried on other nodes immediately."""
         node = self._nodes.get(address)
         if node is None:
             return
@@ -315,13 +313,13 @@ class Engine:
         self._finder.refresh(now_ms)
 
     def denied(self, now_ms: int, address: str) -> None:
-        """The node does not know this client's key, and said so."""
+        """Report that the node rejected this client's access key."""
         if (node := self._nodes.get(address)) is not None:
             node.failed(now_ms)
             node.denied = True
 
     def reachable(self, now_ms: int, address: str) -> None:
-        """Frames can be handed over again: what rested for this node goes out."""
+        """Report an established connection, and send the operations waiting for it."""
         if (node := self._nodes.get(address)) is None:
             return
         if not node.connected():
@@ -342,7 +340,7 @@ class Engine:
         self._finder.add_seeds(addresses)
 
     def silent(self, since_ms: int) -> list[str]:
-        """Who has taken questions and answered none, for so long."""
+        """The addresses of nodes that have not responded to any request since `since_ms`."""
         return [a for a, node in self._nodes.items() if 0 <= node.silent_ms <= since_ms]
 
     def let_go(self, address: str) -> bool:
@@ -358,7 +356,7 @@ class Engine:
     # --- time ---------------------------------------------------------------------------------
 
     def next_due_ms(self) -> int:
-        """When `tick` has something to do; a number far away if never."""
+        """When `tick` must run next, or `NEVER_MS`."""
         due_ms = self._wheel.next_ms()
         return due_ms if due_ms < self._finder.due_ms else self._finder.due_ms
 
@@ -371,7 +369,7 @@ class Engine:
                 op.stalled_ms += now_ms - max(since_ms, op.started_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Do what is due: ask another node, end what has reached its deadline."""
+        """Run due retries, hedged reads and timeouts."""
         for op in self._wheel.due(now_ms):
             self._wake(now_ms, op)
         if self._finder.due_ms <= now_ms:
@@ -408,7 +406,7 @@ class Engine:
             self.hand(now_ms, op, node)
 
     def _silent(self, now_ms: int, op: Op) -> None:
-        """The patience for a try is over: the node is asked no more, another is, if one is left."""
+        """Handle a timed-out attempt: avoid the node, and retry if attempts remain."""
         alive = all(item.node.answered_ms > item.sent_ms for item in op.open)
         for item in op.open:
             op.note(now_ms, item.node.shown, "is silent")
@@ -463,7 +461,7 @@ class Engine:
     # --- routing ------------------------------------------------------------------------------
 
     def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
-        """Hand the operation to the best node, or let it rest until that can be reached."""
+        """Send the operation to the best node, or hold it until that node is reachable."""
         if op.resting_at is not None:
             op.rouse()
         if op.arc < 0 and not self._admit(now_ms, op):
@@ -507,7 +505,7 @@ class Engine:
             op.note(now_ms, CLIENT, f"asks {node.shown}")
 
     def _admit(self, now_ms: int, op: Op) -> bool:
-        """First contact with the ring: its limits, and the arc of the key."""
+        """Check the operation against the ring's limits and find its partition."""
         ring = self.ring
         assert ring is not None, "parked until there is one"
         if not op.key:
@@ -550,7 +548,7 @@ class Engine:
         self._wheel.add(op, max(node.blocked_ms, now_ms + 1))
 
     def _learn(self, now_ms: int, node: Node, message: Message, tag: bytes) -> None:
-        """Take in an answer to a question about the ring; with the first one all can begin."""
+        """Process a RING response. The first one releases the parked operations."""
         self._took = self.figures.thin()  # here, as such an answer comes about once a second
         try:
             if not self._finder.learn(now_ms, node, message):

@@ -1,8 +1,7 @@
-"""What a client counts: requests, how they ended, how long they took, what had to be done again.
+"""Client metrics: request counts, outcomes, latencies and retries.
 
-A request costs one addition to a dictionary: how many answers of one kind took so many ms. All that
-is asked for, buckets and sums, is made of these when somebody asks. The rest is counted where
-something is rare.
+A successful request costs one dictionary increment, keyed by response type and latency in ms.
+Histogram buckets and sums are computed on demand. Other counters cover rare events.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed")
 
 
 class Figures:
-    """The counts of one client, whatever becomes of its sessions.
+    """One client's counters, which outlive a rebuilt engine.
 
-    Whoever merges counts that without a lock: an addition to a slot has no call in it, so Python
-    lets no other thread in between.
+    Merges are counted without a lock: incrementing a slot makes no call, so the GIL is not
+    released.
     """
 
     __slots__ = ("conflicts", "events", "failures", "maybe_applied", "merges", "took")
@@ -61,17 +60,18 @@ class Figures:
             self.maybe_applied += op.maybe_applied
 
     def ended(self, op: Op) -> None:
-        """Count an operation. (The session does this in line, where a call would cost too much.)"""
+        """Count a finished operation. The engine inlines this for speed."""
         if op.answer is not None:
             self.took[op.ended_ms - op.started_ms << ANSWER_BITS | NUMBERS[type(op.answer)]] += 1
         elif op.error is not None:
             self.failed(op, op.error)
 
     def thin(self) -> defaultdict[int, int]:
-        """Add up what took about as long, if there are many numbers; where to count from now on.
+        """Merge similar latencies if there are too many, and return the dictionary to count in.
 
-        No time leaves its bucket, and what is taken off the times is kept under the negative kind:
-        neither buckets nor sums may ever fall. Others may read meanwhile, hence a new dictionary.
+        Buckets and sums must never decrease, so a latency stays in its bucket, and the time rounded
+        off is kept under the negated type. The dictionary is replaced because other threads may be
+        reading it.
         """
         if len(self.took) > TOOK_MAX:
             thinned: defaultdict[int, int] = defaultdict(int)
@@ -123,7 +123,7 @@ def _shortened(ms: int) -> int:
 
 
 def _latency(took: Counter[int], cut_ms: int) -> dict[str, Any]:
-    """Of answers, by how many ms each took. Buckets count everything up to their bound."""
+    """Summarize response counts by latency. The buckets are cumulative."""
     total = took.total()
     return {
         "count": total,

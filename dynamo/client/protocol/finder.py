@@ -1,21 +1,19 @@
-"""How a client learns the ring, keeps it current, and finds out that a node is back.
+"""Ring discovery: learns the ring, keeps it current, and detects recovered nodes.
 
-The question is always RING. Before anything is known the seeds get it in turn, the next one as
-soon as one refuses or has been silent for `ASK_MS`; any one answer is enough. Later a healthy
-member gets it every `REFRESH_MS` under traffic, and at once when a node fails or says that it does
-not belong to the ring: the ring may have moved on. When no member is healthy the seeds are asked
-again, for every node that was known may have been replaced while this client slept.
+At first, RING requests go to the seeds in turn, moving on after a failure or `ASK_MS` without a
+response. One response is enough. Afterwards, a healthy member is asked every `REFRESH_MS` while
+there is traffic, and immediately when a node fails or reports that it is not a member. If no member
+is healthy, the seeds are asked again, since all nodes may have been replaced in an idle period.
 
-Of the healthy ones it is the next in turn, as any one may be cut off and behind, and besides it one
-that gets a request just now: the question goes in the same frame, and is answered before the
-request is. A blocking client reads only while it waits, so an answer of another node might be read
-in a later call only; between two calls a small ring may be replaced node by node.
+A refresh goes to the healthy members in rotation, because any one may be partitioned and stale. It
+is also added to a frame that is about to carry a request, so that its response arrives first. This
+matters because a blocking client receives only during calls, and a small ring can be replaced
+between two of them.
 
-The question says which version is known. A node that has no later one leaves the owners out of its
-answer, which is most of it, so that asking once a second costs next to nothing.
+The request carries the known version. A node with nothing newer omits the partition assignments,
+which makes frequent refreshes cheap.
 
-An avoided node gets the question as a probe, now and then: an answer ends the avoiding without
-risking a user's request on it.
+Avoided nodes are probed with the same request, so no user request is risked on them.
 """
 
 from __future__ import annotations
@@ -82,7 +80,7 @@ class Finder:
                 self.seeds.append(node)
 
     def start(self, now_ms: int) -> None:
-        """Somebody waits for the ring: ask, unless that is under way."""
+        """Start discovery, unless it is already in progress."""
         if self.due_ms == NEVER_MS:
             self.ask(now_ms)
 
@@ -98,21 +96,21 @@ class Finder:
             self.due_ms = now_ms + ASK_MS
 
     def probe(self, now_ms: int, node: Node) -> None:
-        """Ask a node, also to see whether it answers. One question at a time."""
+        """Send a RING request to a node, replacing any outstanding one."""
         node.waiting.pop(node.probe_req, None)
         node.probe_req = self._outbox.add(None, node).req
         if node.avoided:
             node.failed(now_ms)  # until it answers; the next probe comes later
 
     def unanswered(self, now_ms: int, node: Node) -> None:
-        """The question could not be handed over, or was refused: on to the next seed."""
+        """Move on to the next seed after a RING request failed."""
         if self.ring is None:
             self.due_ms = min(self.due_ms, max(node.blocked_ms, now_ms + 1))
 
     def refresh(self, now_ms: int, after_ms: int = 0) -> None:
-        """Ask a healthy member, or a seed, if the last question is longer ago than `after_ms`.
+        """Ask a healthy member or a seed for the ring, if `after_ms` have passed since last time.
 
-        A question that comes too soon after another one is asked a little later.
+        A refresh within `HURRY_MS` of the previous one is deferred.
         """
         if self.ring is None:
             return
@@ -148,14 +146,14 @@ class Finder:
         return [node for address, node in self.nodes.items() if address not in inside]
 
     def forget(self, node: Node) -> None:
-        """Nothing waits for this outsider any more; a seed may be needed again."""
+        """Drop a non-member's pending requests, and the node itself unless it is a seed."""
         node.waiting.clear()
         node.outbox.clear()
         if node not in self.seeds:
             self.nodes.pop(node.address, None)
 
     def learn(self, now_ms: int, node: Node, message: Message) -> bool:
-        """Take in an answer; True if there is a new ring. Raises Malformed if it makes none."""
+        """Process a response. Return True if the ring changed; raise Malformed if it is invalid."""
         if not isinstance(message, m.RingIs):
             self.unanswered(now_ms, node)
             return False
@@ -168,7 +166,7 @@ class Finder:
         try:
             self.ring = Ring(message, self.nodes, self.ring)
         except Malformed as error:
-            node.note = f"answered, but {error}"
+            node.note = f"invalid response: {error}"
             raise
         self._heard = replace(message, req=0)
         self.due_ms = NEVER_MS

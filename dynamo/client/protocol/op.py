@@ -1,16 +1,15 @@
-"""One logical request and its tries: plain records that the session moves along.
+"""The records of one logical request (`Op`) and its attempts (`Try`).
 
-maybe_applied. A put may have happened as soon as a try of it was handed over and no definite
-answer says otherwise:
+A put may have been applied once an attempt has been sent, unless a response rules that out:
 
-    tries of the put                                             maybe_applied
-    never handed over                                            False
-    all answered "nothing was done"                              False
-    one silent, or its connection broke, whatever others say     True
-    one answered "timed out", after it may have minted           True
+    attempts of the put                                          maybe_applied
+    none was sent                                                False
+    all were rejected with no effect                             False
+    any got no response or lost its connection                   True
+    any timed out after it may have created a version            True
 
-An increment must not be applied twice, and only the node that has applied it knows. So once it may
-have been, it goes to that node and no other, until the deadline; likewise what a register is given.
+An increment must not be applied twice, and only the node that applied it can detect a duplicate.
+Once it may have been applied, all retries therefore go to that node. So do register assignments.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ class Op:
 
     `tail` holds the last fields of its message: PUT (w, pw, flags, ttl_ms, value), GET (r, pr,
     flags), RING (known_version,), STATUS (what,), SCAN (arc, ver, phase, match, start, limit),
-    CHANGE (verb, json).
+    CHANGE (verb, json). A relayed SCAN adds the replica's name.
     `pin` names the only node, by name or address, that may be asked.
     """
 
@@ -152,7 +151,7 @@ class Op:
         return f"<{self.kind.__name__} {outcomes.shown_key(self.key)!r} {state}>"
 
     def begin_again(self) -> None:
-        """Forget who was asked, for another session. It stays the same request: id, tries sent."""
+        """Reset the routing state for a new engine, keeping the put id and attempt count."""
         self.uncertain = self.kind is m.Put and (self.uncertain or self.sent > 0)
         self.done = False
         self.arc = -1
@@ -163,19 +162,19 @@ class Op:
         self.open = []
 
     def rouse(self) -> None:
-        """It waits for no node any more."""
+        """Stop waiting for a node to become reachable."""
         if self.resting_at is not None:
             self.resting_at.resting.pop(self, None)
             self.resting_at = None
 
     def note(self, now_ms: int, who: str, what: str) -> None:
-        """For the trace, if there is to be one."""
+        """Record a step, if the call is being traced."""
         if self.notes is not None:
             self.notes.append((now_ms, who, what))
 
     @property
     def levels(self) -> tuple[int, ...]:
-        """What a put or a get needs: w and pw, or r and pr."""
+        """The consistency levels: (w, pw) for a put, (r, pr) for a get."""
         return self.tail[:_FLAGS] if self.key else ()
 
     @property
@@ -190,14 +189,14 @@ class Op:
 
     @property
     def maybe_applied(self) -> bool:
-        """Whether a write may have happened, or may yet, as far as answers tell."""
+        """Whether the responses so far leave open that the write has been or will be applied."""
         return self.kind is m.Put and (
             self.uncertain or (bool(self.open) and any(t.sent for t in self.open))
         )
 
 
 class Patient(Op):
-    """One that goes on while no host of a node exists."""
+    """An operation that keeps waiting while no seed's host name resolves."""
 
     __slots__ = ()
 
@@ -205,7 +204,7 @@ class Patient(Op):
 
 
 class Try:
-    """An operation in the hands of one node; `op` None asks for the ring."""
+    """One attempt of an operation on one node. With `op` None, a RING request."""
 
     __slots__ = ("flags", "node", "op", "req", "sent", "sent_ms")
 
@@ -218,7 +217,7 @@ class Try:
         self.sent_ms = 0
 
     def message(self, now_ms: int, ring: Ring | None) -> Message:
-        """The request as it is handed over now. Counts as sent from here on."""
+        """Build the request message and mark the attempt as sent."""
         op = self.op
         # Whoever gets an update that nobody can have applied need not wonder.
         first = op is not None and op.once and not op.maybe_applied
@@ -237,9 +236,17 @@ class Try:
             left_ms = 1
         if op.kind is m.Put:
             return m.Put(
-                self.req, left_ms, op.key, version, 0, op.mode, op.context, op.put_id, attempt,
+                self.req,
+                left_ms,
+                op.key,
+                version,
+                0,
+                op.mode,
+                op.context,
+                op.put_id,
+                attempt,
                 *op.tail,
-            )  # fmt: skip
+            )
         if op.kind is m.Get:
             r, pr, flags = op.tail
             return m.Get(self.req, left_ms, op.key, version, 0, r, pr, flags | self.flags)

@@ -1,4 +1,4 @@
-"""What waits to be handed over: tries per node, numbered, packed into frames."""
+"""Numbers unsent attempts and packs them into frames, per node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FRAME_BYTES_MAX = 256 << 10
 
 
 class Outbox:
-    """All tries of one session that no driver has fetched yet, in order per node."""
+    """The attempts that the driver has not collected yet, in order per node."""
 
     __slots__ = ("_dirty", "_req", "sent")
 
@@ -52,5 +52,5 @@ class Outbox:
                 size += cost
             if batch:
                 frames.append((node.address, batch))
-                node.note = "connected, but it does not answer"
+                node.note = "connected, but not responding"
         return frames

@@ -1,7 +1,7 @@
-"""How operations end: what the facts of a request mean as an error that a user can act on.
+"""Builds the error for a failed operation, with its cause and a suggested remedy.
 
-`maybe_applied` is decided in the session (see `Op.maybe_applied`); here it only chooses the class:
-a write that may have happened is never reported by an error that promises nothing was done.
+`Op.maybe_applied` affects the choice of class: a write that may have been applied is never reported
+with an error that promises that nothing was done.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def shown_key(full: bytes) -> str | bytes:
 
 
 def required(op: Op, ring: Ring | None) -> int:
-    """How many answers the operation needs, as far as the client knows."""
+    """How many responses the operation needs, as far as the client knows."""
     level = op.levels[0] if op.levels else 0
     if level > 0 or ring is None:
         return max(level, 0)
@@ -70,7 +70,8 @@ def _verb(op: Op) -> str:
 
 def _subject(op: Op) -> str:
     if op.kind is m.Scan:
-        return f"scan of arc {op.tail[0]}"
+        partition, *_ = op.tail
+        return f"scan of partition {partition}"
     link = "to" if _verb(op) == "write" else "of"
     return f"{_verb(op)} {link} {shown_key(op.key)!r}" if op.key else "request"
 
@@ -88,28 +89,28 @@ def _facts(op: Op, now_ms: int) -> dict[str, Any]:
 def _hint(op: Op) -> str | None:
     if op.maybe_applied and op.once:
         return (
-            "It may have been applied, or may yet be. Read before you repeat it: "
+            f"{errors.MAYBE_APPLIED}, or may be applied later. Read the key before retrying: "
             "an increment would count twice"
         )
     if op.maybe_applied:
         return (
-            "It may still appear later; the same value again does no harm. "
+            f"{errors.MAYBE_APPLIED}, or may still appear later; retrying the same value is safe. "
             f"Try {_lower(op)}a longer timeout"
         )
     return f"Try {_lower(op)}a longer timeout" if op.kind is m.Get else None
 
 
 def _lower(op: Op) -> str:
-    """The lowest level as an advice, to those who have not taken it yet."""
+    """Suggest the lowest consistency level, unless the operation already uses it."""
     if op.levels[:1] == (1,):
         return ""
     return "r=1 or " if op.kind is m.Get else "w=1 or "
 
 
 def _elsewhere(op: Op) -> str:
-    """What to do where too few nodes are in reach."""
+    """The hint for when too few replicas are reachable."""
     if op.kind is m.Get:
-        return f"Only nodes that hold the key can answer: try {_lower(op)}again later"
+        return f"Only replicas of the key can serve a read: try {_lower(op)}again later"
     return f"Try {_lower(op)}again later"
 
 
@@ -138,12 +139,12 @@ def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoE
 def _timeout(op: Op, now_ms: int, node: Node, failed: m.Failed) -> errors.QuorumTimeout:
     needed, received = failed.required, failed.received
     parts = [f"{name} ok" for name in failed.acked]
-    parts += [f"{name} no answer" for name in failed.silent]
+    parts += [f"{name} no response" for name in failed.silent]
     facts = _facts(op, now_ms)
     facts.update(required=needed, received=received, coordinator=node.name)
     facts["asked"] = len(parts)
     return errors.QuorumTimeout(
-        f"{_subject(op)} got {received} of {needed} answers in {now_ms - op.started_ms:,} ms "
+        f"{_subject(op)} got {received} of {needed} responses in {now_ms - op.started_ms:,} ms "
         f"({'; '.join(parts) or failed.text})",
         hint=_hint(op),
         **facts,
@@ -153,10 +154,7 @@ def _timeout(op: Op, now_ms: int, node: Node, failed: m.Failed) -> errors.Quorum
 def expired(
     op: Op, now_ms: int, ring: Ring | None, nodes: Iterable[Node], guide: Node | None = None
 ) -> errors.DynamoError:
-    """The error of an operation that has reached its deadline, or has nobody left to ask.
-
-    `guide`: see `unreachable`.
-    """
+    """The error for an operation that ran out of time or attempts. `guide`: see `unreachable`."""
     stalled = op.stalled_ms >= max(STALLED_MS_MIN, (op.deadline_ms - op.started_ms) // 2)
     if op.failure is not None:
         node, failed = op.failure
@@ -168,7 +166,7 @@ def expired(
         return unreachable(op, now_ms, nodes, guide)
     asked = list(dict.fromkeys(node.shown for node in op.asked))
     return errors.QuorumTimeout(
-        f"{_subject(op)} got no answer in {now_ms - op.started_ms:,} ms "
+        f"{_subject(op)} got no response in {now_ms - op.started_ms:,} ms "
         f"(asked {', '.join(asked) or 'nodes whose connection broke'})",
         hint=_hint(op),
         required=required(op, ring),
@@ -180,35 +178,32 @@ def expired(
 def unreachable(
     op: Op, now_ms: int, nodes: Iterable[Node], guide: Node | None = None
 ) -> errors.DynamoError:
-    """The error when nothing could be sent to anybody.
-
-    `guide`: a seed that answered, and named these nodes.
-    """
+    """The error when no node could be reached. `guide` is a seed that listed these nodes."""
     nodes = list(nodes)
     refusing = [node.shown for node in nodes if node.denied]
     if refusing:
         return errors.AccessDenied(
-            f"{', '.join(refusing)} did not let this client in: the ring does not know its key",
-            hint="It may have been revoked or replaced: `dynamo keys list` shows those that count",
+            f"{', '.join(refusing)} rejected this client: the ring does not know its access key",
+            hint="It may have been revoked or replaced: `dynamo keys list` shows the valid keys",
             **_facts(op, now_ms),
         )
     seeds = {node.address: node.note for node in nodes}
     listed = "; ".join(f"{address}: {note}" for address, note in seeds.items())
     hint = (
-        "Are the nodes running, are these their client ports, and has this client a key of "
-        "their ring, if it has keys (key=FILE or DYNAMO_KEY)?"
+        "Check that the nodes are running and that these are their client ports. If the ring "
+        "requires authentication, pass key=FILE or set DYNAMO_KEY"
     )
     if guide is not None:
         hint = (
-            f"{guide.address} answers, and says that the ring is there. If it is a tunnel or a "
-            f"port-forward to one node, have that one do everything: add via={guide.address}"
+            f"{guide.address} responds, but the addresses it lists do not. If it is a tunnel or a "
+            f"port-forward, route all requests through it: add via={guide.address}"
         )
     elif any(node.cause.startswith(NO_SOCKET) for node in nodes):
         hint = "This process could not open a socket. Check the address and `ulimit -n`"
     elif nodes and all(node.unknown for node in nodes):
         hint = (
-            "Are the names right, and do their machines or containers run? "
-            "connect(..., wait=30) waits until they do"
+            "Check the host names, and that their machines or containers are running. "
+            "connect(..., wait=30) waits for them to start"
         )
     return errors.ConnectionFailed(
         f"no node could be reached in {now_ms - op.started_ms:,} ms ({listed})", seeds, hint=hint
@@ -216,10 +211,10 @@ def unreachable(
 
 
 def tells_more(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:
-    """Whether a refusal is to be told rather than the one known so far.
+    """Whether a failure is more informative than the one recorded so far.
 
-    Of several timeouts the one that got furthest; and that some node could not serve anybody only
-    if there is nothing else to tell.
+    Among timeouts, the one with the most responses wins. A node that is not ready or not a member
+    is reported only if there is no other failure.
     """
     if known is None or known[1].code in ELSEWHERE:
         return True
@@ -263,8 +258,8 @@ def overloaded(op: Op, now_ms: int, in_flight: int, queued: int) -> errors.Overl
     """The error of an operation that this client has no room for."""
     return errors.Overloaded(
         f"{_subject(op)} was not sent: this client has {in_flight:,} operations with "
-        f"{queued:,} bytes under way",
-        hint="Wait for some, use put_many or get_many, or raise max_in_flight or max_queued_bytes",
+        f"{queued:,} bytes in flight",
+        hint="Retry later, use put_many or get_many, or raise max_in_flight or max_queued_bytes",
         retry_after=0.01,
         **_facts(op, now_ms),
     )
@@ -275,20 +270,20 @@ def impossible(op: Op, ring: Ring, now_ms: int) -> errors.DynamoError | None:
     for level in op.levels:
         if level > ring.n:
             return errors.ConfigurationError(
-                f"{_subject(op)} asks for {level} answers, but the ring keeps {ring.n} "
+                f"{_subject(op)} requires {level} responses, but the ring keeps {ring.n} "
                 f"replicas: choose 1 to {ring.n}, 'one', 'quorum' or 'all'"
             )
     key_bytes = len(op.key) - 1 - op.key[0] if op.key else 0
     if key_bytes > ring.key_bytes_max:
         shown = shown_key(op.key)[:20]
         return errors.KeyTooLong(
-            f"the key {shown!r}... has {key_bytes:,} bytes; at most {ring.key_bytes_max:,} fit",
+            f"the key {shown!r}... has {key_bytes:,} bytes; the limit is {ring.key_bytes_max:,}",
             **_facts(op, now_ms),
         )
     if op.value_bytes > ring.value_bytes_max:
         return errors.ValueTooLarge(
-            f"the value for {shown_key(op.key)!r} has {op.value_bytes:,} bytes encoded; at most "
-            f"{ring.value_bytes_max:,} fit",
+            f"the value for {shown_key(op.key)!r} has {op.value_bytes:,} bytes encoded; "
+            f"the limit is {ring.value_bytes_max:,}",
             **_facts(op, now_ms),
         )
     return None

@@ -1,12 +1,10 @@
-"""Calls of one client that change the same key take turns.
+"""Serializes one client's calls that change the same key.
 
-Side by side they would only meet each other: of eight puts that replace what is there one succeeds
-in each round. So the next one is sent when the one before has ended, with the context that this one
-was told, and needs no further round.
+Run concurrently, they would conflict, and only one would succeed per round. Instead, each is sent
+when the previous one has finished, with the context that it returned, and needs no extra round.
 
-A call has a *place*, which all its operations carry, and keeps it through its rounds. Nobody waits
-for longer than half of his time: whoever has the turn may be in a function of its user that takes
-long, or have been interrupted.
+A call keeps its `Place` in the queue through all its rounds. It waits for at most half its timeout,
+because the call ahead may be running a slow user function or may have been interrupted.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ class Place:
 
 
 class Queues:
-    """Who has the turn at each key, and who waits."""
+    """The active call and the waiting calls for each key."""
 
     __slots__ = ("_turns", "_waiting")
 
@@ -38,7 +36,7 @@ class Queues:
         self._waiting: dict[bytes, dict[Op, None]] = {}
 
     def admits(self, op: Op) -> bool:
-        """Whether an operation may go now. Asked again for one that waits: it has waited enough."""
+        """Whether an operation may be sent now. A waiting one is admitted on its second check."""
         place = op.place
         if place is None or place.begun:
             return True
@@ -54,7 +52,7 @@ class Queues:
         return True
 
     def ended(self, op: Op) -> Op | None:
-        """An operation has ended. Whoever may go now, if its call is over."""
+        """Record a finished operation. If that ends its call, return the next one to send."""
         key, answer = op.key, op.answer
         if self._turns.get(key) is not op.place:
             if op in self._waiting.get(key, ()):

@@ -1,9 +1,8 @@
-"""The ring as a client sees it, and what it knows of each node's health.
+"""The client's view of the ring and of each node's health.
 
-Health is a local opinion of one client. A node is *avoided* after it was silent for the whole
-patience of a try, after its connection broke, or when nothing can be sent to it; it is asked again
-as soon as it answers a probe or its connection comes back. Avoiding only changes who is asked
-first: with every node avoided, requests still go to the least bad one.
+Each client judges health independently. A node is *avoided* after an attempt times out, its
+connection breaks or a send fails, until it responds to a probe or reconnects. This only changes the
+order of preference: if all nodes are avoided, requests still go to the best of them.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _MEMBERS_MAX = 4_096
 
 
 class Node:
-    """One address: what waits for it, what waits to be sent, how it has behaved."""
+    """One node address, with its pending requests and its health."""
 
     __slots__ = (
         "address",
@@ -83,37 +82,37 @@ class Node:
 
     @property
     def shown(self) -> str:
-        """Its name; until it has told that, its address."""
+        """The node's name, or its address if the name is not known yet."""
         return self.name or self.address
 
     def failed(self, now_ms: int) -> None:
-        """It was silent, or cannot be reached: ask others first until it shows life."""
+        """Avoid the node until it recovers, and schedule a probe."""
         self.failures += 1
         self.avoided = True
         self.probe_ms = now_ms + min(PROBE_MS_MIN << min(self.failures - 1, 10), PROBE_MS_MAX)
 
     def outside(self, now_ms: int) -> None:
-        """It says that it does not belong to the ring: ask others first."""
+        """Avoid a node that reports that it is not a member."""
         self.failed(now_ms)
         self.outside_ms = now_ms + OUTSIDE_MS
         self.note = "does not belong to the ring"
 
     def silent(self, now_ms: int) -> None:
-        """It took a question, and said nothing for as long as that is patient."""
+        """Record that an attempt timed out without a response."""
         self.failed(now_ms)
         self.note = "silent"
         if self.silent_ms < 0:
             self.silent_ms = now_ms
 
     def answered(self, now_ms: int) -> None:
-        """A message of it came."""
+        """Record a response."""
         self.answered_ms = now_ms
         self.silent_ms = -1
         if self.failures and now_ms >= self.outside_ms:
             self.alive()
 
     def connected(self) -> bool:
-        """Frames can be handed over again. Who was silent before is alive only once it answers."""
+        """Record a connection and return whether the node is healthy. A silent one must respond."""
         self.reached = True
         self.unknown = False
         self.cause = ""
@@ -124,13 +123,13 @@ class Node:
         return not self.avoided
 
     def alive(self) -> None:
-        """It answered, or its connection came up after that had broken."""
+        """Mark the node as healthy."""
         self.failures = 0
         self.avoided = False
         self.denied = False
 
     def refused(self, now_ms: int, why: str = "", unknown: bool = False) -> bool:
-        """Nothing can be handed over now. True while that may still be its first connection."""
+        """Record a failed send. Return True if the first connection may still be in progress."""
         self.cause = why or self.cause
         self.unknown = unknown
         if self.refused_ms < 0:
@@ -143,7 +142,7 @@ class Node:
 
 
 class Ring:
-    """Who owns what, learnt from one RING_IS. Immutable but for the health of its nodes."""
+    """The partition assignments from one RING_IS. Immutable, except for node health."""
 
     __slots__ = (
         "by_name",
@@ -173,9 +172,9 @@ class Ring:
         self.r = said.r or n // 2 + 1
         self.w = said.w or n // 2 + 1
         if not 1 <= len(members) <= _MEMBERS_MAX or n < 1 or not 1 <= partitions <= 1 << 16:
-            raise Malformed("a ring without members, replicas or arcs")
+            raise Malformed("a ring without members, replicas or partitions")
         if before is not None and before.partitions != partitions:
-            raise Malformed("a ring that is cut into other arcs than before")
+            raise Malformed("the ring's number of partitions has changed")
         listed = tuple(_node(member, nodes) for member in members)
         self.nodes = tuple(node for node in listed if node.address)
         if not self.nodes:
@@ -195,7 +194,7 @@ class Ring:
         return f"<Ring {self.cluster!r} version {self.version}, {len(self.nodes)} nodes>"
 
     def beyond(self, arc: int, asked: list[Node]) -> Node:
-        """Whom to ask when no owner is left: another healthy node, else the least bad one."""
+        """The node to try when no replica is left: a healthy one, or else the best avoided one."""
         for node in self.nodes:
             if not node.avoided and node not in asked:
                 return node
@@ -209,17 +208,17 @@ class Ring:
             node = nodes[name] = Node(name)
         if node is None:
             raise ConfigurationError(
-                f"via={name!r} is no node of the ring; it has {', '.join(self.by_name)}"
+                f"via={name!r} is not a node of the ring, which has {', '.join(self.by_name)}"
             )
         return node
 
 
 def _node(member: Any, nodes: dict[str, Node]) -> Node:
     if not isinstance(member, list | tuple) or len(member) < 3:
-        raise Malformed("a member is [name, host, port]")
+        raise Malformed("a member must be [name, host, port]")
     name, host, port = member[:3]
     if type(name) is not str or type(host) is not str or type(port) is not int:
-        raise Malformed("a member is [name, host, port]")
+        raise Malformed("a member must be [name, host, port]")
     if not host or not 0 < port < 1 << 16:
         return _nowhere(name)
     address = f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
@@ -231,7 +230,7 @@ def _node(member: Any, nodes: dict[str, Node]) -> Node:
 
 
 def _nowhere(name: str) -> Node:
-    """An owner of which nobody knows where it is: it counts as one, and is never asked."""
+    """A replica with no known address. It counts as a replica but is never contacted."""
     node = Node("", name)
     node.avoided = True
     node.probe_ms = node.blocked_ms = NEVER_MS
@@ -246,7 +245,7 @@ def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[t
             if arc not in shared:
                 shared[arc] = tuple(by_name[node.name] for node in arc)
     except KeyError as missing:
-        raise Malformed(f"a list of nodes without the owner {missing}") from None
+        raise Malformed(f"a list of nodes without the replica {missing}") from None
     return [shared[arc] for arc in owners]
 
 
@@ -259,7 +258,7 @@ def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tup
             end = at + 1 + 2 * owners[at]
             packed = owners[at + 1 : end]
             if end == at + 1 or end > len(owners):
-                raise Malformed("an arc without owners")
+                raise Malformed("a partition without replicas")
             arc = shared.get(packed)
             if arc is None:
                 places = range(0, len(packed), 2)
@@ -268,5 +267,5 @@ def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tup
             found.append(arc)
             at = end
     except IndexError:
-        raise Malformed("owners that do not fit the ring") from None
+        raise Malformed("partition assignments that do not match the ring") from None
     return found

@@ -1,8 +1,8 @@
-"""Which operations are due when. Adding costs a dict lookup; nothing is ever removed early.
+"""A timer queue for operations, with lazy deletion.
 
-Almost all operations end long before they are due, so an entry is not taken out when its operation
-ends or moves: `due_ms` on the operation tells a live entry from a stale one. (A heap of single
-operations would pay a log-n push and pop for each of them; here it holds distinct milliseconds.)
+Most operations finish long before their timer, so entries are never removed early: `Op.due_ms`
+distinguishes live entries from stale ones. The heap holds distinct milliseconds rather than
+operations, so adding a timer usually costs one dictionary lookup.
 """
 
 from __future__ import annotations
