@@ -1,23 +1,27 @@
-"""An always-writable, eventually consistent key-value store.
+"""A highly available, eventually consistent key-value store.
 
     import dynamo
 
-    with dynamo.local(nodes=3) as ring:                 # real nodes on this machine
-        kv = ring.client()                              # or dynamo.connect("dynamo://host:7001")
+    with dynamo.local(nodes=3) as ring:         # real nodes on this machine
+        kv = ring.client()                      # or dynamo.connect("dynamo://host:7001")
         kv["user:42"] = {"name": "Ada"}
-        kv.get("user:42", default)                      KeyMissing without a default
+        kv.get("user:43")                       # None; kv["user:43"] raises KeyMissing
         kv.modify("cart:7", lambda cart: [*cart, "tea"], [])
-        kv.counter("visits").increment()                also set, register, flag, map
-        kv.get_many([...]), kv.scan("user:")
+        kv.add("job:1", "started", ttl=60)      # only if the key has no value
+        kv.counter("visits").increment()        # other CRDTs: set, register, flag, map
+        users = list(kv.scan("user:"))
 
-    connect, connect_async, local     clients, and a ring of your own
-    bucket, with_options              of a client: other keys, other levels and timeouts
-    DynamoError                       what every call may raise; .maybe_applied of a write
-    dynamo.merge, Session, request    conflicts, and whose reads count
-    dynamo.sim.Ring                   a simulated ring for your tests
+The main entry points:
 
-help(dynamo.Client) has the calls. The manual is in the folder `docs` of this package: begin with
-tutorial.md. In a shell: `dynamo --help`.
+    connect, connect_async     create a blocking or asyncio client
+    local                      start a ring on this machine
+    kv.bucket, kv.with_options select another bucket, consistency level or timeout
+    DynamoError                the base of all errors; check .maybe_applied after a failed write
+    merge, Session, request    resolve conflicts and control which reads a write replaces
+    dynamo.sim.Ring            a simulated ring for tests; requires `import dynamo.sim`
+
+See help(dynamo.Client) for the methods and `dynamo --help` for the command line. The manual is in
+this package's `docs` directory; start with tutorial.md.
 """
 
 # Names are loaded when first used: `import dynamo` alone imports neither sockets nor a storage
@@ -191,7 +195,7 @@ def __dir__() -> list[str]:
 
 
 class _Moved:
-    """Modules can be imported by their names in earlier releases, too: see `moved`."""
+    """An import hook that keeps the module paths of earlier releases working; see `moved`."""
 
     @staticmethod
     def find_spec(name: str, path: object, target: object = None) -> ModuleSpec | None:
@@ -202,7 +206,7 @@ class _Moved:
         return spec_of(name)
 
 
-# Last, so that it is asked only for what Python finds nowhere else.
+# Appended last, so that it only handles modules that no other finder provides.
 sys.meta_path.append(_Moved)
 
 if os.environ.get("DYNAMO_COMPILED") == "0":

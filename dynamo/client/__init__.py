@@ -1,16 +1,16 @@
-"""The embedding client: one pure session, two thin drivers.
+"""The client library: a protocol engine without I/O, and blocking and asyncio drivers for it.
 
-    api          what programs hold: clients, scans, batches
-    drivers      sockets for a session; threads, or an event loop
-    calls        what each call means: flows, written once as generators of requests
-    causality    whose reads count for whose writes
-    protocol     which node is asked, when again, and how it ends; no socket, clock or thread
-    encoding     Python values as bytes
+    api          the public classes: clients, buckets, scans, batches and CRDT handles
+    drivers      socket I/O for the engine, from threads or an event loop
+    calls        the logic of each call, written once as a generator of requests (a "flow")
+    causality    tracks read contexts, which determine the versions that a write replaces
+    protocol     routing, retries and error reporting, with no socket, clock or thread
+    encoding     serialization of Python values
 
-All of them use the modules beside them: `errors`, `options`, `deadlines`, `merge`, `origin`.
+All of these share the top-level modules, such as `errors`, `options`, `deadlines` and `merge`.
 
-Read `calls.operations` for the meaning of get and put, `protocol.engine` for what happens on
-failures. This file imports nothing, so that the simulator gets the session without the sockets.
+Start with `calls.operations` for get and put, and `protocol.engine` for failure handling. This file
+imports nothing, so that the simulator can use the engine without loading the socket code.
 """
 
 from __future__ import annotations

@@ -1,15 +1,14 @@
-"""For the unit tests of applications: merge functions and retries, without a ring or with one.
+"""Tools for testing applications, including their merge functions and retry logic.
 
-    FakeClient       a dictionary with the whole interface of `dynamo.Client`, which can be told to
-                     conflict, to time out and to fail: microseconds a call
-    FakeAsyncClient  the same for asyncio
-    Ring             `dynamo.sim.Ring`: real nodes under virtual time, faults drawn from a seed
-    seeds            the seeds to try, or the one that a failure named
-    check_merge      does a merge function obey the laws? With a counter-example, if not
+    FakeClient       a fast in-memory `dynamo.Client` that can inject conflicts, timeouts and errors
+    FakeAsyncClient  the asyncio version of FakeClient
+    Ring             `dynamo.sim.Ring`: real node code in virtual time, with seeded faults
+    seeds            the seeds to run, or only the one selected to reproduce a failure
+    check_merge      checks that a merge function is idempotent, commutative and associative
 
-Pytest finds the fixtures dynamo_fake, dynamo_sim, dynamo_seed, dynamo_ring and dynamo_kv by itself
-(see `dynamo.testing.plugin`). Names are loaded when first used, so that tests which need none of
-this do not pay for it.
+Pytest discovers the fixtures dynamo_fake, dynamo_sim, dynamo_seed, dynamo_ring and dynamo_kv
+automatically (see `dynamo.testing.plugin`). Names are imported lazily, so unrelated tests are not
+slowed down.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from dynamo.testing.seeding import seeds
     from dynamo.testing.simring import Ring
 
-sources.prefer()  # a test may begin with a client, and go on with a simulated ring
+sources.prefer()  # a test may import the client before it uses a simulated ring
 
 __all__ = ["Call", "FakeAsyncClient", "FakeClient", "Ring", "check_merge", "seeds"]
 

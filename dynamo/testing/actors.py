@@ -1,21 +1,16 @@
-"""Plain blocking functions side by side, without any two of them ever running at once.
+"""Deterministic interleaving of blocking functions, for `Ring.run`.
 
-Each function has a thread, and exactly one thread of all has the *turn*. Who waits, for a call to
-end or for time to pass, gives the turn back; the conductor lets virtual time run until somebody has
-what it waits for, and gives the turn to one of those, drawn from the seed. Between two such points
-nothing else runs, so the same seed gives the same interleaving, instruction for instruction.
+Each function has a thread, but only the thread that holds the "turn" runs. A function gives up the
+turn when it waits for a call or for time to pass. The scheduler then advances virtual time until
+some functions are ready, and picks one using the seed. The same seed therefore always produces the
+same interleaving.
 
-    conductor    | give .......... | run the world ...... | give ......
-    alice        ........ put, wait |                      |
-    bob                                                    | get, wait
+Threads are used because blocking code must be suspended in the middle of a call. Generators cannot
+do that, and greenlets would add a C dependency. A thread switch costs about 50 us, and works with
+debuggers, coverage and tracebacks.
 
-Why threads. Code under test is plain blocking code, so its stack must be put aside in the middle
-of a call. Generators cannot do that, greenlets can and are a dependency in C; a thread that sleeps
-on a lock costs some 50 us a switch, and debuggers, coverage and tracebacks know what it is.
-
-What the functions share they may share without locks. A lock of their own that one of them holds
-across a call stops everything, as nobody else can take the turn to release it: that is found out
-after `TURN_S_MAX` and said.
+The functions can share data without locks. Holding an application lock across a call can deadlock
+the run, which is reported after `TURN_S_MAX`.
 """
 
 from __future__ import annotations
@@ -34,11 +29,11 @@ JOIN_S = 5.0
 
 
 class ActorStopped(BaseException):
-    """Raised out of a call in a function whose fellow has failed: there is no point in going on."""
+    """Raised inside a function to stop it after another function of the run has failed."""
 
 
 class StuckTurn(RuntimeError):
-    """A function kept the turn without making a call: it waits for something outside the ring."""
+    """A function is blocked on something outside the simulated ring."""
 
 
 class Actor:
@@ -69,7 +64,7 @@ class Actor:
         except BaseException as error:
             self.error = error
         self.done = True
-        with suppress(RuntimeError):  # nobody waits: the run was interrupted meanwhile
+        with suppress(RuntimeError):  # the run has been interrupted
             self._cast.back.release()
 
     def wait(self, ready: Callable[[], bool]) -> None:
@@ -83,7 +78,7 @@ class Actor:
 
 
 class Cast:
-    """All functions of one `run`, and who has the turn."""
+    """The scheduler for the functions of one `run`."""
 
     def __init__(self, rng: random.Random, turn: Callable[[], None]) -> None:
         self.back = threading.Lock()
@@ -118,15 +113,15 @@ class Cast:
         actor.go.release()
         if not self.back.acquire(timeout=TURN_S_MAX):
             raise StuckTurn(
-                f"{actor.name!r} has not made a call for {TURN_S_MAX:g} s and keeps everybody "
-                "waiting. Functions of run() may only wait for calls on the ring and for "
-                f"ring.advance(); a lock or a queue of their own never comes. It is at:\n"
+                f"{actor.name!r} has not made a call for {TURN_S_MAX:g} s and is blocking the "
+                "others. Functions passed to run() may only wait for calls on the ring and for "
+                f"ring.advance(), not for their own locks or queues. It is blocked at:\n"
                 f"{_where(actor)}"
             )
         self.current = None
 
     def _stop(self) -> None:
-        """Get rid of those that are not done; none is, but after a failure."""
+        """Stop the functions that are still running after a failure."""
         for actor in self.actors:
             actor.stopped = True
             if not actor.done and actor is not self.current:

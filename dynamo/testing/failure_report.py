@@ -1,7 +1,7 @@
-"""What happened to one key of a simulated ring, for whoever wrote the test that failed.
+"""The history of one key in a simulated ring, shown when a test fails.
 
-First what clients called and what came of it, with the values; the faults stand between. Then what
-went on among the nodes, and what they hold in the end, as `dynamo.sim.tell` has it.
+It lists client calls with their values and results, interleaved with faults. It then shows the
+messages between nodes and each replica's final state, from `dynamo.sim.tell`.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _coder = Coder("auto")
 
 
 def full(bucket: str, key: str | bytes) -> bytes:
-    """The key of a bucket as nodes know it."""
+    """Return the full key, which includes the bucket name."""
     return full_key(bucket.encode(), key.encode() if isinstance(key, str) else key)
 
 
 def subject(ring: Ring, error: BaseException) -> bytes:
-    """The key that an exception is most likely about: its own, else the last that was asked for."""
+    """Return the exception's key, or else the most recently requested key."""
     named = getattr(error, "key", None)
     keys = [op.key for _, _, op, _ in reversed(ring.calls) if op.key]
     for key in keys:
@@ -46,7 +46,7 @@ def subject(ring: Ring, error: BaseException) -> bytes:
 
 
 def of_key(ring: Ring, key: bytes, last: int) -> str:
-    """The story of a full key, oldest first."""
+    """Return the history of a full key, oldest event first."""
     bucket, _ = split_key(key)
     lines = [
         (at_ms, _ended(name, op) if ended else _begun(name, op))
@@ -57,17 +57,17 @@ def of_key(ring: Ring, key: bytes, last: int) -> str:
     lines.sort(key=lambda line: line[0])
     return "\n".join(
         [
-            f"the story of {outcomes.shown_key(key)!r} in bucket {bucket.decode()!r}, "
+            f"the history of {outcomes.shown_key(key)!r} in bucket {bucket.decode()!r}, "
             "in ms of virtual time:",
             *[f"{at_ms:7} {_short(text)}" for at_ms, text in lines[-last:]],
-            "what went on behind it:",
+            "messages between nodes:",
             *map(_short, _behind(ring, key)),
         ]
     )
 
 
 def _behind(ring: Ring, key: bytes) -> list[str]:
-    """The last messages about a key, and the copies that there are."""
+    """Return the latest messages about a key, and the state of its replicas."""
     _, *told = tell(ring.world, key, MESSAGE_LINES).splitlines()
     known = told.index(KNOWN) if KNOWN in told else len(told)  # the calls above say it better
     names = [line for line in told[known:] if line.startswith(NAMES)]
@@ -75,7 +75,7 @@ def _behind(ring: Ring, key: bytes) -> list[str]:
 
 
 def value_of(payload: bytes) -> Any:
-    """A stored payload as a value; what a codec of the user's wrote stays bytes."""
+    """Decode a payload. Pickled values and those of custom codecs stay bytes."""
     try:
         return _coder.decode("", payload)
     except CodecError:
@@ -93,7 +93,7 @@ def _begun(name: str, op: Op) -> str:
     if op.flags & m.IF_SAME:
         how = " over what it read"
     elif op.flags & m.UNREAD:
-        how = " beside what it has not read"
+        how = " keeping unread siblings"
     return f"{name}: put {value_of(op.tail[4])!r}{how} ..."
 
 
@@ -108,7 +108,7 @@ def _ended(name: str, op: Op) -> str:
         shown = " and ".join(map(repr, found)) if found else "nothing"
         return f"{name}: get -> {shown}"
     if isinstance(op.answer, m.Conflict):
-        return f"{name}: {what} -> refused, there are {' and '.join(map(repr, found))}"
+        return f"{name}: {what} -> conflicts with {' and '.join(map(repr, found))}"
     beside = f", together with {' and '.join(map(repr, found))}" if found else ""
     return f"{name}: {what} -> ok{beside}"
 

@@ -1,15 +1,15 @@
-"""`FakeClient`: the interface of `dynamo.Client` over a dictionary, told what is to go wrong.
+"""`FakeClient`: an in-memory `dynamo.Client` with fault injection.
 
     fake = FakeClient()
-    fake.conflict("cart", ["tea"], ["jam"])          # two values are current
-    fake.time_out("cart", applied=True)              # the next call times out; it has happened
+    fake.conflict("cart", ["tea"], ["jam"])          # the key has two siblings
+    fake.time_out("cart", applied=True)              # the next call times out but is applied
     fake.fail("cart", dynamo.Overloaded, times=2)    # the next two calls are shed
-    fake.overtake("cart", ["milk"])                  # somebody writes just before the next put
+    fake.overtake("cart", ["milk"])                  # another client writes before the next put
     fake.slow(0.3)                                   # every call takes 0.3 virtual seconds
     assert [call.op for call in fake.calls] == ["get", "put"]
 
-Values, merge functions, contexts, `modify` and batches are the real client's own code. For what a
-ring does by itself - partitions, nodes that come and go - there is `dynamo.sim.Ring`.
+Values, merge functions, contexts, `modify` and batches are the real client's own code. To test
+network partitions and node failures, use `dynamo.sim.Ring`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _OPS = ("", "get", "put", "delete")
 
 
 class Told(Operations[T]):
-    """What every view of a fake can be told. `key` None means any key of any bucket."""
+    """The fault injection methods of a fake. `key=None` matches any key in any bucket."""
 
     __slots__ = ()
 
@@ -72,16 +72,16 @@ class Told(Operations[T]):
         self._driver.rules.append(Rule(f"{text} {about}", full, op or "", times, act))
 
     def conflict(self, key: Key, *values: T) -> None:
-        """Make several values current at once, newest first: what others wrote concurrently."""
+        """Replace a key's value with siblings, given newest first, as after concurrent writes."""
         if len(values) < 2:
             raise ConfigurationError(f"a conflict has at least two values, not {len(values)}")
         payloads = [self._coder.encode(key, value) for value in values]
         self._driver.store.replace(self._full(key), payloads, self._wall_ms())
 
     def overtake(self, key: Key, value: T, *, times: int | None = 1) -> None:
-        """Have somebody else write over what is there, right before this client's next write.
+        """Simulate another client overwriting the key just before this client's next put.
 
-        A causal write then meets a value that it has not seen, as after a race that was lost.
+        That put then finds a version it has not read, as if it had lost a race.
         """
         payload = self._coder.encode(key, value)
 
@@ -98,10 +98,10 @@ class Told(Operations[T]):
         applied: bool | None = None,
         op: str | None = None,
     ) -> None:
-        """Have calls end with QuorumTimeout after their whole timeout, which is virtual.
+        """Make calls raise QuorumTimeout after their full timeout, in virtual time.
 
-        `applied`: whether a write has happened all the same, which its client cannot know; None
-        draws it each time from the fake's seed. Code that retries has to be right both ways.
+        `applied` sets whether a write takes effect anyway. With None, the fake's seed decides each
+        time. A real client cannot tell, so retry logic must handle both cases.
         """
         if applied not in (None, True, False):
             raise ConfigurationError(f"applied must be True, False or None, not {applied!r}")
@@ -115,9 +115,9 @@ class Told(Operations[T]):
         times: int | None = 1,
         op: str | None = None,
     ) -> None:
-        """Have calls raise: an exception as it is, or a class, filled with numbers that fit.
+        """Make calls raise `error`: an exception, or a class to instantiate with realistic fields.
 
-        Nothing has been done then: `maybe_applied` is False. (For QuorumTimeout see `time_out`.)
+        The call has no effect, and `maybe_applied` is False. For QuorumTimeout, use `time_out`.
         """
         name = error.__name__ if isinstance(error, type) else type(error).__name__
         self._tell(f"fail with {name}", key, op, times, self._driver.made(error))
@@ -130,9 +130,9 @@ class Told(Operations[T]):
         times: int | None = None,
         op: str | None = None,
     ) -> None:
-        """Have calls take so much virtual time; beyond their timeout they raise QuorumTimeout.
+        """Make calls take `seconds` of virtual time, or raise QuorumTimeout if that is too long.
 
-        A write that is too slow has happened.
+        A write that times out this way is still applied.
         """
         seconds = as_seconds(seconds)
         if type(seconds) not in (int, float) or not seconds > 0:
@@ -141,17 +141,17 @@ class Told(Operations[T]):
         self._tell(f"be slow ({seconds:g} s) for", key, op, times, lambda op: ms)
 
     def reset(self) -> None:
-        """Forget what it was told. Values stay."""
+        """Remove all injected faults. Stored values are kept."""
         self._driver.rules.clear()
 
     @property
     def pending(self) -> list[str]:
-        """What it was told a number of times, and has not happened so often yet."""
+        """Descriptions of the injected faults whose `times` count is not used up yet."""
         return [rule.text for rule in self._driver.rules if rule.times]
 
     @property
     def calls(self) -> list[Call]:
-        """Every operation so far, oldest first. Clear it where a test's own part begins."""
+        """Every operation so far, oldest first. Clear the list to ignore a test's setup."""
         return self._driver.calls
 
     @property
@@ -160,7 +160,7 @@ class Told(Operations[T]):
         return self._driver.clock.at_ms / 1000
 
     def advance(self, seconds: Seconds) -> None:
-        """Let virtual time pass: values with a `ttl` expire, deadlines come nearer."""
+        """Advance virtual time, which applies to TTLs and deadlines."""
         self._driver.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
 
 
@@ -204,7 +204,7 @@ class FakeBucket(Told[T], VirtualBucket[T]):
 
 
 class FakeClient(FakeBucket[Any], VirtualClient):
-    """An in-memory `dynamo.Client`. Options as for `dynamo.connect`; `seed` for what is drawn."""
+    """An in-memory `dynamo.Client`. Takes the options of `connect`, and a random `seed`."""
 
     __slots__ = ()
 
@@ -223,10 +223,10 @@ def _resolve(options: dict[str, Any]) -> tuple[Options, Any, Any]:
 
 
 class _AsyncDriver(FakeDriver):
-    """Each operation takes a few turns of the loop, drawn from the seed.
+    """Delays each operation by a seeded random number of event loop iterations.
 
-    One turn each would keep tasks that do the same in step for ever: five that modify one key would
-    make siblings of one another's merges until all give up, which no network would let them do.
+    With a fixed delay, tasks that modify one key would stay in lockstep and conflict until they all
+    timed out, which does not happen on a real network.
     """
 
     def promise(self) -> Any:
@@ -287,7 +287,7 @@ class FakeAsyncBucket(Told[T], VirtualAsyncBucket[T]):
 
 
 class FakeAsyncClient(FakeAsyncBucket[Any], VirtualAsyncClient):
-    """An in-memory `dynamo.AsyncClient`, told as `FakeClient` is."""
+    """An in-memory `dynamo.AsyncClient`, with the fault injection methods of `FakeClient`."""
 
     __slots__ = ()
 

@@ -1,9 +1,8 @@
-"""What fakes are told, and the carrying out of their operations.
+"""Executes the operations of a fake client and applies its injected faults.
 
-Each operation goes through the checks of a real client's engine, then through what the fake was
-told about it, then to the store. It takes one virtual millisecond, or as long as it was told; real
-time never passes. Errors are made where the real client makes them, in `client.outcomes`, so their
-classes, numbers and sentences are the real ones.
+An operation passes through the real client's validation, then the fault rules, then the store. It
+takes one virtual millisecond unless a rule delays it; the driver never sleeps. Errors are built by
+`client.protocol.outcomes`, so they match those of a real client.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ TAKES_MS = 1
 MODES = {m.CAUSAL: "causal", m.AUTO: "auto", m.BLIND: "blind"}
 _CODES: dict[type[BaseException], tuple[int, str]] = {
     errors.QuorumUnavailable: (m.UNAVAILABLE, "too few nodes can be reached"),
-    errors.Overloaded: (m.OVERLOADED, "n1 has 20,000 operations under way"),
-    errors.DiskFull: (m.DISK_FULL, "n1 is short of disk space; reads and deletes still work"),
+    errors.Overloaded: (m.OVERLOADED, "n1 has 20,000 operations in flight"),
+    errors.DiskFull: (m.DISK_FULL, "n1 is low on disk space; reads and deletes still work"),
     errors.ValueTooLarge: (m.TOO_LARGE, "the value is too large"),
     errors.KeyTooLong: (m.KEY_TOO_LONG, "the key is too long"),
     errors.TooManySiblings: (m.TOO_MANY_SIBLINGS, "the key has 100 concurrent values"),
@@ -54,11 +53,11 @@ _RING_IS = m.RingIs(0, "fake", 1, len(NAMES), PARTITIONS, CONFIG.r, CONFIG.w,
 
 
 class Call(NamedTuple):
-    """One operation that reached a fake. A `modify` is a get and one or more puts.
+    """One operation recorded by a fake client. A `modify` is a get and one or more puts.
 
-    `op` is "get", "put" or "delete"; `value` what a put wrote, or of a counter and the like the
-    changes, as text; `mode` how a put or delete treats
-    what is there: "auto", "causal" or "blind"; `error` what it raised, or None.
+    `op` is "get", "put" or "delete". `value` is the value written, or a description of a CRDT
+    update. `mode` is how a write treats existing values: "auto", "causal" or "blind". `error` is
+    the exception raised, or None.
     """
 
     op: str
@@ -70,7 +69,7 @@ class Call(NamedTuple):
 
 
 class FakeClock(Clock):
-    """Moves when a fake does something, or is told to."""
+    """A virtual clock that advances with each operation and on `advance`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +81,7 @@ class FakeClock(Clock):
 
 
 class Rule:
-    """One thing that a fake was told. `key` None: any; `op` "": any; `times` None: for ever."""
+    """An injected fault. `key=None` and `op=""` match anything; `times=None` never runs out."""
 
     def __init__(
         self, text: str, key: bytes | None, op: str, times: int | None,
@@ -96,21 +95,21 @@ class Rule:
         self.act = act
 
     def meets(self, op: Op) -> bool:
-        """Whether it is about this operation, and not used up."""
+        """Return whether the rule is still active and matches this operation."""
         return (
             self.times != 0 and self.key in (None, op.key) and self.op in ("", verb(op))
         )  # fmt: skip
 
 
 def verb(op: Op) -> str:
-    """What the caller asked for."""
+    """Return the name of an operation, as used in rules and recorded calls."""
     if op.kind is m.Put:
         return "delete" if op.flags & m.DELETE else "put"
     return "get" if op.kind is m.Get else "ping"
 
 
 class FakeDriver:
-    """Carries operations out at once. Shared by all views of one fake."""
+    """Executes operations synchronously. Shared by all views of one fake client."""
 
     def __init__(self, seed: int) -> None:
         self._lock = threading.RLock()
@@ -163,10 +162,10 @@ class FakeDriver:
         ended(op)
 
     def cancel(self, op: Op) -> None:
-        """Nothing is ever under way."""
+        """Do nothing, because no operation is ever in flight."""
 
     def close(self) -> None:
-        """Nothing is ever under way."""
+        """Do nothing, because no operation is ever in flight."""
 
     def wait(self, ready: Callable[[], bool]) -> None:
         assert ready(), "operations of a fake end when they begin"
@@ -230,7 +229,7 @@ class FakeDriver:
         return outcomes.refused(op, self._ring.nodes[0], failed, self.clock.at_ms)
 
     def timed_out(self, op: Op, applied: bool | None) -> errors.DynamoError:
-        """Too few answers by the deadline. A write is `applied`, or not; None: drawn."""
+        """Simulate a quorum timeout. If `applied` is None, the seed decides a write's outcome."""
         if applied is None:
             applied = self.coin.random() < 0.5
         if applied and op.kind is m.Put:
@@ -245,7 +244,7 @@ class FakeDriver:
         return outcomes.refused(op, self._ring.nodes[0], failed, self.clock.at_ms)
 
     def _too_slow(self, op: Op) -> errors.DynamoError:
-        """The node does its work and answers, after everybody has left."""
+        """Apply the operation, but respond after the deadline."""
         self._apply(op)
         op.answer = op.error = None
         self.clock.at_ms = max(self.clock.at_ms, op.deadline_ms)
@@ -254,12 +253,12 @@ class FakeDriver:
         return outcomes.expired(op, self.clock.at_ms, self._ring, self._ring.nodes)
 
     def made(self, error: Any) -> Callable[[Op], Any]:
-        """What makes the error that a fake was told, with numbers that fit the operation."""
+        """Return a function that builds the injected error for an operation."""
         if isinstance(error, Exception):
             return lambda op: error
         if not (isinstance(error, type) and issubclass(error, Exception)):
             raise errors.ConfigurationError(
-                f"error must be an exception or a class of exceptions, not {error!r}"
+                f"error must be an exception or an exception class, not {error!r}"
             )
         if error in _CODES:
             code, text = _CODES[error]
@@ -272,7 +271,7 @@ class FakeDriver:
             raise errors.ConfigurationError("use conflict(key, a, b) to make a key conflict")
         if error is errors.ProtocolError:
             return lambda op: errors.ProtocolError("the node speaks version 2", ours=1, theirs=2)
-        return lambda op: error(f"{verb(op)} of {outcomes.shown_key(op.key)!r} was told to fail")
+        return lambda op: error(f"{verb(op)} of {outcomes.shown_key(op.key)!r} failed (injected)")
 
     def _unreachable(self, op: Op) -> errors.DynamoError:
         self.clock.at_ms = max(self.clock.at_ms, op.deadline_ms)

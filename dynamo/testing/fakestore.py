@@ -1,9 +1,7 @@
-"""The store behind `FakeClient`: one dictionary that keeps keys as owners keep them.
+"""The in-memory store behind `FakeClient`.
 
-Values, siblings and contexts are the core's: a clock per key, sealed contexts, tombstones, expiry,
-and the limits of a node with its defaults. What is missing is everything that makes a ring slow or
-unsure: there is one copy, and it is always right. Answers claim the owners that a ring of three
-would have had.
+It uses the core's vector clocks, contexts, tombstones, expiry and default limits. There is no
+replication: a single dict holds the data, and responses name the replicas of a three-node ring.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ _ACTOR = b"fake00000000"
 
 
 class Refusal(Exception):
-    """A request that is refused, having done nothing: a code of FAILED, and why."""
+    """A request was rejected without effect. Carries a `Failed` code and a message."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -54,7 +52,7 @@ class FakeStore:
         self._applied: dict[bytes, None] = {}  # ids of puts, which may come in several rounds
 
     def perform(self, op: Op, wall_ms: int) -> Message:
-        """The answer to an operation. Raises `Refusal`."""
+        """Return the response to an operation, or raise `Refusal`."""
         if op.kind is m.Status:
             return self._status()
         if op.kind is m.Change:
@@ -81,7 +79,7 @@ class FakeStore:
         return m.StatusIs(0, msgspec.json.encode(told))
 
     def _change(self, op: Op) -> Message:
-        """Properties of a bucket: nothing else is asked of a ring by its clients."""
+        """Set bucket properties, the only admin change that a client makes."""
         try:
             name, made = buckets.changed(
                 self._properties, len(NAMES), msgspec.json.decode(op.tail[1])
@@ -167,7 +165,7 @@ class FakeStore:
     def _expires(
         self, key: bytes, clock: dvv.Clock, flags: int, ttl_ms: int, wall_ms: int
     ) -> int:  # fmt: skip
-        """When a value ends: as what it replaces, or after its time to live; 0 for never."""
+        """Return a new value's expiry, inherited or from its TTL, or 0 if it never expires."""
         held = [value[dvv.EXPIRES_MS] for value in self._live(key, clock, wall_ms)]
         keeps = flags & m.KEEP_TTL or (flags & m.UPDATE and not ttl_ms)
         if keeps and held and all(held):
@@ -181,7 +179,7 @@ class FakeStore:
     def _maker(
         self, key: bytes, given: dvv.Context, flags: int, payload: bytes, wall_ms: int
     ) -> dvv.Mintable | None:  # fmt: skip
-        """What makes the value of what is there, for updates and where the last write holds."""
+        """Return the value builder for a CRDT update or a last-write-wins put, else None."""
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)
             return Update(payload, given, CONFIG.value_bytes_max, show)
@@ -212,14 +210,14 @@ class FakeStore:
         return dvv.overwritten(clock, given) if flags & m.UNREAD and mode == m.AUTO else given
 
     def level(self, asked: int, default: int) -> int:
-        """The count that a level means among three owners."""
+        """Convert a consistency level to a count, for three replicas."""
         copies = len(NAMES)
         if asked > 0:
             return asked
         return copies if asked == m.ALL else (default if asked == m.DEFAULT else 0) or 2
 
     def replace(self, key: bytes, payloads: list[bytes], wall_ms: int) -> None:
-        """What others leave behind who wrote at once, having seen what is there. Newest first."""
+        """Replace a key's values with concurrent siblings, given newest first."""
         clock = self._rows.get(key, [])
         clock = dvv.discard(clock, dvv.context_of(clock))
         for age_ms, payload in enumerate(payloads):
@@ -229,7 +227,7 @@ class FakeStore:
 
 
 def _put(clock: dvv.Clock, context: dvv.Context, value: dvv.Value) -> dvv.Clock:
-    """Store a value under an actor of which nothing else is left, as owners do."""
+    """Store a value under an actor that has no other surviving value."""
     taken = {actor for actor, n, values in clock if values and context.get(actor, 0) < n}
     actors = (b"fake%08d" % number for number in count())
     return dvv.put(clock, context, next(actor for actor in actors if actor not in taken), value)[0]

@@ -1,9 +1,8 @@
-"""`check_merge`: does a merge function obey the three laws? If not, small values that show it.
+"""`check_merge`: tests that a merge function is idempotent, commutative and associative.
 
-A merge function decides alone, on any client, with whatever siblings that client happens to see.
-What keeps all clients together are laws of the function, and a broken one shows up only when two
-of them merge at once. So here it is tried beforehand, on the examples that it is given and on
-values put together from their parts.
+Each client merges whichever siblings it sees, so clients converge only if the function obeys these
+laws. A violation shows up in production only when clients merge concurrently. This module looks for
+one in advance, using example values and recombinations of their parts.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ class _Law(NamedTuple):
 
 
 _LAWS = (
-    _Law("idempotent", "merge([a, a])", "a", "what two clients merge at the same time changes"),
+    _Law("idempotent", "merge([a, a])", "a", "merging a value with itself changes it"),
     _Law(
         "commutative", "merge([a, b])", "merge([b, a])",
-        "clients that see the same values in another order disagree",
+        "clients that see the same values in a different order disagree",
     ),
     _Law(
         "associative", "merge([merge([a, b]), c])", "merge([a, merge([b, c])])",
-        "the outcome depends on who is merged first",
+        "the outcome depends on which values are merged first",
     ),
     _Law(
         "associative", "merge([a, b, c])", "merge([merge([a, b]), c])",
@@ -49,17 +48,17 @@ def check_merge(
     view: Callable[[Any], Any] | None = None,
     tries: int = 500,
 ) -> None:
-    """Look for values that show that `merge` breaks a law; AssertionError with the smallest found.
+    """Raise AssertionError with a small counterexample if `merge` violates a merge law.
 
         check_merge(together, {"tea": True}, {"milk": True, "soap": False})
 
-    `examples`: values as your application stores them, two or three that differ. `tries` further
-    combinations are made of their parts; what all examples have in common, they have, too. `view`
-    says what counts of a value: `view=sorted`, if the order of a list does not. The function must
-    leave its arguments alone, too. What it refuses with `dynamo.merge.Undecided` breaks no law.
+    `examples` are two or three different values that your application stores. `tries` more
+    combinations are generated from their parts, keeping whatever all examples share. `view`
+    normalizes results for comparison: use `view=sorted` if list order does not matter. The function
+    must not mutate its arguments. Raising `dynamo.merge.Undecided` is not a violation.
     """
     if not examples:
-        raise ValueError("check_merge needs an example of a value, better two or three")
+        raise ValueError("check_merge needs an example value, preferably two or three")
     test = _Test(merge, view or (lambda value: value))
     rng = random.Random(0)
     mixed = (tuple(_mix(rng, examples) for _ in "abc") for _ in range(tries))
@@ -90,8 +89,8 @@ class _Test:
             raise
         if siblings != before:
             raise AssertionError(
-                f"{self.name} changes the values that it is given, and others hold them, too: "
-                f"{before!r} became {siblings!r}. Let it make a new one"
+                f"{self.name} mutates its arguments, which other code may still use: "
+                f"{before!r} became {siblings!r}. Return a new value instead"
             )
         return copy.deepcopy(merged)  # so that a change of it is no change of its source
 
@@ -115,7 +114,7 @@ class _Test:
         return values
 
     def story(self, law: _Law, values: Values) -> str:
-        """What to tell about it."""
+        """Format the failure message."""
         sides = {side: self._side(side, values) for side in (law.left, law.right)}
         named = dict(zip("abc", values, strict=True))
         known = {name: value for name, value in named.items() if any(name in s for s in _bare(law))}
@@ -129,7 +128,7 @@ def _bare(law: _Law) -> list[str]:
 
 
 def _mix(rng: random.Random, pool: Values) -> Any:
-    """A value like those in `pool`, of their parts."""
+    """Generate a value from parts of the values in `pool`."""
     like = rng.choice(pool)
     pool = tuple(value for value in pool if type(value) is type(like))
     if isinstance(like, list | tuple | set | frozenset):
@@ -155,7 +154,7 @@ def _mix(rng: random.Random, pool: Values) -> Any:
 
 
 def _smaller(value: Any) -> Iterator[Any]:
-    """The same with one part less, at any depth."""
+    """Generate variants of a value with one part removed, at any depth."""
     if isinstance(value, dict):
         for name in value:
             yield {key: item for key, item in value.items() if key != name}

@@ -1,17 +1,17 @@
-"""Pytest fixtures, found by pytest itself where dynamo is installed. PYTEST_DONT_REWRITE
+"""Pytest fixtures, registered automatically when dynamo is installed. PYTEST_DONT_REWRITE
 
-    dynamo_fake   a fresh `FakeClient`
-    dynamo_sim    a fresh simulated ring, `dynamo.sim.Ring`, open; nodes and faults by a marker:
+    dynamo_fake   a new `FakeClient`
+    dynamo_sim    a new, open `dynamo.sim.Ring`; configure it with a marker:
                   @pytest.mark.dynamo_sim(nodes=5, faults="storm")
-    dynamo_seed   the seed of `dynamo_sim`: --dynamo-seed N, or else made from the test's name;
-                  @pytest.mark.parametrize("dynamo_seed", dynamo.sim.seeds(50)) tries many
-    dynamo_ring   three real nodes on loopback, `dynamo.local`, started once for the whole run
-    dynamo_kv     a client of that ring in a bucket that no other test has; the ring is whole
+    dynamo_seed   the seed of `dynamo_sim`, from --dynamo-seed N or derived from the test's name;
+                  @pytest.mark.parametrize("dynamo_seed", dynamo.sim.seeds(50)) runs many
+    dynamo_ring   three real nodes on loopback (`dynamo.local`), shared by the test session
+    dynamo_kv     a client of that ring, restored to health, with a bucket private to the test
 
-A test that fails with `dynamo_sim` shows its seed and the story of the key.
+When a test that uses `dynamo_sim` fails, the report shows the seed and the key's history.
 
-This module is imported in every pytest run of everybody who has dynamo installed, so it imports
-nothing: no sockets, no nodes, not even the client, until a test asks for a fixture.
+Pytest imports this module in every run, so it loads no client or node code until a test requests a
+fixture.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--dynamo-seed",
         metavar="N",
         type=int,
-        help="the only seed that dynamo_sim and dynamo.sim.seeds() use, to see a failure again",
+        help="use only this seed in dynamo_sim and dynamo.sim.seeds(), to reproduce a failure",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "dynamo_sim(nodes=3, faults='mild', ...): what ring the fixture dynamo_sim makes"
+        "markers", "dynamo_sim(nodes=3, faults='mild', ...): configure the dynamo_sim fixture"
     )
     seed = config.getoption("--dynamo-seed")
     if seed is not None:
@@ -66,7 +66,7 @@ def _put_back(before: str | None) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[Any]) -> None:
-    """Add the story to a failure, before others make a report of it."""
+    """Attach the seed and the key's history to a failure before it is reported."""
     if call.excinfo is None or isinstance(call.excinfo.value, pytest.skip.Exception):
         return
     ring = item.stash.get(_RING, None)
@@ -76,7 +76,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[Any]) -> 
 
 @pytest.fixture
 def dynamo_fake() -> FakeClient:
-    """An in-memory client that can be told to conflict, to time out and to fail."""
+    """An in-memory client that can inject conflicts, timeouts and errors."""
     from dynamo.testing.fake import FakeClient
 
     return FakeClient()
@@ -84,7 +84,7 @@ def dynamo_fake() -> FakeClient:
 
 @pytest.fixture
 def dynamo_seed(request: pytest.FixtureRequest) -> int:
-    """The seed of `dynamo_sim`. The same for a test in every run, until --dynamo-seed says else."""
+    """The seed of `dynamo_sim`. It is fixed for each test unless --dynamo-seed overrides it."""
     from dynamo.testing.seeding import chosen
 
     one = chosen()
@@ -93,7 +93,7 @@ def dynamo_seed(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def dynamo_sim(request: pytest.FixtureRequest, dynamo_seed: int) -> Iterator[SimRing]:
-    """A simulated ring of three nodes under mild faults, or as the marker says."""
+    """A simulated three-node ring with mild faults, configurable by the `dynamo_sim` marker."""
     from dynamo.testing.simring import Ring
 
     marker = request.node.get_closest_marker("dynamo_sim")
@@ -105,7 +105,7 @@ def dynamo_sim(request: pytest.FixtureRequest, dynamo_seed: int) -> Iterator[Sim
 
 @pytest.fixture(scope="session")
 def dynamo_ring() -> Iterator[LocalRing]:
-    """Three real nodes, in memory. A test that breaks it need not mend it for `dynamo_kv`."""
+    """Three real in-memory nodes. `dynamo_kv` undoes faults that an earlier test left behind."""
     from dynamo.embedded.ring import local
 
     with local(nodes=3, durability="memory") as ring:

@@ -1,4 +1,4 @@
-"""Which seeds a test tries: so many of them, or the one that somebody wants to see again."""
+"""Selects a test's seeds: a range, or a single seed to reproduce a failure."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def chosen() -> int | None:
 
 
 def seeds(count: int, first: int = 0) -> list[int]:
-    """`count` seeds in a row; only the one chosen by DYNAMO_SEED, where that is set.
+    """Return `count` consecutive seeds, or only DYNAMO_SEED if that is set.
 
     for seed in dynamo.sim.seeds(50):
         with dynamo.sim.Ring(seed=seed, faults="mild") as ring: ...

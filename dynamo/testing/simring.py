@@ -7,11 +7,10 @@
         ring.heal()
         ring.wait_converged()
 
-The nodes are those of production, and so are the client's engine and the meaning of its calls; the
-network, the clocks and the disks are simulated. The seed decides latencies, faults, and who is next
-where several can go on; the same seed and the same test give the same run.
+Nodes and clients run the production code, while the network, clocks and disks are simulated. The
+seed determines latencies, faults and scheduling, so a test always runs the same way for one seed.
 
-Leaving the block with an exception adds a note to it: the seed, and the story of the key.
+Leaving the block with an exception adds a note to it: the seed and the key's history.
 """
 
 from __future__ import annotations
@@ -53,9 +52,10 @@ class Ring(Stage, Clock):
         faults: str | Sequence[str] = "none",
         **node_options: Any,
     ) -> None:
-        """`faults`: "none", "mild", "storm", or a list of kinds; `node_options`: knobs of a node.
+        """Create a ring. Raises ConfigurationError for invalid arguments.
 
-        Raises ConfigurationError for what cannot work.
+        `faults` is "none", "mild", "storm" or a list of fault kinds. `node_options` are node
+        settings.
         """
         Stage.__init__(self, nodes, seed=seed, faults=faults, **node_options)
         Clock.__init__(self)
@@ -83,7 +83,7 @@ class Ring(Stage, Clock):
         self.close()
 
     def close(self) -> None:
-        """Nothing can be asked of it any more. There is nothing to clean up."""
+        """Reject further calls. A simulated ring holds no external resources."""
         self._is_open = False
 
     def _check_open(self) -> None:
@@ -98,9 +98,9 @@ class Ring(Stage, Clock):
         return self.world.now_ms
 
     def advance(self, seconds: Seconds) -> None:
-        """Let so much virtual time pass. Where code under test sleeps, hand it this instead.
+        """Advance virtual time. Use this in place of `time.sleep` in the code under test.
 
-        Inside a function of `run` only that function waits.
+        Inside a function passed to `run`, only that function waits.
         """
         until_ms = self.world.now_ms + max(0, round(as_seconds(seconds) * 1000))
         self.world.at(until_ms, lambda: None)
@@ -125,10 +125,10 @@ class Ring(Stage, Clock):
             self._busy.release()
 
     def wait_converged(self, timeout: Seconds = 30.0) -> None:
-        """Until all hints are delivered and all owners of every arc hold equal clocks.
+        """Wait until all hints are delivered and all replicas are in sync.
 
-        `timeout` is virtual. Raises `dynamo.NotConverged` with the arcs and nodes that kept it from
-        ending. While drawn faults go on it hardly ever ends: `heal()` first.
+        After `timeout` virtual seconds, raises `dynamo.NotConverged` with the affected partitions
+        and nodes. A ring rarely converges while faults are being injected, so call `heal()` first.
         """
         began_ms = self.world.now_ms
         verdict = Verdict(self.nodes)
@@ -208,19 +208,19 @@ class Ring(Stage, Clock):
 
     @property
     def url(self) -> str:
-        """Refused: nothing listens anywhere."""
+        """Always raises, because a simulated ring has no network address. Use `client()`."""
         raise AttributeError(
-            "a simulated ring has no address that dynamo.connect could use: take ring.client()"
+            "a simulated ring has no address that dynamo.connect could use: call ring.client()"
         )
 
     # --- several at once --------------------------------------------------------------------------
 
     def run(self, *functions: Callable[[Client], Any], **options: Any) -> list[Any]:
-        """Run plain functions of a client side by side; their results, in order.
+        """Run blocking functions concurrently and return their results in order.
 
-        Each gets a client of its own, made with `options`, and a start of its own within 20 ms. One
-        at a time runs, until it waits; who is next is drawn from the seed. The first that fails
-        stops the others, and its exception is raised.
+        Each receives its own client, created with `options`, and starts within 20 ms. One function
+        runs at a time until it waits, and the seed picks the next. The first exception stops the
+        other functions and is raised.
         """
         self._check_open()
         if self._cast is not None or self.loop is not None:
@@ -253,10 +253,10 @@ class Ring(Stage, Clock):
         *functions: Callable[[AsyncClient], Coroutine[Any, Any, Any]],
         **options: Any,
     ) -> list[Any]:
-        """The same for coroutine functions, as tasks of one event loop on virtual time.
+        """Run coroutine functions as `run` does, as tasks of an event loop in virtual time.
 
-        It is a loop of asyncio: gather, TaskGroup, timeout, sleep and queues work and take virtual
-        time. Threads and sockets do not: nothing outside the ring can wake it.
+        Asyncio's gather, TaskGroup, timeout, sleep and queues all work. Threads and sockets do not,
+        because nothing outside the ring can wake the loop.
         """
         from dynamo.testing.virtualloop import run_all
 
@@ -268,14 +268,14 @@ class Ring(Stage, Clock):
     # --- failures ---------------------------------------------------------------------------------
 
     def story(self, key: str | bytes, bucket: str = "default", last: int = STORY_LINES) -> str:
-        """What clients asked of a key, faults, and what the nodes said of it, the last of each."""
+        """Return a key's recent history: client calls, faults and messages between nodes."""
         return failure_report.of_key(self, failure_report.full(bucket, key), last)
 
     def explain(self, error: BaseException) -> None:
-        """Add to an exception how to see it again, and the story of the key it is about."""
+        """Add notes to an exception: how to reproduce it, and the history of its key."""
         if any(note.startswith(failure_report.HEAD) for note in getattr(error, "__notes__", ())):
             return
-        again = f"again: pytest --dynamo-seed {self.seed}, or {seeding.VARIABLE}={self.seed}"
+        again = f"reproduce: pytest --dynamo-seed {self.seed}, or {seeding.VARIABLE}={self.seed}"
         error.add_note(f"{failure_report.HEAD}{self!r}   {again}")
         key = failure_report.subject(self, error)
         if key:
@@ -283,7 +283,7 @@ class Ring(Stage, Clock):
 
 
 class _Wire:
-    """One client's way into the ring."""
+    """The driver that connects one client to the simulated ring."""
 
     def __init__(self, ring: Ring, line: Line) -> None:
         self.clock = ring
@@ -304,7 +304,7 @@ class _Wire:
         self.line.cancel(op)
 
     def close(self) -> None:
-        self.line.close(lambda: ClientClosed("the client was closed while this call was under way"))
+        self.line.close(lambda: ClientClosed("the client was closed while this call was in flight"))
 
     def promise(self) -> Any:
         loop = self.clock.loop
@@ -315,12 +315,12 @@ class _Wire:
 
 _STRANGER = (
     "a simulated ring is used by one thread at a time, or by the functions of ring.run(): virtual "
-    "time cannot pass for two threads that run freely"
+    "time cannot be shared between independent threads"
 )
 
 
 def _named(functions: Sequence[Any]) -> list[tuple[str, Any]]:
-    """Functions under names that differ, for stories."""
+    """Give each function a unique name for failure reports."""
     found: dict[str, Any] = {}
     for function in functions:
         name = getattr(function, "__name__", "actor").strip("<>")

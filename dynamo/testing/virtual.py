@@ -1,8 +1,8 @@
-"""Clients that live by a virtual clock: the surfaces of production, with other drivers below.
+"""Clients that run on a virtual clock, for fakes and simulated rings.
 
-What a call means - codecs, contexts, merge functions, the ways to write, batches - is the very
-code of `dynamo.Client` and `dynamo.AsyncClient`. Replaced are the sockets: a *driver* carries out
-one operation after another, and says when.
+Codecs, contexts, merge functions and batches use the same code as `dynamo.Client` and
+`dynamo.AsyncClient`. Only the sockets are replaced, by a driver that executes operations and
+supplies the time.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ R = TypeVar("R")
 
 
 class Driver(Protocol):
-    """Carries operations out, one client's, under a virtual clock."""
+    """Executes one client's operations on a virtual clock."""
 
     @property
     def clock(self) -> Clock:
-        """What time it is for this client."""
+        """The client's virtual clock."""
 
     @property
     def figures(self) -> Figures:
-        """What it counts."""
+        """The client's metrics."""
 
     @property
     def engine(self) -> Engine | None:
@@ -49,13 +49,13 @@ class Driver(Protocol):
         """Return the Unix time by which values expire, in milliseconds."""
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
-        """Start an operation; `ended` hears of its end, possibly before this returns."""
+        """Start an operation. `ended` is called when it completes, possibly before this returns."""
 
     def cancel(self, op: Op) -> None:
-        """Nobody waits for it any more."""
+        """Abandon an operation."""
 
     def close(self) -> None:
-        """End what is under way."""
+        """Fail all operations in flight."""
 
 
 class Waiting(Driver, Protocol):
@@ -66,7 +66,7 @@ class Waiting(Driver, Protocol):
 
 
 class Core:
-    """What `thread_driver.Core` is for sockets. Shared by all views of one client."""
+    """The virtual-time counterpart of `thread_driver.Core`, shared by all views of a client."""
 
     def __init__(self, driver: Waiting) -> None:
         self.callers = Callers()
@@ -77,7 +77,7 @@ class Core:
         self.engine = driver.engine
 
     def run(self, flow: Flow[R]) -> R:
-        """Carry out a flow, as far as its caller is concerned at once."""
+        """Run a flow to completion."""
         try:
             op = next(flow)
             while True:
@@ -126,14 +126,14 @@ class Core:
                     self.driver.cancel(op)
 
     def close(self) -> None:
-        """Fail what is under way."""
+        """Fail all operations in flight."""
         if not self.closed:
             self.closed = True
             self.driver.close()
 
 
 class _Timed(Operations[T]):
-    """A surface whose deadlines are those of its core's clock."""
+    """A bucket whose deadlines and expiry times use the virtual clock."""
 
     __slots__ = ()
 
@@ -187,7 +187,7 @@ class AsyncWaiting(Driver, Protocol):
 
 
 class AsyncCore:
-    """What `asyncio_driver.AsyncCore` is for sockets."""
+    """The virtual-time counterpart of `asyncio_driver.AsyncCore`."""
 
     def __init__(self, driver: AsyncWaiting) -> None:
         self.callers = Callers()
@@ -253,7 +253,7 @@ class AsyncCore:
                     self.driver.cancel(op)
 
     def close(self) -> None:
-        """Fail what is under way."""
+        """Fail all operations in flight."""
         if not self.closed:
             self.closed = True
             self.driver.close()

@@ -1,7 +1,6 @@
-"""An asyncio event loop whose time is that of a simulated ring.
+"""An asyncio event loop that runs on a simulated ring's virtual time.
 
-`select` is where a loop waits; here it lets the ring's world run, until something has become ready
-or the loop's next timer is due. Everything else is asyncio's own.
+Only `select` is replaced: it advances the simulation until a callback is ready or a timer is due.
 """
 
 from __future__ import annotations
@@ -45,15 +44,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.ring.world.now_ms / 1000
 
     def pass_time(self, seconds: float | None) -> None:
-        """Let the world run until a callback is ready, or for so long."""
+        """Advance the simulation until a callback is ready or `seconds` have passed."""
         world = self.ring.world
         if seconds is None:
             while not self._ready:
                 if not any(getattr(client, "busy", False) for client in world.clients.values()):
                     raise RuntimeError(
-                        "every task waits for something that will never come: in a simulated ring "
-                        "only its clients, asyncio.sleep and other tasks wake a task, no thread "
-                        "and no socket"
+                        "deadlock, every task is waiting: in a simulated ring "
+                        "only its clients, asyncio.sleep and other tasks can wake a task, "
+                        "not threads or sockets"
                     )
                 world.turn()
             return

@@ -189,7 +189,7 @@ def test_what_only_its_class_tells_from_a_plain_value_comes_back_as_that() -> No
 @pytest.mark.parametrize(
     ("value", "way"),
     [
-        (Color.RED, r"store its \.value, or use a typed bucket, as kv\.bucket\(name, Color\)"),
+        (Color.RED, r"store its \.value, or use a typed bucket such as kv\.bucket\(name, Color\)"),
         ({"a": [Access.READ]}, r"store its \.value"),
         (defaultdict(lambda: 1), r"store dict\(value\)"),
         (fractions.Fraction(1, 3), r"store str\(value\)"),
@@ -458,7 +458,7 @@ def test_what_a_codec_cannot_say_is_refused(codec: str, value: Any) -> None:
 def test_a_value_that_contains_itself_is_refused() -> None:
     loop: list[Any] = []
     loop.append(loop)
-    with pytest.raises(CodecError, match="containing itself"):
+    with pytest.raises(CodecError, match="contains itself"):
         Coder().encode("k", loop)
 
 
@@ -533,7 +533,7 @@ def test_a_codec_that_lacks_something_is_refused_when_the_bucket_is_made() -> No
         (Half(), r"'Half' lacks decode\(data\)"),
         (pickle, r"'pickle' lacks encode\(value\) and decode\(data\)"),
         (5, r"'int' lacks"),
-        (Pickled, r"is a class: give an object of it, Pickled\(\)"),
+        (Pickled, r"is a class: pass an instance, Pickled\(\)"),
     ):
         with pytest.raises(ConfigurationError, match=lacking):
             Coder(codec)
@@ -545,7 +545,7 @@ def test_a_codec_that_gives_no_bytes_is_named() -> None:
         encode = staticmethod(json.dumps)
         decode = staticmethod(json.loads)
 
-    with pytest.raises(CodecError, match="encode of codec 'Text' gave str, and not bytes"):
+    with pytest.raises(CodecError, match="'Text' returned str"):
         Coder(Text()).encode("k", 1)
 
 

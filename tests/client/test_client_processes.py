@@ -619,7 +619,7 @@ def test_a_key_goes_by_the_path_of_its_file(
 
 
 def test_what_cannot_go_to_another_process_says_what_can(ring: FakeRing) -> None:
-    with pytest.raises(TypeError, match="FakeClient lives in the process that made it"):
+    with pytest.raises(TypeError, match="FakeClient cannot be pickled"):
         pickle.dumps(dynamo.testing.FakeClient())
     with dynamo.connect(ring.url) as kv, pytest.raises(TypeError, match=r"after=.*cursor"):
         pickle.dumps(kv.scan())

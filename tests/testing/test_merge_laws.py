@@ -71,19 +71,19 @@ def test_a_list_may_be_compared_without_its_order() -> None:
 
 def test_each_broken_law_is_shown_with_small_values() -> None:
     assert caught(most, *CARTS) == [
-        "most is not commutative: clients that see the same values in another order disagree",
+        "most is not commutative: clients that see the same values in a different order disagree",
         "    a = {'tea': True}",
         "    b = {'tea': False}",
         "    merge([a, b]) = {'tea': True}",
         "    merge([b, a]) = {'tea': False}",
     ]
     assert caught(joined, ["tea", "jam", "milk"], ["soap", "tea"]) == [
-        "joined is not idempotent: what two clients merge at the same time changes",
+        "joined is not idempotent: merging a value with itself changes it",
         "    a = ['milk']",
         "    merge([a, a]) = ['milk', 'milk']",
     ]
     head, *_, left, right = caught(mean, 1, 5)
-    assert head == "mean is not associative: the outcome depends on who is merged first"
+    assert head == "mean is not associative: the outcome depends on which values are merged first"
     assert left.startswith("    merge([merge([a, b]), c]) = ")
     assert right.startswith("    merge([a, merge([b, c])]) = ")
     assert "all are merged at once" in caught(first_two, {1}, {2}, {3})[0]
@@ -91,7 +91,7 @@ def test_each_broken_law_is_shown_with_small_values() -> None:
 
 
 def test_a_merge_that_changes_its_arguments_is_told_so() -> None:
-    assert caught(taking_in, *CARTS)[0].startswith("taking_in changes the values that it is given")
+    assert caught(taking_in, *CARTS)[0].startswith("taking_in mutates its arguments")
 
 
 def test_an_error_of_the_merge_names_the_values() -> None:

@@ -1,4 +1,4 @@
-"""What programs hold in their hands: clients, scans, batches, and handles of convergent values.
+"""The public client classes: clients, buckets, scans, batches and CRDT handles.
 
-Read `blocking` first; `aio` has the same calls, awaited.
+Start with `blocking`; `aio` has the same methods as coroutines.
 """

@@ -1,4 +1,4 @@
-"""The asyncio client: the same calls as the blocking one, awaited. See `asyncio_driver` for how."""
+"""The asyncio client: the blocking client's methods as coroutines. See `asyncio_driver` for I/O."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ R = TypeVar("R")
 
 
 class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
-    """Keys and values of one bucket; every call is awaited."""
+    """A namespace of keys, with the methods of `Bucket` as coroutines."""
 
     __slots__ = ()
 
@@ -98,10 +98,12 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         timeout: Seconds | None = None,
         merge: Merge | None = None,
     ) -> Any:
-        """The value, or `default`. Several values are merged, or raise ConflictError.
+        """Return the key's value, or `default` if it has none.
 
-        `r`: how many copies must answer, a count, "one", "quorum" or "all"; `pr`: how many owners.
-        `timeout` in seconds. Too few answers raise QuorumUnavailable or QuorumTimeout.
+        Siblings are merged, or raise ConflictError if there is no merge function. `r` is the read
+        consistency level: a count, "one", "quorum" or "all". `pr` is how many of the responses must
+        come from primary replicas. `timeout` is in seconds. Raises QuorumUnavailable or
+        QuorumTimeout if too few replicas respond.
         """
         return await self._core.run(self._get(key, default, r, pr, sloppy, timeout, merge))
 
@@ -115,9 +117,9 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Entry[T]:
-        """Everything there is to know of a key: all its values, and the context to replace them.
+        """Return an Entry with all of the key's siblings, its context and its expiry.
 
-        `explain`: have its `trace` tell each step of the call, here as in `put` and `delete`.
+        With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
         """
         flow = self._read(key, r, pr, sloppy, timeout)
         return await self._core.run(explained(flow) if explain else flow)
@@ -137,10 +139,16 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Written:
-        """Store a value. `context`: AUTO, one from a read, or None to keep concurrent values.
+        """Store a value.
 
-        `w`: how many nodes must have it, a count, "one", "quorum" or "all"; `pw`: how many owners.
-        `ttl` and `timeout` in seconds. After QuorumTimeout the write may still appear.
+        `context` selects the versions to replace: AUTO, the context of a read, or None to keep
+        existing values as siblings. With `if_match`, an Entry or its `etag`, the call raises
+        PreconditionFailed if the key has changed since that read. Like `add`, this is not a lock
+        during failures.
+
+        `w` is the write consistency level: a count, "one", "quorum" or "all". `pw` is how many
+        acknowledgements must come from primary replicas. `ttl` and `timeout` are seconds or a
+        timedelta. After QuorumTimeout, the write may still be applied.
         """
         if if_match is None:
             flow = self._put(key, value, context, w, pw, sloppy, durable, ttl, timeout)
@@ -164,7 +172,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         timeout: Seconds | None = None,
         explain: bool = False,
     ) -> Written:
-        """Remove a key. Removing one that is absent is no error."""
+        """Delete a key. A missing key is not an error. The options are those of `put`."""
         if if_match is None:
             flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
         else:
@@ -223,12 +231,12 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         merge: Merge | None = None,
         ttl: Seconds | None = None,
     ) -> T:
-        """Store what `fn` makes of the value, and return it; `default` stands for no value.
+        """Replace the value with `fn(value)` and return the result.
 
-        It is stored only over what `fn` was given. If somebody else was quicker, `fn` is called
-        again; if others are so until the time is over, Overtaken is raised, and nothing was done.
-        Where nodes fail or the network is cut two may succeed, and stand side by side: it is no
-        lock. `ttl`: else it ends when what it replaces would have ended.
+        `fn` receives `default` if the key has no value. If another client writes first, `fn` is
+        called again with the new value; Overtaken is raised if that continues until the timeout.
+        This is not a lock: during node failures or network partitions, two calls can succeed and
+        create siblings. The existing expiry is kept unless `ttl` is given.
         """
         value: T = await self._core.run(self._modify(key, fn, default, w, timeout, merge, ttl))
         return value
@@ -238,16 +246,16 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
     @overload
     async def pop(self, key: Key, default: D) -> T | D: ...
     async def pop(self, key: Key, default: Any = MISSING) -> Any:
-        """Remove a key and return what it had, or `default`; without one KeyMissing is raised.
+        """Delete a key and return its value. If it has none, return `default` or raise KeyMissing.
 
-        Of clients that do so at the same time one gets it; in a split each side may.
+        One of several racing clients gets the value, or one per side of a network partition.
         """
         return await self._core.run(self._pop(key, default))
 
     async def setdefault(self, key: Key, value: T) -> T:
-        """What the key has; where it has nothing, `value`, which is stored.
+        """Return the key's value. If it has none, store and return `value`.
 
-        Of clients that do so at the same time one stores its value; in a split each side may.
+        One of several racing clients stores its value, or one per side of a network partition.
         """
         found: T = await self._core.run(self._setdefault(key, value))
         return found
@@ -264,9 +272,9 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
-        """Not a transaction: many gets at once, each key with its own outcome and timeout.
+        """Read many keys concurrently, not atomically. Each has its own result and timeout.
 
-        `progress` is called now and then with the number of keys that are done.
+        `progress` is called periodically with the number of completed keys.
         """
         flow = self._get_many(keys, r, pr, sloppy, timeout, merge, raise_on_error, progress)
         results = await self._core.run_batch(flow)
@@ -286,7 +294,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
-        """Not a transaction: many puts at once, each key with its own outcome and timeout."""
+        """Store many keys concurrently, not atomically. Each has its own result and timeout."""
         options = context, w, pw, sloppy, durable, ttl, timeout
         flow = self._put_many(items, *options, raise_on_error, progress)
         results = await self._core.run_batch(flow)
@@ -302,7 +310,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
-        """Not a transaction: many deletes at once, each key with its own outcome and timeout."""
+        """Delete many keys concurrently, not atomically. Each has its own result and timeout."""
         flow = self._delete_many(keys, w, durable, timeout, raise_on_error, progress)
         results = await self._core.run_batch(flow)
         return results._handed_out(unseen)
@@ -323,7 +331,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         return await self._core.run_batch(clearing.delete_all(self, prefix, rate, progress))
 
     def batch(self) -> AsyncBatch[T]:
-        """Puts and deletes that are sent together at the end of a block. Not a transaction.
+        """Collect puts and deletes, and send them when the block ends. This is not atomic.
 
             async with kv.batch() as changes:
                 changes.put("cart:7", ["tea"])
@@ -341,9 +349,9 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         r: Level | None = None,
         partial: bool = False,
     ) -> AsyncScan[T]:
-        """Every key of the bucket that begins with `prefix`, as `read` gives it; `async for`.
+        """Iterate with `async for` over the keys that start with `prefix`, yielding entries.
 
-        Not awaited; otherwise as `Bucket.scan`.
+        Do not await this call. See `Bucket.scan` for the options and guarantees.
         """
         return AsyncScan(self, self._walk(prefix, after, r, partial))
 
@@ -370,79 +378,79 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         codec: str | Codec | None = None,
         merge: Merge | None = None,
     ) -> AsyncBucket[Any]:
-        """Another bucket of the same client. A `type` is what values come back as."""
+        """Return another bucket of this client. With `type`, values are read back as that type."""
         return cast(AsyncBucket[Any], self._bucket(name, type, codec, merge))
 
     def with_options(self, **options: Any) -> AsyncBucket[T]:
-        """The same bucket with other defaults for its calls; it shares the connections."""
+        """Return a view of this bucket with different default options and the same connections."""
         return cast(AsyncBucket[T], self._with_options(options))
 
     def with_session(self, session: guarantees.Session) -> AsyncBucket[T]:
-        """The same bucket for one user, who is never shown less than the session has seen.
+        """Return a view of this bucket with read-your-writes and monotonic reads for `session`.
 
-        Reads that find nothing as new ask again until their deadline, then raise StaleRead.
+        A read that finds only older data is retried until its deadline, then raises StaleRead.
         """
         return cast(AsyncBucket[T], self._with_session(session))
 
     async def ping(self, timeout: Seconds | None = None) -> float:
-        """Ask any node for the ring; the seconds it took. Raises ConnectionFailed."""
+        """Return the round-trip time to a node in seconds, or raise ConnectionFailed."""
         op = Op(m.Ring, b"", self._until(timeout), (0,))
         answered(await self._core.one(op))
         return (op.ended_ms - op.started_ms) / 1000
 
     async def _wait(self) -> None:
-        """Until a node answers, for as long as `wait` says: also for hosts that are to come."""
+        """Wait up to `wait` seconds for a response, even if the host names do not resolve yet."""
         op = Patient(m.Ring, b"", self._until(self._options.wait_ms / 1000), (0,))
         answered(await self._core.one(op))
 
     async def wait_converged(self, timeout: Seconds = 30.0, bucket: str | None = None) -> None:
-        """Wait until all replicas of all keys are equal, and no write is owed to anybody.
+        """Wait until all replicas are in sync and no hints are pending.
 
-        Covers what was acknowledged before the call; with `bucket`, the keys of that one. Raises
-        NotConverged after `timeout` seconds, with the arcs that differ and the nodes in question.
+        This covers writes acknowledged before the call, in `bucket` or else in all buckets. After
+        `timeout` seconds it raises NotConverged, which lists the affected partitions and nodes.
         """
         await self._core.run_batch(self._converging(timeout, bucket).wait())
 
     async def properties(self) -> Properties:
-        """How this bucket is served where calls do not say it."""
+        """Return this bucket's conflict handling, type, default consistency levels and TTL."""
         return await self._core.run(buckets.read(self))
 
     async def set_properties(self, **properties: Any) -> Properties:
-        """Change some of them, for all clients: `conflicts="newest"`, `ttl=3600`; None: default.
+        """Set bucket properties for all clients, such as `conflicts="newest"` or `ttl=3600`.
 
-        Raises ConfigurationError for what cannot be, and then nothing has changed.
+        None restores a default. An invalid property raises ConfigurationError and changes nothing.
         """
         return await self._core.run(buckets.change(self, properties))
 
-    # --- values that merge by themselves --------------------------------------------------------
+    # --- CRDTs ----------------------------------------------------------------------------------
 
     @only_a_key(A_COUNTER)
     def counter(self, key: Key, *, ttl: Seconds | None = None) -> AsyncCounter:
-        """The counter under a key, which need not be there yet.
+        """Return a handle to the counter CRDT at `key`, which need not exist yet.
 
-        `ttl`, here and for the other types: it is gone so many seconds after the last change that
-        was made with one; changes without one leave its end as it is.
+        For every CRDT type, an update through a handle with `ttl` makes the key expire that many
+        seconds later. An update without `ttl` keeps the current expiry.
         """
         return AsyncCounter(self, key, ttl)
 
     @only_a_key(A_SET)
     def set(self, key: Key, *, ttl: Seconds | None = None) -> AsyncSet:
-        """The set under a key: `add` and `discard` of everybody are merged. (A value: `put`.)"""
+        """Return a handle to the set CRDT at `key`. To store a plain value, use `put`."""
         return AsyncSet(self, key, ttl)
 
     @only_a_key(A_REGISTER)
     def register(self, key: Key, *, ttl: Seconds | None = None) -> AsyncRegister:
-        """One value under a key that never has siblings: the last one written holds."""
+        """Return a handle to the last-write-wins register at `key`. It never has siblings."""
         return AsyncRegister(self, key, ttl)
 
     @only_a_key(A_FLAG)
     def flag(self, key: Key, *, ttl: Seconds | None = None) -> AsyncFlag:
-        """The flag under a key."""
+        """Return a handle to the boolean flag CRDT at `key`."""
         return AsyncFlag(self, key, ttl)
 
     @only_a_key(A_MAP)
     def map(self, key: Key, *, ttl: Seconds | None = None) -> AsyncMap:
-        """The map under a key: `with kv.map("user:42") as user:` changes it in one write."""
+        """Return a handle to the map CRDT at `key`. A `with` block updates it in one write."""
         return AsyncMap(self, key, ttl)
 
     if not TYPE_CHECKING:
@@ -450,7 +458,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
 
 
 class AsyncClient(AsyncBucket[Any]):
-    """A connection to a ring, and its default bucket. `await aclose()`, or use `async with`."""
+    """An asyncio connection to a ring, and its default bucket. Use `aclose` or `async with`."""
 
     __slots__ = ("__weakref__",)
 
@@ -459,7 +467,7 @@ class AsyncClient(AsyncBucket[Any]):
         super().__init__(AsyncCore(options), options, coder, checked_merge(merge), options.bucket)
 
     async def aclose(self) -> None:
-        """Close the connections. Calls under way in other tasks end with ClientClosed."""
+        """Close the connections. Calls in progress in other tasks raise ClientClosed."""
         self._core.close()
 
     async def __aenter__(self) -> AsyncClient:
@@ -481,7 +489,10 @@ class AsyncClient(AsyncBucket[Any]):
 
 
 def connect_async(url: str | None = None, **options: Any) -> AsyncClient:
-    """As `connect`, for asyncio. Not awaited; `wait=` is honoured by `async with`."""
+    """Create an asyncio client, with the arguments of `connect`.
+
+    Do not await this call. `wait=` takes effect when the client is entered with `async with`.
+    """
     merge = checked_merge(options.pop("merge", None))
     codec = take_codec(options)
     resolved = resolve(url, os.environ, options)

@@ -1,14 +1,14 @@
-"""Clients that go to other processes: as arguments of a pool's tasks, in a queue, in a cache.
+"""Pickling of clients, so that they can be passed to other processes.
 
-    pool.submit(work, kv, "a")      in the worker `kv` is a client of the same ring and options
+    pool.submit(work, kv, "a")      # the worker gets a client with the same ring and options
 
-What travels is how the client was made; a key goes by the path of its file. What arrives is a
-client of its own: it has seen no key yet, and closing it closes no other. But all that come from
-one client share their connections, so a task that gets it costs no new ones. Those of the clients
-used last stay open for the next task, until the process ends.
+Only the configuration is pickled; an access key is referenced by its file path. The unpickled
+client (an "arrival") starts without read contexts and can be closed independently. Arrivals from
+the same client share connections, and the most recently used connections stay open until the
+process exits, so tasks do not have to reconnect.
 
-Nothing can fail on arrival: `multiprocessing.Pool` waits for ever for a task that could not be
-unpickled. So a key file that is missing here is told by the first call.
+Unpickling must never fail, because `multiprocessing.Pool` hangs on a task that it cannot unpickle.
+A missing key file is therefore reported by the first call.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-KEPT_MAX = 8  # clients whose connections stay open while nobody has them
+KEPT_MAX = 8  # clients whose connections stay open while unused
 
 
 # --- what travels ---------------------------------------------------------------------------------
 
 
 class Traveller:
-    """A view of a client that can be pickled, and copied: a copy shares its connections."""
+    """A mixin that makes a client or bucket picklable and copyable. Copies share connections."""
 
     __slots__ = ()
 
@@ -66,8 +66,8 @@ class Traveller:
         ident = getattr(self._core, "ident", None)
         if ident is None:
             raise WrongType(
-                f"a {type(self).__name__} lives in the process that made it, with its ring: "
-                "make another one there"
+                f"a {type(self).__name__} cannot be pickled, because its data is in this process: "
+                "create a new one in the other process"
             )
         options = self._options
         if options.key:
@@ -81,7 +81,7 @@ class Traveller:
         }
         seen = None
         if self._session is not None:
-            from dynamo.client.calls.guarantees import Session  # whoever has one has loaded this
+            from dynamo.client.calls.guarantees import Session  # only needed with a session
 
             session = Session(self._session._limit)
             session.memory = self._session
@@ -106,7 +106,7 @@ def _arrived(
     kind: Any, ident: bytes, given: dict[str, Any], codec: Any, type_: Any, merge: Any, name: str,
     seen: tuple[str, int] | None,
 ) -> Any:  # fmt: skip
-    """The view that was sent."""
+    """Rebuild a pickled client or bucket."""
     options = Options(**given)
     view = object.__new__(kind)
     View.__init__(view, kind._arrival(ident, options), options, Coder(codec, type_), merge, name)
@@ -121,7 +121,7 @@ def _arrived(
 
 
 class _Arrival:
-    """Stands where the core of a client does, and has calls carried out by one that is shared."""
+    """Replaces the core of an unpickled client, and delegates calls to a shared core."""
 
     def __init__(self, ident: bytes, options: Options) -> None:
         self.ident = ident
@@ -132,7 +132,7 @@ class _Arrival:
 
     @property
     def figures(self) -> Figures:
-        """Those of all that share the connections."""
+        """The combined metrics of all clients that share the connections."""
         return Figures() if self._core is None else self._core.figures
 
     @property
@@ -140,7 +140,7 @@ class _Arrival:
         return None if self._core is None else self._core.engine
 
     def close(self) -> None:
-        """No further calls here. Others may use the connections."""
+        """Reject further calls, leaving the shared connections open."""
         self.closed = True
 
     def _check(self) -> None:
@@ -149,7 +149,7 @@ class _Arrival:
 
 
 class Arrival(_Arrival):
-    """Of a blocking client."""
+    """The core of an unpickled blocking client."""
 
     _core: Core | None
 
@@ -173,7 +173,7 @@ class Arrival(_Arrival):
 
 
 class _Cores:
-    """By the client they come from. One that is neither used nor kept is finalized, and closes."""
+    """Shared cores by original client. A core closes once it is neither in use nor cached."""
 
     def __init__(self) -> None:
         self._lock = freed_in_children(threading.RLock())
@@ -187,7 +187,7 @@ class _Cores:
             core = self._all.get(ident)
             if core is None:
                 core = self._all[ident] = Core(options)
-                core.created_at = ""  # nobody has to close it
+                core.created_at = ""  # suppresses the ResourceWarning
             self._kept[ident] = core
             self._kept.move_to_end(ident)
             if len(self._kept) > KEPT_MAX:
@@ -196,7 +196,7 @@ class _Cores:
         return core
 
     def close(self) -> None:
-        """At the end of the process."""
+        """Close all cores at process exit."""
         for core in list(self._all.values()):
             core.close()
 
@@ -209,7 +209,7 @@ after_atexit(_cores.close)
 
 
 class AsyncArrival(_Arrival):
-    """Of an asyncio client. Connections belong to an event loop, and are shared inside it."""
+    """The core of an unpickled asyncio client. Connections are shared within one event loop."""
 
     async def run(self, flow: Flow[R]) -> R:
         """Carry out a flow in this task."""
@@ -234,7 +234,7 @@ class AsyncArrival(_Arrival):
 
 
 class _InLoop:
-    """A core of one event loop, and how many calls it has under way. Touched in that loop only."""
+    """A core and its number of calls in flight. Accessed only from its own event loop."""
 
     def __init__(self, core: AsyncCore, loop: AbstractEventLoop) -> None:
         self.core = core
@@ -261,7 +261,7 @@ class _InLoop:
 
 
 class _InLoops:
-    """By the client they come from, and the loop."""
+    """Shared cores by original client and event loop."""
 
     def __init__(self) -> None:
         self._lock = freed_in_children(threading.RLock())
@@ -269,7 +269,7 @@ class _InLoops:
         told_of_forks(self)
 
     def forked(self) -> None:
-        """In a child: these loops are the parent's."""
+        """Discard the parent's cores after a fork."""
         keep(self._kept)
         self._kept = OrderedDict()
 
@@ -285,7 +285,7 @@ class _InLoops:
             if found is None:
                 self._make_room()
                 core = AsyncCore(options)
-                core.created_at = ""  # nobody has to close it
+                core.created_at = ""  # suppresses the ResourceWarning
                 found = self._kept[ident, loop] = _InLoop(core, loop)
             self._kept.move_to_end((ident, loop))
             return found
@@ -300,7 +300,7 @@ class _InLoops:
                 oldest.loop.call_soon_threadsafe(oldest.let_go)
 
     def close(self) -> None:
-        """At the end of the process."""
+        """Close all cores at process exit."""
         for each in list(self._kept.values()):
             each.core.close()
 

@@ -1,8 +1,8 @@
-"""Keys and values as they are stored, for tools that move them: all buckets, payloads, contexts.
+"""Undecoded access to the keys, payloads and contexts of all buckets, for export and import.
 
-A *payload* is a codec's tag byte and its bytes (see `codec`). Nothing is decoded here, so what a
-codec of users has written, or a newer version of this one, passes through unharmed. What is read
-here counts as seen by nobody: the client's memory is left alone.
+A payload is a codec tag followed by the encoded value (see `codec`). Nothing is decoded, so values
+from custom codecs or newer releases pass through unchanged. These reads do not update the client's
+read contexts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dynamo.core.base import messages as m
 
 
 class Raw:
-    """A client, seen from below its codecs."""
+    """A wrapper around a client that bypasses its codecs."""
 
     __slots__ = ("_bucket", "_core", "_options")
 
@@ -36,14 +36,14 @@ class Raw:
     def walk(
         self, match: bytes = b"", after: Position | None = None, r: Level | None = None
     ) -> Walk:
-        """A scan of all full keys that begin with `match`, through all buckets.
+        """Start a scan, across buckets, of the full keys that start with `match`.
 
-        People who say r=1 want what is left, where nodes are away.
+        With r=1, the scan is partial: it skips replicas that are down.
         """
         return self._bucket._walk_from(match, after, r, partial=r in (1, "one"))
 
     def fetch(self, walk: Walk) -> list[Found]:
-        """The next keys of a walk; none when it is complete. Raises ScanUnavailable."""
+        """Return the scan's next keys, or [] when it is complete. Raises ScanUnavailable."""
         found = list(iter(walk.take, None))
         if not found:
             self._core.run_batch(walk.fetch())
@@ -53,9 +53,9 @@ class Raw:
     # --- single keys --------------------------------------------------------------------------
 
     def get(self, full: bytes, weight_bytes: int = 0) -> Flow[tuple[bytes, list[bytes]]]:
-        """The context and the payloads of a key.
+        """Read a key's context and payloads.
 
-        `weight_bytes`: what else its caller holds in memory meanwhile, so that the batch counts it.
+        `weight_bytes` is extra memory held by the caller, counted towards the batch's limit.
         """
         bucket = self._bucket
         op = bucket._get_op(full, bucket._until(None), None, None, None)
@@ -73,7 +73,7 @@ class Raw:
         ttl_ms: int = 0,
         plain: bool = False,
     ) -> Flow[None]:
-        """Write a payload over what `context` covers; None: beside whatever is there."""
+        """Replace the versions that `context` covers. With None, add the payload as a sibling."""
         bucket = self._bucket
         tail = (
             *bucket._put_tail(None, None, None, None, None, m.PLAIN if plain else 0)[:3],
@@ -89,13 +89,13 @@ class Raw:
         answered(op)
 
     def newest(self) -> frozenset[bytes]:
-        """The names of all buckets in which the last write holds."""
+        """Return the names of all last-write-wins buckets."""
         answer = answered(self._core.one(Op(m.Status, b"", self._until(), ("buckets",))))
         held = msgspec.json.decode(answer.body)["buckets"]
         return frozenset(bytes.fromhex(b["bucket"]) for b in held if b["conflicts"] == "newest")
 
     def tag(self) -> str:
-        """What tells this ring from all others, whatever they are called."""
+        """Return the ring's unique id, which does not depend on its name."""
         answered(self._core.one(Op(m.Ring, b"", self._until(), (0,))))
         return self._core.engine.tag.hex()
 
@@ -109,5 +109,5 @@ class Raw:
         flows: Iterable[tuple[Any, Flow[Any]]],
         ended: Callable[[Any, Any, Exception | None], None],
     ) -> None:
-        """Carry flows out side by side, begun as there is room."""
+        """Run flows concurrently, starting each when the batch has capacity."""
         self._core.run_batch(stream(flows, ended, self._options))

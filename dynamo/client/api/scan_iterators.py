@@ -1,4 +1,4 @@
-"""Scans as their users hold them: an iterator of entries, blocking or asyncio, over one `Walk`."""
+"""The blocking and asyncio iterators that `scan` returns. Both wrap a `Walk`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _Scan(Generic[T]):
-    """What both have: where the scan is, and its end."""
+    """The position and status properties shared by both iterators."""
 
     __slots__ = ("_bucket", "_over", "_walk")
 
@@ -31,36 +31,36 @@ class _Scan(Generic[T]):
 
     def __reduce__(self) -> Any:
         raise WrongType(
-            "a scan under way cannot go to another process: send the client and the .cursor of the "
-            "scan, and go on there with scan(the same prefix, after=cursor)"
+            "a scan cannot be pickled: send the client and the scan's .cursor to the other "
+            "process, and resume with scan(same_prefix, after=cursor)"
         )
 
     @property
     def cursor(self) -> str:
-        """Where this scan is: `scan(same prefix, after=cursor)` goes on behind the last entry."""
+        """A token for resuming after the last entry, with `scan(same_prefix, after=cursor)`."""
         return self._walk.cursor
 
     @property
     def complete(self) -> bool:
-        """Whether every key has been given out."""
+        """Whether every key has been returned."""
         return self._walk.complete
 
     @property
     def share(self) -> float:
-        """How much of the ring lies behind, 0 to 1."""
+        """The fraction of the ring scanned so far, from 0 to 1."""
         return self._walk.share
 
     @property
     def missing(self) -> frozenset[str]:
-        """Nodes without which a partial scan went on: what only they hold was not given out."""
+        """The nodes that a partial scan skipped. Keys stored only on them were not returned."""
         return frozenset(self._walk.missing)
 
 
 class Scan(_Scan[T]):
-    """A scan under way: an iterator of Entry, for one thread at a time.
+    """An iterator of Entry objects. Use it from one thread at a time.
 
-    After an error it may be continued, by `next` or from `cursor` by another scan. An entry whose
-    value cannot be decoded raises CodecError when its turn comes; the next one comes after it.
+    After an error, resume by calling `next` again or by starting a new scan from `cursor`. A value
+    that cannot be decoded raises CodecError, and the scan resumes with the following entry.
     """
 
     __slots__ = ()
@@ -78,7 +78,7 @@ class Scan(_Scan[T]):
         return self._bucket._found(found)
 
     def close(self) -> None:
-        """End it here. Nothing is under way between two entries, so this is never necessary."""
+        """Stop the scan. This is optional, because no request is in flight between entries."""
         self._over = True
 
     def __enter__(self) -> Scan[T]:
@@ -94,7 +94,7 @@ class Scan(_Scan[T]):
 
 
 class AsyncScan(_Scan[T]):
-    """A scan under way, for `async for` in one task at a time. Otherwise as `Scan`."""
+    """The asyncio version of `Scan`. Use it with `async for`, from one task at a time."""
 
     __slots__ = ()
 
@@ -111,7 +111,7 @@ class AsyncScan(_Scan[T]):
         return self._bucket._found(found)
 
     async def aclose(self) -> None:
-        """End it here. Nothing is under way between two entries, so this is never necessary."""
+        """Stop the scan. This is optional, because no request is in flight between entries."""
         self._over = True
 
     async def __aenter__(self) -> AsyncScan[T]:

@@ -4,7 +4,7 @@
         changes.put("cart:7", ["tea"])
         changes.delete("cart:8")
 
-Nothing is sent if the block raises. The keys have nothing to do with each other: some changes may
+Nothing is sent if the block raises. A batch is not a transaction: some changes may
 fail where others do not, and readers may see some before others.
 """
 
@@ -26,13 +26,13 @@ T = TypeVar("T")
 
 
 class Changes(Generic[T]):
-    """What both kinds of batches collect. `results` has an outcome per key, after the block."""
+    """The base of both batch classes. After the block, `results` has the outcome for each key."""
 
     __slots__ = ("_flows", "_view", "results")
 
     def __init__(self, view: Operations[T]) -> None:
         self._view = view
-        # By full key. They all leave at once: two changes of one key would meet as siblings.
+        # One change per full key, because two concurrent writes would become siblings.
         self._flows: dict[bytes, tuple[Key, Callable[[], Flow[Written]]]] = {}
         self.results = Results()
 
@@ -47,7 +47,7 @@ class Changes(Generic[T]):
         ttl: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> None:
-        """Store a value, as `put` of the bucket. Of several changes of one key the last counts."""
+        """Queue a put. If a key is changed more than once, only the last change is sent."""
         put = self._view._put
         self._add(key, partial(put, key, value, context, w, None, None, durable, ttl, timeout))
 
@@ -60,7 +60,7 @@ class Changes(Generic[T]):
         durable: bool | None = None,
         timeout: Seconds | None = None,
     ) -> None:
-        """Remove a key, as `delete` of the bucket."""
+        """Queue a delete."""
         delete = self._view._delete
         self._add(key, partial(delete, key, context, w, None, None, durable, timeout))
 
@@ -76,7 +76,7 @@ class Changes(Generic[T]):
 
 
 class Batch(Changes[T]):
-    """Changes of a blocking client. Its block raises BatchError if any of them failed."""
+    """A batch for the blocking client. Leaving the block raises BatchError if a change failed."""
 
     __slots__ = ()
 
@@ -95,7 +95,7 @@ class Batch(Changes[T]):
 
 
 class AsyncBatch(Changes[T]):
-    """The same of an asyncio client, for `async with`; nothing inside the block is awaited."""
+    """A batch for the asyncio client. Use `async with`; do not await `put` or `delete`."""
 
     __slots__ = ()
 

@@ -1,8 +1,8 @@
-"""Handles of convergent values, for both clients: `kv.counter("hits").increment()`.
+"""CRDT handles for the blocking and asyncio clients, as in `kv.counter("hits").increment()`.
 
-A handle is a key and a type. It keeps nothing: each change is a write, each `value` a read, with
-the options of the bucket that made it. Each type is written once, for V, what its `value` is, and
-R, what a change returns. With the asyncio client both are to be awaited.
+A handle holds a key and a type, and caches nothing: each update is a write and each `value` is a
+read, using the bucket's options. The classes are generic in V, the type of `value`, and R, the
+result of an update. With the asyncio client, both are awaitable.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ Soon = Coroutine[Any, Any, T]
 
 
 class _Wire:
-    """From a handle to its key. What `put` and `get` return is to be awaited in asyncio."""
+    """Sends a handle's requests. With asyncio, `put` and `get` return awaitables."""
 
     __slots__ = ("_key", "_kind", "_ttl", "_view")
 
     def __init__(self, view: Operations[Any], key: Key, kind: int, ttl: Seconds | None) -> None:
         check_codec(view)
-        view._full(key)  # a bad key is refused where it is written, and so is a bad time
+        view._full(key)  # reject an invalid key or ttl when the handle is created
         view._put_tail(None, None, None, None, ttl)
         self._view = view
         self._ttl = ttl
@@ -60,7 +60,7 @@ class _Wire:
 
 
 class _Handle(Changes[R], Generic[V, R]):
-    """What all types share."""
+    """The base class of all CRDT handles."""
 
     __slots__ = ("_wire",)
 
@@ -88,7 +88,7 @@ class _Counter(_Handle[V, R], CounterChanges[R]):
 
     @property
     def value(self) -> V:
-        """The sum of all increments; 0 where there was none."""
+        """The sum of all increments, or 0 if the key has no value."""
         return self._value()
 
 
@@ -99,7 +99,7 @@ class _Set(_Handle[V, R], SetChanges[R]):
 
     @property
     def value(self) -> V:
-        """The elements."""
+        """The current elements, as a Python set."""
         return self._value()
 
 
@@ -110,7 +110,7 @@ class _Register(_Handle[V, R], RegisterChanges[R]):
 
     @property
     def value(self) -> V:
-        """The value written last; None where there was none."""
+        """The last value written, or None if there is none."""
         return self._value()
 
 
@@ -121,7 +121,7 @@ class _Flag(_Handle[V, R], FlagChanges[R]):
 
     @property
     def value(self) -> V:
-        """Whether it is on."""
+        """Whether the flag is enabled."""
         return self._value()
 
 
@@ -138,20 +138,20 @@ class _Map(_Handle[V, R]):
 
     @staticmethod
     def _who() -> object:
-        """Whose blocks are meant."""
+        """Identify the calling thread or task."""
         return get_ident()
 
     @property
     def value(self) -> V:
-        """Every field that holds something, by its name."""
+        """The map's non-empty fields, as a dict by name."""
         return self._value()
 
-    if not TYPE_CHECKING:  # which says so itself, and earlier
+    if not TYPE_CHECKING:  # type checkers should still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
             raise AttributeError(
-                f"a map has no {name!r}. Its fields change in a block, `with kv.map(key) as fields:"
-                " fields.counter('visits').increment()`, and `.value` has them all"
+                f"a map has no {name!r}. Update its fields in a block, `with kv.map(key) as fields:"
+                " fields.counter('visits').increment()`, and read them from `.value`"
             )
 
     def _begin(self) -> MapChanges:
@@ -172,13 +172,13 @@ class _Map(_Handle[V, R]):
 
 
 class Counter(_Counter[int, None]):
-    """A counter under a key."""
+    """A counter CRDT: concurrent increments are all counted."""
 
     __slots__ = ()
 
 
 class Set(_Set[set[Any], None]):
-    """A set under a key."""
+    """A set CRDT: an add wins over a concurrent removal."""
 
     __slots__ = ()
 
@@ -187,21 +187,21 @@ class Set(_Set[set[Any], None]):
 
 
 class Register(_Register[Any, None]):
-    """A register under a key."""
+    """A register CRDT: a single value, where the last write wins."""
 
     __slots__ = ()
 
 
 class Flag(_Flag[bool, None]):
-    """A flag under a key."""
+    """A boolean flag CRDT."""
 
     __slots__ = ()
 
 
 class Map(_Map[dict[str, Any], None]):
-    """A map under a key. What its block does to the fields is one write, at its end.
+    """A map CRDT. Field updates in a `with` block are sent as one write when the block ends.
 
-    A block that ends in an exception writes nothing.
+    Nothing is written if the block raises.
     """
 
     __slots__ = ()
@@ -217,40 +217,40 @@ class Map(_Map[dict[str, Any], None]):
 
 
 class AsyncCounter(_Counter[Soon[int], Soon[None]]):
-    """A counter under a key, for asyncio."""
+    """A counter CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
 class AsyncSet(_Set[Soon[set[Any]], Soon[None]]):
-    """A set under a key, for asyncio."""
+    """A set CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
 class AsyncRegister(_Register[Soon[Any], Soon[None]]):
-    """A register under a key, for asyncio."""
+    """A last-write-wins register for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
 class AsyncFlag(_Flag[Soon[bool], Soon[None]]):
-    """A flag under a key, for asyncio."""
+    """A boolean flag CRDT for asyncio. Await its updates and its `value`."""
 
     __slots__ = ()
 
 
 class AsyncMap(_Map[Soon[dict[str, Any]], Soon[None]]):
-    """A map under a key, for asyncio. What its block does to the fields is one write, at its end.
+    """A map CRDT for asyncio. Field updates in an `async with` block are sent as one write.
 
-    A block that ends in an exception writes nothing.
+    Nothing is written if the block raises.
     """
 
     __slots__ = ()
 
     @staticmethod
     def _who() -> object:
-        from asyncio import current_task  # who has no loop does not load it
+        from asyncio import current_task  # blocking programs do not import asyncio
 
         return current_task()
 

@@ -1,4 +1,5 @@
-"""Python values as bytes, and back.
+"""Serialization of Python values.
 
-Read `codec` first; `values` is what it does if nothing else was said.
+Start with `codec`. `values` is the default codec, `models` adds Pydantic support, and `pickling` is
+the opt-in pickle codec.
 """

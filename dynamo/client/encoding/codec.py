@@ -1,14 +1,17 @@
-"""Python values to bytes and back: one tag byte that names the encoding, then the encoding.
+"""Codecs. A stored payload is a one-byte codec tag followed by the encoded value.
 
-    DO NOT RENUMBER. Stored values live longer than this code.
+DO NOT RENUMBER the tags: they are part of the storage format.
 
-    1  MessagePack (codec "auto", see `values`)     2  raw bytes ("raw")
-    3  JSON in UTF-8 ("json")          4  text in UTF-8 ("utf8")      128..255  codecs of users
-    5  a convergent value, which only nodes write (see `core.convergent`); what it holds is "auto"
+    1  MessagePack ("auto", see `values`)
+    2  raw bytes ("raw")
+    3  JSON in UTF-8 ("json")
+    4  text in UTF-8 ("utf8")
+    5  a CRDT, built by nodes (see `core.values.convergent`); its elements use "auto"
+    6  pickle ("pickle")
+    128..255  custom codecs
 
-The tag travels with the value, so a reader decodes what is there, whatever its own bucket writes.
-
-Never pickle: a value from the network must not be able to run code.
+Every reader decodes tags 1 to 5, whichever codec it writes with. Only a bucket with
+`codec="pickle"` decodes tag 6, because unpickling can run arbitrary code.
 """
 
 from __future__ import annotations
@@ -31,24 +34,24 @@ _convert = msgspec.convert
 
 
 class Codec(Protocol):
-    """What an object given as `codec=` has: `encode` and `decode`, which undoes it.
+    """The interface of a custom codec: `encode`, and its inverse `decode`.
 
-        class Pickled:  # only where everybody who can write to the ring may run code here
-            def encode(self, value): return pickle.dumps(value)
-            def decode(self, data): return pickle.loads(data)
+        class Compressed:
+            def encode(self, value): return zlib.compress(value)
+            def decode(self, data): return zlib.decompress(data)
 
-        models = kv.bucket("models", codec=Pickled())
+        pages = kv.bucket("pages", codec=Compressed())
 
-    It may have a `tag`, an int from 128 to 255 that is stored before each value and says which
-    codec wrote it; without one it is 255. Give each codec its own where values of several meet in
-    one bucket, and never change it. `name` is what errors call the codec; by default its class.
+    The optional `tag`, from 128 to 255 (the default), is stored with each value to identify the
+    codec. Codecs that share a bucket need different tags, and a tag must never change. The optional
+    `name` appears in error messages and defaults to the class name.
     """
 
     def encode(self, value: Any, /) -> bytes:
-        """The value as bytes, without the tag. May raise anything; it becomes CodecError."""
+        """Return the value as bytes, without the tag. Any exception becomes a CodecError."""
 
     def decode(self, data: bytes, /) -> Any:
-        """The value of such bytes. May raise anything; it becomes CodecError."""
+        """Return the value that `data` encodes. Any exception becomes a CodecError."""
 
 
 # --- the built-in ones ------------------------------------------------------------------------
@@ -81,7 +84,7 @@ def _utf8_decode(data: bytes) -> str:
 
 
 def _convergent_decode(data: bytes) -> Any:
-    from dynamo.core.values import convergent  # most clients never meet one
+    from dynamo.core.values import convergent  # most clients never read a CRDT
 
     state = convergent.decode(convergent.CONVERGENT + data)
     return convergent.value(state, lambda held: _DECODE[held[0]](held[1:]))
@@ -115,7 +118,7 @@ def _built_in(tag: int) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
 
 def _checked(codec: Any) -> tuple[int, str, Callable[[Any], bytes]]:
-    """Tag, name and `encode` of a user's codec. Raises ConfigurationError if it cannot be one."""
+    """Validate a custom codec and return its tag, name and encoder."""
     name = getattr(codec, "name", None) or getattr(codec, "__name__", type(codec).__name__)
     lacking = [
         f"{method}({argument})"
@@ -132,7 +135,7 @@ def _checked(codec: Any) -> tuple[int, str, Callable[[Any], bytes]]:
     tag = getattr(codec, "tag", CUSTOM_TAG_MAX)
     if type(tag) is not int or not CUSTOM_TAG_MIN <= tag <= CUSTOM_TAG_MAX:
         raise ConfigurationError(
-            f"codec {name!r} has tag {tag!r}; tags of your own are {CUSTOM_TAG_MIN} to "
+            f"codec {name!r} has tag {tag!r}; custom tags must be {CUSTOM_TAG_MIN} to "
             f"{CUSTOM_TAG_MAX}"
         )
     encode = codec.encode
@@ -145,31 +148,31 @@ def _checked(codec: Any) -> tuple[int, str, Callable[[Any], bytes]]:
             return bytes(memoryview(data))
         except TypeError:
             raise TypeError(
-                f"encode of codec {name!r} gave {type(data).__name__}, and not bytes"
+                f"encode() of codec {name!r} returned {type(data).__name__}, not bytes"
             ) from None
 
     return tag, name, encoded
 
 
 def _check_class(codec: Any) -> None:
-    """A class will do if its methods are static; else somebody forgot to make an object of it."""
+    """Reject a codec class passed in place of an instance, unless its methods are static."""
     import inspect
 
     try:
         inspect.signature(codec.encode).bind(None)
     except TypeError:
         raise ConfigurationError(
-            f"codec {codec.__name__} is a class: give an object of it, {codec.__name__}()"
+            f"codec {codec.__name__} is a class: pass an instance, {codec.__name__}()"
         ) from None
     except ValueError:
-        pass  # written in C, and it does not say what it takes
+        pass  # written in C, and has no signature
 
 
 # --- buckets with a type ----------------------------------------------------------------------
 
 
 def _typed(value: Any, type_: Any) -> Any:
-    """What was read, as `type_`. Raises msgspec.ValidationError where it does not fit."""
+    """Convert a decoded value to `type_`, or raise msgspec.ValidationError."""
     if type(value) is type_:
         return value
     try:
@@ -179,7 +182,7 @@ def _typed(value: Any, type_: Any) -> Any:
 
 
 def _rebuilt(type_: Any, held: Any) -> Any:
-    """The dict classes that a field may have, while dataclasses are written as plain maps."""
+    """Restore Counter and OrderedDict fields, which dataclasses store as plain maps."""
     kind = get_origin(type_) or type_
     return kind(held) if type(held) is dict and kind in (Counter, OrderedDict) else held
 
@@ -187,10 +190,10 @@ def _rebuilt(type_: Any, held: Any) -> Any:
 def _fitting(
     encode: Callable[[Any], bytes], decode: Callable[[bytes], Any], type_: Any
 ) -> Callable[[Any], bytes]:
-    """`encode` that refuses what `get` could not give back as `type_`.
+    """Wrap `encode` to reject values that cannot be read back as `type_`.
 
-    It reads what it wrote. Classes alone cannot tell: a dict with the right keys fits
-    a dataclass, and an object of that very class does not if a field holds what it should not.
+    The wrapper decodes its own output, because checking the class is not enough: a dict can match a
+    dataclass, and an instance can have a field of the wrong type.
     """
 
     def fitted(value: Any) -> bytes:
@@ -208,8 +211,8 @@ def _fitting(
             ) from error
         if exact and found != value:
             raise TypeError(
-                f"{_said(type_)}, the type of this bucket, does not say where there are members of "
-                "an Enum: store their .value, or name their class in the type"
+                f"{_said(type_)}, the type of this bucket, does not declare this value's "
+                "Enum members: store their .value, or name their class in the type"
             )
         return data
 
@@ -234,7 +237,7 @@ def _said(type_: Any) -> str:
 
 
 class Coder:
-    """One bucket's way of writing, and the reading of whatever is there."""
+    """Encodes values with a bucket's codec, and decodes payloads according to their tags."""
 
     __slots__ = ("_custom", "_decode", "_encode", "_models", "_tag", "name", "type")
 
@@ -263,20 +266,20 @@ class Coder:
 
     @property
     def is_custom(self) -> bool:
-        """Whether it is a codec of the user's."""
+        """Whether the bucket uses a custom codec."""
         return self._custom is not None
 
     def encode(self, key: str | bytes, value: Any) -> bytes:
         """The payload that stores `value`. Raises CodecError, which names the key."""
         try:
             return self._tag + self._encode(value)
-        except Exception as error:  # codecs and classes of users may raise anything
+        except Exception as error:  # custom codecs and classes may raise anything
             raise CodecError(
                 f"the value for {key!r} cannot be encoded: {error}", key=key, codec=self.name
             ) from error
 
     def decode(self, key: str | bytes, payload: bytes) -> Any:
-        """The value of a payload. Raises CodecError where it is not one, or not of the type."""
+        """Decode a payload. Raises CodecError if it is invalid or does not match the type."""
         try:
             value = self._decoder(payload)(payload[1:])
             if self._models is not None and type(value) is not self.type:
@@ -291,7 +294,7 @@ class Coder:
 
     def _decoder(self, payload: bytes) -> Callable[[bytes], Any]:
         if not payload:
-            raise ValueError("it is empty, without even a codec tag")
+            raise ValueError("the payload is empty and has no codec tag")
         tag = payload[0]
         if tag == self._tag[0]:
             return self._decode
@@ -303,6 +306,6 @@ class Coder:
         decode = _DECODE.get(tag)
         if decode is None:
             raise ValueError(
-                f"it was written with codec tag {tag}; give the bucket the codec that wrote it"
+                f"it was written with codec tag {tag}; open the bucket with that codec"
             )
         return decode

@@ -1,27 +1,26 @@
-"""Python values in MessagePack: what codec "auto" writes.
+"""The default codec, "auto": Python values in MessagePack.
 
-None, bool, int of any size, float, str, bytes, list and dict with scalar keys are said as they are.
-The rest goes into extensions. DO NOT RENUMBER. Stored values live longer than this code.
+None, bool, int of any size, float, str, bytes, list and dict with scalar keys use native types.
+Other types use extensions. DO NOT RENUMBER them: they are part of the storage format.
 
     1  int beyond 64 bits, signed big-endian    2  Decimal as text      3  UUID, 16 bytes
-    4  datetime in ISO 8601, fold kept apart    5  date in ISO 8601     6  tuple, as a list
+    4  datetime in ISO 8601, after fold byte    5  date in ISO 8601     6  tuple, as a list
     7  set, and 8 frozenset, as a list in the order of the members' bytes
-    9  dict with keys that are no scalars, as a list of pairs
+    9  dict with non-scalar keys, as a list of pairs
     10 timedelta in microseconds, as 1          11 bytearray
-    12 time in ISO 8601, fold kept apart, [Area/City] behind it where it has a named zone
+    12 time in ISO 8601, after fold byte, [Area/City] appended for a named zone
     13 OrderedDict, and 14 Counter, as 9        15 defaultdict, as [name of its factory, pairs]
 
-A datetime in a named zone has the name behind its microseconds, as a decimal number: ISO 8601
-allows any number of digits there, and Python skips those after the sixth. So clients that know
-nothing of names read the right time, with its offset from UTC.
+A datetime in a named zone has the name after its microseconds, as a decimal number: ISO 8601
+allows any number of digits there, and Python skips those after the sixth. Older clients
+therefore still read the right time, with its offset from UTC.
 
-What needs a class to come back is written as what it holds: msgspec Structs and dataclasses as
-maps, and as the plain value that they equal: numbers of numpy, members of a StrEnum or IntEnum,
-named tuples, and what stands in for a datetime or a UUID (pandas, pendulum, freezegun, asyncpg).
-Whatever would come back as something else is refused. What a client could ever write keeps its
-bytes: convergent sets compare elements by them.
+Dataclasses and msgspec Structs are stored as maps. These are stored as the equal built-in value:
+NumPy scalars, StrEnum and IntEnum members, named tuples, rendered templates, and subclasses of
+datetime or UUID (pandas, pendulum, freezegun, asyncpg). Other types are rejected. A supported
+value's encoding must never change, because set CRDTs compare elements by their bytes.
 
-Reading never imports or calls what the bytes name: a value from the network must not run code.
+Decoding never imports or calls anything named in the data, so a stored value cannot run code.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ _pack = msgspec.msgpack.Encoder().encode
 
 
 class NeedsType(TypeError):
-    """A value that only a bucket with a type can give back."""
+    """The value can be stored only in a typed bucket."""
 
 
 # --- writing ----------------------------------------------------------------------------------
@@ -73,14 +72,14 @@ def encode(value: Any) -> bytes:
 
 
 def _plain(value: Any, depth: int = 0) -> Any:
-    """`value` in terms of what MessagePack says by itself, and extensions."""
+    """Convert `value` to native MessagePack types and extensions."""
     kind = type(value)
     if kind in _AS_THEY_ARE:
         return value
     if kind is int:
         return value if _INT_MIN <= value <= _INT_MAX else Ext(_INT, _int_bytes(value))
     if depth > DEPTH_MAX:
-        raise ValueError(f"nested deeper than {DEPTH_MAX} levels, or containing itself")
+        raise ValueError(f"nested deeper than {DEPTH_MAX} levels, or contains itself")
     if kind is list:
         return [_plain(item, depth + 1) for item in value]
     if kind is dict:
@@ -134,8 +133,8 @@ def _defaultdict_ext(value: defaultdict[Any, Any], depth: int) -> tuple[int, byt
     name = _NAMES.get(value.default_factory)
     if name is None:
         raise TypeError(
-            f"a defaultdict comes back with {', '.join(filter(None, _FACTORIES))} or nothing as "
-            "its factory, and this one has another: store dict(value)"
+            f"a defaultdict's factory must be {', '.join(filter(None, _FACTORIES))} or None: "
+            "store dict(value)"
         )
     return _DEFAULTDICT, _pack([name, _pairs(value, depth)])
 
@@ -157,13 +156,13 @@ def _time_ext(value: time, _: int) -> tuple[int, bytes]:
         text += f"[{name}]"
     elif value.tzinfo is not None:
         if value.utcoffset() is None:
-            raise TypeError("a time comes back with a zoneinfo.ZoneInfo, and with no other zone")
+            raise TypeError("a time's zone must be a zoneinfo.ZoneInfo or a fixed offset")
         text = value.isoformat()
     return _TIME, b"%c%b" % (value.fold, text.encode())
 
 
 def _zone_name(zone: tzinfo | None) -> str:
-    """The name by which a ZoneInfo is found again; "" for other zones, and those from a file."""
+    """Return a ZoneInfo's IANA name, or "" for other zones and those loaded from a file."""
     name = getattr(zone, "key", None)
     if type(name) is not str:
         return ""
@@ -230,14 +229,14 @@ def is_markup(value: Any) -> bool:
 
 
 def _equal(value: Any) -> Any:
-    """The plain value that equals one of another class. Raises TypeError where there is none."""
+    """Return the built-in value that equals `value`, or raise TypeError."""
     kind = type(value)
     if isinstance(value, Enum):
         if value == value.value:
             return value.value
         raise NeedsType(
-            f"{value} can come back only where its class is known: store its .value, or use a "
-            f"typed bucket, as kv.bucket(name, {kind.__name__})"
+            f"{value} cannot be read back without its Enum class: store its .value, or use a "
+            f"typed bucket such as kv.bucket(name, {kind.__name__})"
         )
     if is_markup(value):
         return str.__str__(value)  # str() of a SafeString is still a SafeString
@@ -258,13 +257,13 @@ def _equal(value: Any) -> Any:
         else f"{kind.__module__}.{kind.__qualname__}"
     )
     raise TypeError(
-        f"a value of type {name} would not come back as what it is: store {_instead(value)}, or "
+        f"a value of type {name} is not supported: store {_instead(value)}, or "
         "give the bucket a codec="
     )
 
 
 def _stood_for(value: Any) -> Any:
-    """A datetime of a subclass as a datetime, and so on."""
+    """Convert an instance of a date, time or UUID subclass to its standard library base."""
     # The base is looked up, as freezegun changes what the names in this module mean.
     base: Any = next(base for base in type(value).__mro__ if base in _STAND_INS)
     if isinstance(value, UUID):
@@ -284,7 +283,7 @@ def _instead(value: Any) -> str:
         return "dict(value)"
     if hasattr(type(value), "__iter__"):
         return "list(value)"
-    return "what it holds, as a dict, a dataclass or a msgspec Struct"
+    return "its data as a dict, a dataclass or a msgspec Struct"
 
 
 # --- reading ----------------------------------------------------------------------------------
@@ -314,7 +313,7 @@ def _unext(code: int, view: memoryview) -> Any:
 
 
 def _unext_newer(code: int, data: bytes) -> Any:
-    """Those that clients of the first version refuse."""
+    """Decode the extensions that 0.1.0 clients do not support."""
     if code == _TIMEDELTA:
         return timedelta(microseconds=int.from_bytes(data, "big", signed=True))
     if code == _BYTEARRAY:
@@ -330,9 +329,9 @@ def _unext_newer(code: int, data: bytes) -> Any:
     if code == _DEFAULTDICT:
         name, pairs = _unpack(data)
         if name not in _FACTORIES:
-            raise ValueError(f"a defaultdict of {name!r:.40} is of a newer version")
+            raise ValueError(f"a defaultdict of {name!r:.40} requires a newer version of dynamo")
         return defaultdict(_FACTORIES[name], _unpaired(pairs))
-    raise ValueError(f"extension {code} is of a newer version")
+    raise ValueError(f"extension {code} requires a newer version of dynamo")
 
 
 def _unpaired(pairs: Any) -> dict[Any, Any]:
@@ -340,7 +339,7 @@ def _unpaired(pairs: Any) -> dict[Any, Any]:
 
 
 def _zoned(text: str, fold: int) -> datetime:
-    """What the clock shows counts, and not the offset: rules of zones change."""
+    """Restore the local time and ignore the stored offset, because time zone rules change."""
     number = int(text[26:].partition("+")[0].partition("-")[0])
     name = number.to_bytes((number.bit_length() + 7) // 8, "big").decode()
     return datetime.fromisoformat(text[:26]).replace(tzinfo=_zone(name), fold=fold)
