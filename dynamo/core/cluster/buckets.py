@@ -74,7 +74,7 @@ def mismatch(held: Properties, message: Message) -> str:
 
 
 def _type_of(payload: bytes, flags: int) -> int | None:
-    """0 for a plain value; None for what is none, as whoever carries the put out will say."""
+    """Return 0 for a plain value, or None for an invalid one, which the coordinator rejects."""
     try:
         if flags & UPDATE:
             kind = msgspec.msgpack.decode(payload)[0]

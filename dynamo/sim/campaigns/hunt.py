@@ -24,7 +24,7 @@ JUDGED = (
 
 @dataclass(slots=True)
 class Quarry:
-    """One mistake, and how far the hunt for it is."""
+    """One injected bug and the progress of the search for it."""
 
     entry: Entry
     next_seed: int = 0
@@ -42,13 +42,13 @@ class Quarry:
 
     @property
     def by(self) -> str:
-        """The promise that was first seen broken."""
+        """The invariant that first reported the bug."""
         return self.caught.numbers[0] if self.caught is not None else ""
 
 
 @dataclass(slots=True)
 class Hunt:
-    """All of the zoo, or the entries of these names, with so many seeds each at most."""
+    """Searches for all zoo entries, or the named ones, with a limit on seeds per entry."""
 
     names: Sequence[str] = ()
     seeds_max: int = 300
@@ -60,7 +60,7 @@ class Hunt:
         self.quarries = {name: Quarry(ENTRIES[name]) for name in self.names or ENTRIES}
 
     def more(self) -> Job | None:
-        """The next job: for a mistake that nobody works on, else for the first one at large."""
+        """Return the next job, preferring an uncaught bug that no worker is running."""
         loose = [
             quarry
             for quarry in self.quarries.values()
@@ -94,7 +94,7 @@ class Hunt:
 
     @property
     def first_by(self) -> dict[str, int]:
-        """How many mistakes each promise was the first to report."""
+        """The number of bugs that each invariant reported first."""
         counts: dict[str, int] = {}
         for quarry in self.caught:
             counts[quarry.by] = counts.get(quarry.by, 0) + 1
@@ -102,7 +102,7 @@ class Hunt:
 
     @property
     def idle(self) -> list[str]:
-        """Promises that were the first to report no mistake at all; only of a whole zoo."""
+        """The invariants that never reported a bug first. Empty unless the whole zoo ran."""
         return [number for number in JUDGED if number not in self.first_by and not self.names]
 
     @property
@@ -110,7 +110,7 @@ class Hunt:
         return len(self.caught) == len(self.quarries) and not self.idle
 
     def line(self, passed_s: float) -> str:
-        """For people who wait."""
+        """Return the progress line."""
         ended = sum(quarry.ended for quarry in self.quarries.values())
         busy = [name for name, quarry in self.quarries.items() if quarry.running > 0]
         rate = ended / passed_s if passed_s else 0.0

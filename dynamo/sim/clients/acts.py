@@ -211,7 +211,7 @@ def burst(client: Client) -> Lane:
 
 
 def lend(client: Client, key: bytes) -> None:
-    """Hand over what this client knows of a key, as text, to whoever takes it up."""
+    """Publish this client's context for a key as a token for other clients."""
     kept = client.kept(key)
     board = client.world.board
     if kept and len(board) < BORROWED_MAX:
@@ -234,7 +234,7 @@ def borrow(client: Client) -> Lane:
 
 
 def forge(client: Client) -> Lane:
-    """Write with a context that nobody was given for this key: it must be refused (D4)."""
+    """Write with a context that was not issued for this key, which must be rejected (D4)."""
     key, other = shared(client), shared(client)
     kept = client.kept(other)
     if not kept:
@@ -292,7 +292,7 @@ def inspect(client: Client) -> Lane:
 
 
 def quit_(client: Client) -> Lane:
-    """The application is gone with all that was under way; another process takes its place."""
+    """Crash the application with operations in flight, and start a new process."""
     client.world.mark("client died")
     yield 1 + client.rng.randrange(20)
     succeed(client)

@@ -117,12 +117,11 @@ class Draw:
 
     @property
     def rest_ms(self) -> int:
-        """How long a healed ring may take to come to rest.
+        """The time allowed for a healed ring to converge.
 
-        Peers are heard within a probe and believed at once; a walk or a hint that was lost on the
-        way counts as lost after its own wait; hints go home `hint_batch` a round trip, walks
-        `exchange_arcs` at a time; the rest is rounds of the exchange, each of which may find
-        what the one before brought.
+        It covers one probe to detect peers, the timeouts of lost syncs and hints, hinted handoff at
+        `hint_batch` per round trip, syncs at `exchange_arcs` at a time, and further anti-entropy
+        rounds to spread what earlier ones brought.
         """
         config = self.config
         waits_ms = config.suspicion_ms + 3 * config.probe_ms + 2 * config.background_timeout_ms
@@ -224,7 +223,7 @@ def default(seed: int) -> Draw:
 
 
 def calm(seed: int) -> Draw:
-    """Nothing goes wrong, no knob is at an end, and nobody gives up."""
+    """A scenario without faults, extreme settings or cancellations."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 4, 5))
     drawn = _drawn(seed, rng, nodes, "calm")
@@ -493,7 +492,7 @@ def _weather(rng: random.Random) -> Weather:
 def _kinds(
     seed: int, rng: random.Random, config: Config, nodes: int, durability: str
 ) -> tuple[str, ...]:
-    """A random part of the faults; losing what disks hold only where W promises to survive it."""
+    """Choose random fault kinds, including data loss only if W tolerates it."""
     if rng.random() < 0.06:
         return ()
     copies = min(config.n, nodes)
