@@ -199,7 +199,8 @@ class Line(Caller):
             uid = f"{self.name}.{self._written}"
             delete = bool(op.flags & m.DELETE)
             self.world.oracle.begin_write(op.key, uid, None, self.world.now_ms, delete)
-            self.world.payloads[op.tail[4]] = uid
+            _w, _pw, _flags, _ttl_ms, payload, *_ = op.tail
+            self.world.payloads[payload] = uid
             self.world.uids[op.put_id] = uid
         self.world.attend(self)
 

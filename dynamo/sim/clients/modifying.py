@@ -60,7 +60,7 @@ class SimulatedBucket:
         return elements(payload)
 
     def _decode_all(self, key: Any, values: list[Any]) -> list[list[str]]:
-        return [elements(value[1]) for value in values]
+        return [elements(payload) for _, payload, *_ in values]
 
     def _one(self, key: Any, siblings: list[Any], *_: Any) -> Any:
         return union(siblings) if siblings else []
@@ -118,7 +118,7 @@ def add_by_modify(client: Client, key: bytes) -> Lane:
 
 def _write_of(client: Client, op: Op, known: Known | None) -> Write:
     """The write that a put carries out: a new one, but for a further round of the same put."""
-    payload = op.tail[4]
+    _w, _pw, _flags, _ttl_ms, payload, *_ = op.tail
     uid = op.waiter = uid_of(payload)
     write = client.oracle.writes.get(uid)
     if write is None:

@@ -397,7 +397,7 @@ class Client(Caller):
         seen = self.oracle.shown(key, uids, self.world.now_ms, few) | more
         seen |= self._seen.get((key, context), 0)
         self._seen[key, context] = seen
-        known = Known(context, seen, [value[1] for value in values])
+        known = Known(context, seen, [payload for _, payload, *_ in values])
         kept = self._kept.setdefault(key, [])
         kept.append(known)
         if len(kept) > KEPT:

@@ -70,7 +70,7 @@ def doubled(op: Op) -> bool:
 
 def merged_of(values: list[Any], kind: int) -> cv.State:
     """What an answer shows, put together as clients do."""
-    return cv.merge([cv.State(kind), *(cv.decode(value[1]) for value in values)])
+    return cv.merge([cv.State(kind), *(cv.decode(payload) for _, payload, *_ in values)])
 
 
 def shown(state: cv.State) -> Any:
