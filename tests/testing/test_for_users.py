@@ -91,7 +91,7 @@ def test_the_example_fails_with_the_wrong_one_names_the_seed_and_passes_when_men
     head, story = error.__notes__
     assert f"nodes=3, seed={seed}, faults='mild'" in head
     assert f"pytest --dynamo-seed {seed}, or DYNAMO_SEED={seed}" in head
-    assert "the story of 'cart' in bucket 'default'" in story
+    assert "the history of 'cart' in bucket 'default'" in story
     assert "ann: put {" in story
     assert "bob: put -> ok" in story
     assert "has written" in story
@@ -518,7 +518,7 @@ def test_a_task_that_waits_for_the_world_outside_is_found_out() -> None:
         await asyncio.Event().wait()
 
     with (
-        pytest.raises(RuntimeError, match="waits for something that will never come"),
+        pytest.raises(RuntimeError, match="deadlock"),
         dynamo.sim.Ring(seed=5) as ring,
     ):
         ring.run_async(waits)

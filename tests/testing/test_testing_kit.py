@@ -539,8 +539,8 @@ def test_users_pay_nothing_and_see_the_seed_of_a_failure(tmp_path: Path) -> None
     told = of_a_user(tmp_path, OF_A_USER.replace("{count}", "9"))
     assert "1 failed, 4 passed" in told, told
     assert "dynamo: dynamo.sim.Ring(nodes=3, seed=" in told
-    assert "faults='mild')   again: pytest --dynamo-seed " in told
-    assert "the story of 'k' in bucket 'default'" in told
+    assert "faults='mild')   reproduce: pytest --dynamo-seed " in told
+    assert "the history of 'k' in bucket 'default'" in told
 
 
 def test_one_seed_can_be_asked_for(tmp_path: Path) -> None:
