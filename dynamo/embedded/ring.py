@@ -21,6 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dynamo.client.options import Seconds, as_seconds
 from dynamo.embedded.life import ASK_S as ASK_S
 from dynamo.embedded.life import Life
 from dynamo.embedded.processes import NodeFailed, NodeProcess
@@ -215,7 +216,7 @@ class Ring(Life):
         return name
 
     def change(
-        self, changes: Iterable[Mapping[str, Any]], timeout: float = CHANGE_S
+        self, changes: Iterable[Mapping[str, Any]], timeout: Seconds = CHANGE_S
     ) -> dict[str, Any]:
         """Stage, plan and commit membership changes, wait for them, and return the plan.
 
@@ -227,7 +228,7 @@ class Ring(Life):
         deciding = self._deciding(removed)
         dead = [change["node"] for change in listed if change["verb"] in ("remove", "replace")]
         self._await_noticed([name for name in dead if name not in self._reachable()], deciding)
-        changing = Changing(self._asking, self._addresses(deciding), timeout)
+        changing = Changing(self._asking, self._addresses(deciding), as_seconds(timeout))
         task, plan = changing.commit(listed)
         try:
             changing.await_done(task)
@@ -249,7 +250,7 @@ class Ring(Life):
                 return
             time.sleep(0.05)
 
-    def leave(self, *names: str, timeout: float = CHANGE_S) -> None:
+    def leave(self, *names: str, timeout: Seconds = CHANGE_S) -> None:
         """Decommission running nodes: hand off their data, then stop them."""
         self.change([{"verb": "leave", "node": name} for name in names], timeout)
         for name in names:
@@ -257,7 +258,7 @@ class Ring(Life):
             self.stop(name)
 
     def remove(
-        self, *names: str, force: bool = False, discard: bool = False, timeout: float = CHANGE_S
+        self, *names: str, force: bool = False, discard: bool = False, timeout: Seconds = CHANGE_S
     ) -> None:
         """Remove dead nodes from the ring. The remaining nodes re-replicate their partitions.
 
@@ -283,7 +284,7 @@ class Ring(Life):
 
     # --- what is going on -------------------------------------------------------------------------
 
-    def wait_converged(self, timeout: float = 30.0) -> None:
+    def wait_converged(self, timeout: Seconds = 30.0) -> None:
         """Wait until all hints are delivered and the replicas of every partition agree.
 
         This covers writes acknowledged before the call. On timeout, `dynamo.NotConverged` lists the
