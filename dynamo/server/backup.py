@@ -111,8 +111,9 @@ def _finish(
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
         _bring(near, draft / DATA)
-        shutil.copyfile(file, draft / FILE)
-        _copy_secret(secret_of(file), draft / SECRET)
+        configuration, secret = _read_settings(file)
+        (draft / FILE).write_bytes(configuration)
+        _write_secret(secret, draft / SECRET)
         note = {
             "node": settings.name,
             "cluster": settings.label,
@@ -124,7 +125,7 @@ def _finish(
         write_synced(draft / NOTE, json.dumps(note, indent=1) + "\n")
         draft.rename(target)
         sync(target.parent)
-    except (OSError, ValueError) as error:  # a file that is no TOML by now, for one
+    except (OSError, ValueError) as error:
         raise _cannot_write(draft, error) from None
     finally:
         shutil.rmtree(near, ignore_errors=True)
@@ -196,9 +197,17 @@ def size_of(folder: Path) -> int:
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
-def _copy_secret(source: Path, target: Path) -> None:
+def _read_settings(file: Path) -> tuple[bytes, bytes]:
+    """The configuration and secret files, which may have changed since the node started."""
+    try:
+        return file.read_bytes(), secret_of(file).read_bytes()
+    except (OSError, ValueError) as error:
+        raise BackupError(f"cannot read {file} or its secret file: {error}") from None
+
+
+def _write_secret(secret: bytes, target: Path) -> None:
     with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(source.read_bytes())
+        file.write(secret)
 
 
 # --- taken by whoever restores --------------------------------------------------------------------
@@ -297,7 +306,7 @@ def restore(
         if settle is not None:
             settle(draft)
         elif not secret.exists():
-            _copy_secret(backup / SECRET, secret)
+            _write_secret((backup / SECRET).read_bytes(), secret)
             sync(secret)
         sync(draft)
         if data_dir.exists():

@@ -468,6 +468,8 @@ class Server:
         refused, self._intake.refused = self._intake.refused, []
         self._stats["overloaded"] += len(refused)
         text = f"{self._name} is overloaded"
+        if self._settings.requests_per_s:
+            text += f", or at its rate limit (requests_per_s = {self._settings.requests_per_s})"
         self._flush(
             [
                 (client, m.Failed(message.req, OVERLOADED, text, retry_after_ms=RETRY_AFTER_MS))

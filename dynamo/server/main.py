@@ -271,9 +271,15 @@ def _end(error: Exception, where: Path) -> int:
         _die(
             "the store failed; the uncommitted writes were not acknowledged", error, where, trouble
         )
+    if isinstance(error, MemoryError):
+        trouble = "out of memory: raise the memory limit, or lower tuning.pending_bytes_max"
+    elif isinstance(error, OSError) and error.filename and not trouble:
+        trouble = f"cannot access {error.filename}: {error.strerror}"
     if not isinstance(error, ConfigError | StartError | StoreError):
         bug = "internal error (a bug): exiting because the node's state is unknown"
         _die("the node cannot continue" if trouble else bug, error, where, trouble)
+    if trouble and not isinstance(error, StoreError):  # it names its own file or port
+        return _refuse(f"{error} ({trouble})", exit_code(error))
     return _refuse(f"cannot use {where}: {trouble}" if trouble else str(error), exit_code(error))
 
 

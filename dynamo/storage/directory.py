@@ -17,6 +17,7 @@ Corrupt table blocks are found later, when they are read, and handled by `mendin
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import shutil
@@ -41,6 +42,17 @@ from dynamo.storage.synced import sync
 
 log = logging.getLogger("dynamo.storage")
 
+# System errors that say nothing about the data, even if they interrupt a repair or taking the lock.
+_OF_ENVIRONMENT = (
+    errno.ENOSPC,
+    errno.EDQUOT,
+    errno.EROFS,
+    errno.EACCES,
+    errno.EMFILE,
+    errno.ENOMEM,
+    errno.ENOLCK,
+)
+
 
 class Opened(NamedTuple):
     """An open database, and recovery losses that are not yet recorded (`repairing.settle`)."""
@@ -56,6 +68,13 @@ def open_database(path: Path, log_may_end: bool) -> Opened:
     `log_may_end` says that unsynced pages of the write-ahead log may be missing.
     """
     _prepare_directory(path)
+    try:
+        return _recover(path, log_may_end)
+    except OSError as error:
+        raise StoreError(f"cannot open the data directory {path}: {error}") from error
+
+
+def _recover(path: Path, log_may_end: bool) -> Opened:
     why = repairing.reason(path)
     database = None
     if not why:
@@ -148,18 +167,22 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
 
 def opening_error(path: Path, found: str) -> StoreError:
     """Classify the RocksDB error text `found`, and add advice."""
-    if "lock hold by current process" in found or "While lock file" in found:
+    words = found.replace(f"{path}/", "")  # the path itself could contain any of the phrases
+    locked_here = "lock hold by current process" in words  # RocksDB reports this as ENOLCK
+    if not locked_here and any(os.strerror(number) in words for number in _OF_ENVIRONMENT):
+        return StoreError(f"cannot open the data directory {path}: {found}")
+    if locked_here or "While lock file" in words:
         return StoreLocked(
             f"{path} is in use by another node{_owner(path)}. Two nodes cannot share a data "
             "directory: stop that node, or choose another directory."
         )
-    if found.startswith("Corruption") or "No such file" in found:
+    if found.startswith("Corruption") or "No such file" in words:
         return StoreDamaged(
             f"{path} is corrupt and cannot be repaired: {found}. Keep it, and run `dynamo salvage "
             f"{path}` to see what is readable. If other replicas have the data, you can start the "
             "node with an empty directory to restore it from them."
         )
-    if "comparator" in found:
+    if "comparator" in words:
         return StoreMismatch(
             f"{path} holds a database of another program. Give the node an empty directory."
         )
@@ -178,9 +201,10 @@ def _prepare_directory(path: Path) -> None:
     try:
         _create(path)
     except OSError as error:
+        denied = isinstance(error, PermissionError)
+        advice = ". Choose a path that this user may write" if denied else ""
         raise StoreError(
-            f"cannot create the data directory {path}: {error.strerror}. "
-            "Choose a path that this user may write."
+            f"cannot create the data directory {path}: {error.strerror}{advice}"
         ) from error
     if not path.is_dir():
         raise StoreUnusable(

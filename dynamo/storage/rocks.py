@@ -537,9 +537,14 @@ def _check_identity(path: Path, found: bytes, cluster: str, node: str) -> None:
             f"to {FORMAT}: run a newer version, or empty the directory to restore it from the "
             "other replicas."
         )
-    for what, ours in (("cluster", cluster), ("node", node)):
-        if identity[what] != ours:
-            raise StoreMismatch(
-                f"{path} belongs to {what} {identity[what]!r}, not to {ours!r}: give each node a "
-                "directory of its own, or empty this one to start without data."
-            )
+    if identity["cluster"] != cluster:
+        raise StoreMismatch(
+            f"{path} belongs to cluster {identity['cluster']!r}, not to {cluster!r}. The cluster "
+            "name, secret file and number of partitions must be those that the ring was created "
+            "with: restore them, or give this node another directory."
+        )
+    if identity["node"] != node:
+        raise StoreMismatch(
+            f"{path} belongs to node {identity['node']!r}, not to {node!r}: give each node a "
+            "directory of its own, or empty this one to start without data."
+        )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -40,9 +41,12 @@ def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -
         finally:
             draft.unlink()
     except OSError as error:
+        with suppress(OSError):
+            draft.unlink()
+        denied = isinstance(error, PermissionError)
+        advice = ". Choose a directory that this user may write" if denied else ""
         raise SecretFileError(
-            f"cannot create the secret file {path}: {error.strerror}. Choose a directory that "
-            "this user may write"
+            f"cannot create the secret file {path}: {error.strerror}{advice}"
         ) from None
     return True
 

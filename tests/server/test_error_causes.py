@@ -1,0 +1,83 @@
+"""Storage and server errors name their real cause."""
+
+from __future__ import annotations
+
+import errno
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from dynamo.server import backup, main
+from dynamo.server.config import ConfigError
+from dynamo.storage import StoreDamaged, StoreError, StoreLocked, StoreMismatch, open_store
+from dynamo.storage.directory import opening_error
+from dynamo.storage.secretfile import SecretFileError, write_secret
+
+
+def disk_full(*args, **options):
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("Corruption: bad record", StoreDamaged),
+        ("Corruption: bad record; IO error: No space left on device", StoreError),
+        ("Corruption: bad record; IO error: Permission denied", StoreError),
+        ("IO error: While lock file: {}/LOCK: Resource temporarily unavailable", StoreLocked),
+        ("IO error: While lock file: {}/LOCK: No locks available", StoreError),
+        ("IO error: {}/LOG: Is a directory", StoreError),
+    ],
+)
+def test_system_errors_are_not_blamed_on_the_data_or_another_node(tmp_path, text, kind):
+    path = tmp_path / "comparator"
+    assert type(opening_error(path, text.format(path))) is kind
+
+
+def test_an_unreadable_file_in_the_data_directory_is_a_store_error(tmp_path):
+    (tmp_path / "CURRENT").mkdir()
+    with pytest.raises(StoreError, match="CURRENT"):
+        open_store(tmp_path, "fsync", "ring", "n1")
+
+
+def test_a_full_disk_is_not_blamed_on_permissions(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", disk_full)
+    with pytest.raises(SecretFileError, match=r"No space left on device$"):
+        write_secret(tmp_path / "secret", {})
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(StoreError, match=r"No space left on device$"):
+        open_store(tmp_path / "data", "fsync", "ring", "n1")
+
+
+def test_a_changed_setting_is_not_a_reason_to_empty_the_directory(tmp_path):
+    open_store(tmp_path, "fsync", "ring, 64 partitions", "n1").close()
+    with pytest.raises(StoreMismatch, match="number of partitions"):
+        open_store(tmp_path, "fsync", "ring, 128 partitions", "n1")
+
+
+def test_a_backup_without_its_configuration_file_reports_a_read_error(tmp_path):
+    store = SimpleNamespace(checkpoint=os.mkdir)
+    settings = SimpleNamespace(name="n1", data_dir=tmp_path)
+    finish = backup.begin(store, settings, tmp_path / "gone.toml", str(tmp_path / "into"), {})
+    with pytest.raises(backup.BackupError, match=r"cannot read .*gone\.toml"):
+        finish()
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [(MemoryError(), "out of memory"), (OSError(errno.EACCES, "denied", "audit.log"), "audit.log")],
+)
+def test_the_environment_is_not_reported_as_a_bug(tmp_path, monkeypatch, error, cause):
+    def die(sentence, error, where, trouble):
+        raise SystemExit(f"{sentence}: {trouble}")
+
+    monkeypatch.setattr(main, "_die", die)
+    with pytest.raises(SystemExit, match=f"cannot continue.*{cause}"):
+        main._end(error, tmp_path)
+
+
+def test_a_full_disk_is_reported_for_the_file_that_failed(tmp_path, capsys):
+    error = ConfigError("cannot create /keys/secret: No space left on device")
+    assert main._end(error, tmp_path / "node.toml") == 1
+    assert "/keys/secret" in capsys.readouterr().err
