@@ -1,7 +1,6 @@
-"""`dynamo demo`: a ring that loses a node, splits in two, and loses nothing, before your eyes.
+"""`dynamo demo`: kill a node and partition the network, then verify that no write was lost.
 
-Read `stage` first (the five nodes and what can be done to them), then `traffic` (the reads and
-writes that go on meanwhile, each remembered), then `script` (the story in plain lines), and `live`
-with `scene` and `view` (the same on a terminal, with keys). `play` opens and closes it all, `keys`
-and `signals` are its ears, and `records` has the data.
+Start with `stage` (five nodes and their faults) and `traffic` (the verified background load).
+`script` runs the scenario with plain text output; `live`, `scene` and `view` run it interactively.
+`play` handles setup and cleanup, `keys` and `signals` handle input, and `records` loads the data.
 """

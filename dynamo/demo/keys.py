@@ -1,7 +1,7 @@
-"""Single keys from a terminal, without waiting for Enter and without showing them.
+"""Read single key presses from a terminal, without line buffering or echo.
 
-Ctrl-C stays a signal. Ctrl-Z is switched off: it would stop the demo with the terminal still in its
-second screen and the nodes running on. Whatever ends the block, the terminal is as it was.
+Ctrl-C still sends a signal. Ctrl-Z is disabled, because it would suspend the demo with the
+alternate screen active and the nodes running. The terminal settings are always restored on exit.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from types import TracebackType
 from typing import Any, Self
 
 ESCAPE = "\x1b"
-GONE = "q"  # what a terminal that has gone away says
+GONE = "q"  # a closed terminal is treated as the quit key
 _LOCAL_FLAGS, _CONTROL_CHARACTERS = 3, 6
 
 
 class Keyboard:
-    """The terminal at stdin. A context manager."""
+    """A context manager that reads key presses from stdin."""
 
     def __init__(self) -> None:
         self._fd = sys.stdin.fileno()
@@ -40,12 +40,12 @@ class Keyboard:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        # Keys that nobody has read are dropped: they were meant for the demo, not for the shell.
+        # Discard unread input so that it does not reach the shell.
         with suppress(termios.error):
             termios.tcsetattr(self._fd, termios.TCSAFLUSH, self._before)
 
     def read(self, timeout_s: float) -> str:
-        """The keys that were pressed, after at most `timeout_s` seconds; "" if there were none."""
+        """Return the keys pressed, or "" if there are none within `timeout_s` seconds."""
         poll = select.poll()
         poll.register(self._fd, select.POLLIN)
         if not poll.poll(timeout_s * 1000):
@@ -56,5 +56,5 @@ class Keyboard:
             return GONE
         if not text:
             return GONE
-        # Arrows and their like come as several characters, of which none is meant.
+        # Ignore escape sequences, such as arrow keys.
         return "" if text.startswith(ESCAPE) else text

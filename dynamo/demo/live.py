@@ -1,10 +1,8 @@
-"""The demo on a terminal: a picture of the ring, and keys that do things to it.
+"""The interactive demo: turns key presses into faults, and ring state into scenes.
 
-Five threads. The main one draws and reads keys, and never waits for the ring. The *loader* stores
-the records and ends. The *worker* carries out what keys ask for, one after the other. The *watcher*
-asks the nodes every half second how they are. The *comparer* finds out when all copies are equal
-again after trouble, and reads back what was acknowledged until then. What goes wrong in any of them
-becomes an event on the screen.
+The main thread draws and reads keys, and never waits for the ring. Four background threads load the
+records, run the requested actions in order, poll node status, and verify acknowledged writes once
+the replicas converge. An error in any of them is shown as an event on the screen.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from dynamo.demo.stage import CART, SIDES, Cannot, Stage, State, listed, words
 from dynamo.embedded.shape import LOCAL
 
 EVENTS_MAX = 200
-WAITING_MAX = 3  # keys whose acts have not begun
+WAITING_MAX = 3  # queued actions
 WATCH_EVERY_S = 0.5
 COMPARE_S = 2.0
 DRAWN_S = 0.03
@@ -37,7 +35,7 @@ QUIT = "q"
 
 
 class Director:
-    """Keys in, scenes out. A context manager; its threads are gone in the end."""
+    """Handles key presses and produces scenes. A context manager that owns its threads."""
 
     def __init__(self, stage: Stage, program: str) -> None:
         self.over = threading.Event()
@@ -46,10 +44,10 @@ class Director:
         self._began = time.monotonic()
         self._acts: dict[str, tuple[str, Callable[[], None]]] = {
             "k": ("Killing a node", self._kill),
-            "r": ("Starting what is down", self._revive),
-            "p": ("Cutting the network in two, and writing on both sides", self._split),
+            "r": ("Restarting nodes", self._revive),
+            "p": ("Partitioning the network and writing on both sides", self._split),
             "h": ("Healing the network", self._heal),
-            "w": ("Switching reads and writes", self._switch),
+            "w": ("Toggling the load", self._switch),
             "s": ("Reading cart:7", self._siblings),
         }
         self._asked: queue.Queue[str] = queue.Queue(WAITING_MAX)
@@ -59,7 +57,7 @@ class Director:
         self._busy = ""
         self._died_at: dict[str, float] = {}
         self._unsettled = threading.Event()
-        self._troubles = 0  # made so far; equality found before the latest says nothing about it
+        self._troubles = 0  # faults injected; a new fault invalidates a convergence check
         self._lock = threading.Lock()
         self._trouble_over_at = 0.0
         self._undecided = self._shown = False
@@ -73,7 +71,7 @@ class Director:
         ]
 
     def __enter__(self) -> Self:
-        self._tell("5 nodes are up, each a process with a disk store of its own.")
+        self._tell("5 nodes are up, each with its own process and data directory.")
         for thread in self._threads:
             thread.start()
         return self
@@ -86,25 +84,25 @@ class Director:
     ) -> None:
         self.over.set()
         self._unsettled.set()
-        # An act under way is waited for: a node that it is about to start must not be left behind.
+        # Wait for the current action, so that a node it starts is not left running.
         for thread in self._threads:
             thread.join()
 
     # --- for the main thread --------------------------------------------------------------------
 
     def press(self, key: str) -> None:
-        """Take a key; whatever it asks for is done elsewhere."""
+        """Queue the action for a key press, without blocking."""
         if key == QUIT:
             self.over.set()
         elif key in self._acts:
             try:
                 self._asked.put_nowait(key)
-                self._busy = self._busy or self._acts[key][0]  # a key is seen to work at once
+                self._busy = self._busy or self._acts[key][0]  # immediate feedback
             except queue.Full:
-                self._tell("One thing at a time: the last keys are still being carried out.")
+                self._tell("Key press ignored: earlier actions are still running.")
 
     def scene(self) -> Scene:
-        """This moment."""
+        """Return a snapshot of the current state."""
         stage, traffic = self._stage, self._stage.traffic
         return Scene(
             elapsed_s=time.monotonic() - self._began,
@@ -131,15 +129,15 @@ class Director:
         )
 
     def last_words(self, path: Path | None) -> tuple[bool, str]:
-        """Whether nothing was lost, and a sentence for the terminal that is left."""
+        """Return whether all checks passed, and the summary to print on exit."""
         counts = self._stage.traffic.counts()
         held = not counts.wrong and not self._lost
         text = f"{counts.writes:,} writes were acknowledged; " + (
-            "none that was read back was missing." if held else "SOME WERE LOST."
+            "no verified write was lost." if held else "SOME WERE LOST."
         )
         if path is None:
-            return held, f"{text} The nodes are stopped, and nothing is left behind."
-        return held, f"{text} The ring is kept: {self._program} demo --path {path}"
+            return held, f"{text} The nodes were stopped and their data deleted."
+        return held, f"{text} To reopen this ring, run: {self._program} demo --path {path}"
 
     def _node(self, name: str) -> NodeScene:
         states = self._states
@@ -163,7 +161,7 @@ class Director:
     # --- the threads ----------------------------------------------------------------------------
 
     def _guarded(self, body: Callable[[], bool]) -> None:
-        """Run a thread's body again and again while it says so; an error is an event."""
+        """Call `body` until it returns False, and report its errors as events."""
         while not self.over.is_set():
             try:
                 if not body():
@@ -182,12 +180,12 @@ class Director:
         self._tell(f"{stage.loaded:,} cities loaded in {took:.1f} s ({LICENCE}).", sc.GOOD)
         self._show_cart()
         stage.traffic.switch(True)
-        self._tell("Reads and writes go on from here, in the background.")
+        self._tell("Reads and writes are now running in the background.")
         return False
 
     def _check_over(self, loaded: int) -> None:
         if self.over.is_set():
-            raise Cannot("loading was given up")
+            raise Cannot("loading was cancelled")
 
     def _work(self) -> bool:
         try:
@@ -195,7 +193,7 @@ class Director:
         except queue.Empty:
             return True
         self._busy, act = self._acts[key]
-        # First the frame that shows the key: starting a process holds up all threads of this one.
+        # Let the screen update first: starting a process blocks all threads.
         self.over.wait(DRAWN_S)
         try:
             act()
@@ -208,13 +206,13 @@ class Director:
         return not self.over.wait(WATCH_EVERY_S)
 
     def _compare(self) -> bool:
-        """After trouble: until all copies are equal, then the reckoning."""
+        """After a fault, wait for convergence and then verify the writes."""
         stage = self._stage
         if not self._unsettled.wait(0.2) or self.over.is_set():
             return True
         troubles = self._troubles
         if stage.down or stage.sides or self._starting:
-            self.over.wait(0.1)  # equality must wait for whoever is away
+            self.over.wait(0.1)  # replicas cannot converge until the fault ends
             return True
         try:
             stage.wait_equal(COMPARE_S)
@@ -225,7 +223,7 @@ class Director:
                 return True
             self._unsettled.clear()
         took = time.monotonic() - self._trouble_over_at
-        self._tell(f"All copies are equal again after {took:.1f} s; no hints are left.", sc.GOOD)
+        self._tell(f"Replicas converged in {took:.1f} s; no hints are pending.", sc.GOOD)
         self._reckon()
         return True
 
@@ -246,7 +244,7 @@ class Director:
         else:
             self._checked = f"{verdict.keys:,} keys verified"
             self._tell(
-                f"All 3 copies of {verdict.keys:,} keys were read: no acknowledged write is lost.",
+                f"Verified {verdict.keys:,} keys on 3 replicas: no acknowledged write is lost.",
                 sc.GOOD,
             )
 
@@ -256,7 +254,7 @@ class Director:
         self._unsettle()
         name = self._stage.kill()
         self._died_at[name] = time.monotonic()
-        self._tell(f"{name} was killed with kill -9. What it misses, others keep as hints.", sc.BAD)
+        self._tell(f"{name} was killed with kill -9. Other nodes store hints for it.", sc.BAD)
 
     def _revive(self) -> None:
         stage = self._stage
@@ -266,7 +264,7 @@ class Director:
             names = stage.revive()
         finally:
             self._starting = ()
-        self._tell(f"{listed(names)} came back with what the disk had, and gets what it missed.")
+        self._tell(f"{listed(names)} restarted. Hinted handoff is in progress.")
         self._done |= {"kill"}
 
     def _split(self) -> None:
@@ -277,10 +275,10 @@ class Director:
         shown = "  |  ".join(
             f"{name}: {' '.join(names)}" for name, names in zip(SIDE_NAMES, SIDES, strict=True)
         )
-        self._tell(f"The network is split. {shown}", sc.BAD)
+        self._tell(f"The network is partitioned. {shown}", sc.BAD)
         for name, side in zip(SIDE_NAMES, sides, strict=True):
             kept = listed(side.acked_by)
-            self._tell(f"Side {name} took {CART} = {words(side.value)}; kept by {kept}.")
+            self._tell(f"Side {name} wrote {CART} = {words(side.value)} to {kept}.")
         self._cart = tuple(words(side.value) for side in sides)
         self._cart_note = "side A  |  side B"  # in the order of the values
         self._done |= {"split"}
@@ -288,26 +286,26 @@ class Director:
     def _heal(self) -> None:
         self._trouble_over_at = time.monotonic()
         self._stage.heal()
-        self._tell("The network is whole again; both sides tell what they have.")
+        self._tell("The network has recovered, and the replicas are syncing.")
 
     def _switch(self) -> None:
         traffic = self._stage.traffic
         traffic.switch(not traffic.on)
-        self._tell(f"Reads and writes {'go on' if traffic.on else 'pause'}.")
+        self._tell(f"Reads and writes {'resumed' if traffic.on else 'paused'}.")
 
     def _siblings(self) -> None:
         if self._stage.sides:
-            raise Cannot("While the network is split, each side has its own value. Press h first.")
+            raise Cannot("Each side sees only its own value. Press h to heal the network.")
         if self._shown and self._undecided:
             merged = self._stage.resolve()
             self._undecided = self._shown = False
             self._show_cart()
-            self._tell(f"Resolved by one write that has seen both: {words(merged)}.", sc.GOOD)
+            self._tell(f"Merged the siblings: {words(merged)}.", sc.GOOD)
             return
         several = self._show_cart()
         self._undecided = self._shown = several
         if several:
-            self._tell(f"{CART} has {len(self._cart)} values, for neither write knew the other.")
+            self._tell(f"{CART} has {len(self._cart)} values, because the writes were concurrent.")
         else:
             self._tell(f"{CART} has one value." if self._cart else f"{CART} has no value yet.")
 

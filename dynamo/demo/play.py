@@ -1,4 +1,4 @@
-"""The two ways to play the demo, from the first node to the last, with everything cleared away."""
+"""Entry points of the scripted and interactive demos, including setup and cleanup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FRAME_S = 0.1
 def script(
     records: Records, path: Path | None, timeout: float, write: Callable[[str], None] | None
 ) -> tuple[bool, dict[str, Any]]:
-    """The story in plain lines through `write`, or in silence; whether it held, and its facts."""
+    """Run the scripted demo, printing through `write` if given. Return (passed, results)."""
     teller = Teller(write or (lambda line: None))
     with ExitStack() as opened:
         stops = opened.enter_context(Stops())
@@ -31,20 +31,20 @@ def script(
             teller.claim(False, str(error))
     held = not teller.broken
     if held:
-        teller.say("The story held: a node died, the network split, and no write was lost.")
+        teller.say("All checks passed: no write was lost to the node crash or network partition.")
     else:
-        teller.say('THE STORY DID NOT HOLD: see the lines marked with "!".', "!")
+        teller.say('THE DEMO FAILED: see the lines marked with "!".', "!")
     teller.more(
-        "The nodes are stopped, and nothing is left behind."
+        "The nodes were stopped and their data deleted."
         if path is None
-        else f"The nodes are stopped; their data is kept: dynamo demo --path {path}"
+        else f"The nodes were stopped. To reopen this ring, run: dynamo demo --path {path}"
     )
     facts = {"held": held, "seconds": round(teller.seconds, 1), **story.facts}
     return held, facts | {"broken": teller.broken}
 
 
 def _opened(opened: ExitStack, stops: Stops, path: Path | None, records: Records) -> Stage:
-    """The stage, to be closed in the end; a signal meanwhile waits until that is certain."""
+    """Start the ring, deferring signals until its cleanup is registered."""
     with stops.held():
         stage = opened.enter_context(Stage(path, records))
         opened.callback(stops.closing)
@@ -52,7 +52,7 @@ def _opened(opened: ExitStack, stops: Stops, path: Path | None, records: Records
 
 
 def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
-    """The live view until q; whether nothing was lost, and last words."""
+    """Run the interactive demo until the user quits. Return (passed, summary)."""
     from rich.console import Console
     from rich.live import Live
 

@@ -1,6 +1,6 @@
-"""What the live view shows, as plain values, and what it suggests to try next.
+"""The state shown by the interactive demo, and the next step that it suggests.
 
-Pure: a scene in, text out. So every stage of the story can be looked at without a ring.
+This module is pure, so every screen can be tested without a ring.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from dynamo.demo.traffic import IDLE, NOTHING, Counts, Rate
 
-UP, STARTING, BEHIND, SILENT, KILLED = "up", "starting", "catching up", "no answer", "killed"
+UP, STARTING, BEHIND, SILENT, KILLED = "up", "starting", "catching up", "no response", "killed"
 PLAIN, GOOD, BAD = "", "good", "bad"
 
 
 class NodeScene(NamedTuple):
-    """One node. `owed`: writes that wait for it elsewhere; `keeps`: those it keeps, by home."""
+    """A node's state. `owed` counts hints for it; `keeps` counts hints it stores, by target."""
 
     name: str
     state: str = UP
@@ -33,7 +33,7 @@ class Event(NamedTuple):
 
 
 class Advice(NamedTuple):
-    """What to do next: a key, or "" for waiting, and why."""
+    """The suggested key press ("" to wait), with an explanation."""
 
     key: str
     text: str
@@ -41,7 +41,7 @@ class Advice(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """One moment. `done`: which of kill, split and resolve have been seen to their end."""
+    """A snapshot of the demo. `done` holds the completed steps: "kill" and "split"."""
 
     elapsed_s: float = 0.0
     nodes: tuple[NodeScene, ...] = ()
@@ -56,9 +56,9 @@ class Scene:
     checked: str = ""
     cart: tuple[str, ...] = ()
     cart_note: str = ""
-    undecided: bool = False  # the sides of a partition have written, and nobody resolved it
+    undecided: bool = False  # the cart has unresolved siblings
     shown: bool = False  # the user has seen all values of the cart
-    settled: bool = True  # all copies are known to be equal
+    settled: bool = True  # the replicas have converged
     busy: str = ""
     done: frozenset[str] = field(default_factory=frozenset)
     events: tuple[Event, ...] = ()
@@ -79,61 +79,54 @@ class Scene:
 
 
 def advice(scene: Scene) -> Advice:
-    """The one thing to try next, so that a newcomer is led through the whole story."""
+    """Return the next step of the guided tour."""
     if scene.busy:
         return Advice("", f"{scene.busy} ...")
     if scene.loaded < scene.records and not scene.down and not scene.split:
-        return Advice("", "Real records are being loaded. Each is stored on 3 of the 5 nodes.")
+        return Advice("", "Cities are being loaded. Each is stored on 3 of the 5 nodes.")
     return _trouble(scene) or _after(scene) or _next_act(scene)
 
 
 def _trouble(scene: Scene) -> Advice | None:
-    """While something is broken: what to notice, and how to mend it."""
+    """Return advice for an active fault, if there is one."""
     if scene.split:
         return Advice(
             "h",
-            "Neither side reaches the other; both took a write for cart:7. "
-            "Heal, and see what becomes of the two.",
+            "Both sides accepted a write to cart:7. Heal the network partition to see the result.",
         )
     if len(scene.down) > 1:
         names = " and ".join((", ".join(scene.down[:-1]), scene.down[-1]))
         return Advice(
             "r",
-            f"{names} are dead. Writes go on; reads of keys that have one copy left may fail. "
-            "Bring them back.",
+            f"{names} are down. Writes continue; reads of keys with one replica left may fail. "
+            "Restart them.",
         )
     if scene.down:
-        kept = f" Others keep what it misses: {scene.hints:,} hints." * bool(scene.hints)
-        return Advice("r", f"{scene.down[0]} is dead; reads and writes go on.{kept} Bring it back.")
+        kept = f" Other nodes hold {scene.hints:,} hints." * bool(scene.hints)
+        return Advice("r", f"{scene.down[0]} is down; reads and writes continue.{kept} Restart it.")
     return None
 
 
 def _after(scene: Scene) -> Advice | None:
-    """When it is mended: what is left to do."""
+    """Return advice for the recovery after a fault, if it is unfinished."""
     if not scene.settled:
-        return Advice("", "What was missed is being delivered, and all copies compared.")
+        return Advice("", "Hints are being delivered, and the replicas are syncing.")
     if scene.undecided and not scene.shown:
-        return Advice("s", "Both sides changed cart:7 while apart. See what it holds now.")
+        return Advice("s", "Both sides changed cart:7 concurrently. Read it now.")
     if scene.undecided:
-        return Advice(
-            "s",
-            "Two values, neither lost: siblings. Put both into one cart, by one write that "
-            "has seen both.",
-        )
+        return Advice("s", "Both values were kept as siblings. Merge them into one cart.")
     return None
 
 
 def _next_act(scene: Scene) -> Advice:
     if not scene.load_on:
-        return Advice(
-            "w", "Reads and writes pause. Let them go on: there should be something to lose."
-        )
+        return Advice("w", "Reads and writes are paused. Resume them to test faults under load.")
     if "kill" not in scene.done:
         return Advice("k", "kill -9 a node while it is being written to.")
     if "split" not in scene.done:
-        return Advice("p", "Cut the network in two. Both sides will change the same shopping cart.")
+        return Advice("p", "Partition the network. Both sides will change the same shopping cart.")
     return Advice(
         "",
-        "That is the whole story. Play it again in any order, or look at the ring from another "
+        "The tour is complete. Repeat the steps in any order, or inspect the ring from another "
         "terminal.",
     )

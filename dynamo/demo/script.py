@@ -1,7 +1,6 @@
-"""The story in plain lines: for pipes, for CI, and for reading it again afterwards.
+"""The scripted demo, with plain text output for pipes and CI.
 
-It holds only if everything in it was checked: a line that says otherwise begins with "!", and the
-exit code is 1.
+A failed check is marked with "!" and makes the exit code 1.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from dynamo.demo.traffic import Counts
 
 WIDTH_MAX = 100
 INDENT = 9
-# Each trouble lasts at least this long, so that the load gets to see it.
+# Minimum duration of a fault, so that the background load is exposed to it.
 TROUBLE_S = 4.0
 HINTS_WITHIN_S = 15.0
 LOAD_LINE_EVERY_S = 2.0
-# A busy machine may delay single calls beyond their time; going on means that nearly all succeed.
+# A few calls may time out on a busy machine without failing the demo.
 FAILED_PER_CENT_MAX = 1
 
 
 class Teller:
-    """Says lines with the time since the beginning, and remembers those that should not be."""
+    """Prints lines with the elapsed time, and records failed checks in `broken`."""
 
     def __init__(self, write: Callable[[str], None]) -> None:
         self.broken: list[str] = []
@@ -40,15 +39,15 @@ class Teller:
         return time.monotonic() - self._began
 
     def say(self, text: str, mark: str = " ") -> None:
-        """A line of its own, with its time."""
+        """Print a line with a timestamp."""
         self._wrapped(f"{self.seconds:5.1f} s {mark}", text)
 
     def more(self, text: str) -> None:
-        """A line that belongs to the one before."""
+        """Print a continuation line."""
         self._wrapped(" " * INDENT, text)
 
     def claim(self, holds: bool, text: str) -> bool:
-        """A line that the story stands or falls by."""
+        """Print the result of a check, and record it if it failed."""
         if not holds:
             self.broken.append(text)
         self.say(text, " " if holds else "!")
@@ -62,7 +61,7 @@ class Teller:
 
 
 class Story:
-    """Load, kill, catch up, split, heal, resolve, and the reckoning. `facts` is for --json."""
+    """The scripted scenario. `facts` collects the results for --json."""
 
     def __init__(
         self,
@@ -71,7 +70,7 @@ class Story:
         timeout: float,
         held: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        """`held` keeps signals away while a node is started."""
+        """`held` defers signals while a node is starting."""
         self._held = held
         self._stage = stage
         self._teller = teller
@@ -79,13 +78,13 @@ class Story:
         self.facts: dict[str, Any] = {}
 
     def play(self) -> None:
-        """From the first node to the reckoning; what did not hold is in the teller's `broken`."""
+        """Load, kill, restart, partition, heal, resolve and verify."""
         self._nodes()
         self._load()
         self._stage.traffic.switch(True)
         self._teller.say(
-            "From here on reads and writes go on all the time; every write that was acknowledged "
-            "is remembered and will be checked."
+            "Reads and writes are now running in the background. Acknowledged writes are "
+            "recorded and will be verified at the end."
         )
         self._kill()
         self._revive()
@@ -100,8 +99,8 @@ class Story:
         stage, teller = self._stage, self._teller
         nodes = {name: str(at) for name, at in stage.addresses.items()}
         teller.say(
-            f"{NODES} nodes are up on this machine, each a process with a disk store of its own. "
-            "Every key is kept on 3 of them; a write counts once 2 have it on disk."
+            f"{NODES} nodes are up on this machine, each with its own process and data directory. "
+            "Every key has 3 replicas, and a write succeeds once 2 nodes have it on disk."
         )
         teller.more(stage.ring.url)
         self.facts["nodes"] = nodes
@@ -109,14 +108,14 @@ class Story:
     def _load(self) -> None:
         stage, teller = self._stage, self._teller
         cities, source = stage.records.cities, stage.records.source
-        teller.say(f"Loading {len(cities):,} cities, the largest of the world ({source}).")
+        teller.say(f"Loading {len(cities):,} cities, largest first ({source}).")
         began = said = time.monotonic()
 
         def told(done: int) -> None:
             nonlocal said
             if time.monotonic() - said > LOAD_LINE_EVERY_S and done < len(cities):
                 said = time.monotonic()
-                teller.say(f"{done:,} of {len(cities):,} are in.")
+                teller.say(f"{done:,} of {len(cities):,} loaded.")
 
         stage.load(told)
         took = time.monotonic() - began
@@ -129,17 +128,17 @@ class Story:
 
     def _kill(self) -> None:
         stage, teller = self._stage, self._teller
-        time.sleep(0.5)  # some traffic before, so that the kill falls into it
+        time.sleep(0.5)  # let the load start before the kill
         before = self._mark()
         node = stage.kill()
-        teller.say(f"kill -9 {node}, in the middle of them.")
+        teller.say(f"kill -9 {node}, with requests in flight.")
         hints = self._await_hints(node)
         counts = stage.traffic.counts().since(before)
-        self._went_on("Without it", counts)
+        self._went_on(f"With {node} down,", counts)
         teller.claim(
             hints > 0,
-            f"{hints:,} writes that {node} should have got wait for it on the other nodes, "
-            "as hints: copies that say whom they are for.",
+            f"Other nodes are holding {hints:,} writes for {node} as hints, "
+            "and will deliver them when it returns (hinted handoff).",
         )
         self.facts["kill"] = {"node": node, "hints": hints, **_told(counts)}
 
@@ -158,13 +157,11 @@ class Story:
         began = time.monotonic()
         with self._held():
             nodes = stage.revive()
-        teller.say(f"{listed(nodes)} is started again, with what its disk had at its death.")
+        teller.say(f"{listed(nodes)} restarted from its data directory.")
         stage.wait_equal(self._timeout)
         took = time.monotonic() - began
         left = sum(stage.hints_for(node) for node in nodes)
-        teller.say(
-            f"{took:.1f} s after its start it has caught up: no hints left, all copies equal."
-        )
+        teller.say(f"It caught up in {took:.1f} s: no hints are pending, and all replicas match.")
         self.facts["kill"] |= {"caught_up_seconds": round(took, 3), "hints_left": left}
 
     def _split(self) -> None:
@@ -173,12 +170,12 @@ class Story:
         began = time.monotonic()
         sides = stage.split()
         shown = "   |   ".join(" ".join(names) for names in SIDES)
-        teller.say(f"The network splits:   {shown}   Neither side reaches the other.")
+        teller.say(f"Network partition:   {shown}   Neither side can reach the other.")
         for names, side in zip(SIDES, sides, strict=True):
-            teller.say(f"{listed(names)} take a write: {CART} = {words(side.value)}{_kept(side)}")
+            teller.say(f"{listed(names)} accept {CART} = {words(side.value)}{_kept(side)}")
         time.sleep(max(0.0, TROUBLE_S - (time.monotonic() - began)))
         counts = stage.traffic.counts().since(before)
-        self._went_on("Meanwhile", counts)
+        self._went_on("During the network partition,", counts)
         self.facts["partition"] = {
             "sides": [list(names) for names in SIDES],
             "key": CART,
@@ -190,7 +187,7 @@ class Story:
         stage, teller = self._stage, self._teller
         stage.heal()
         took = stage.wait_equal(self._timeout)
-        teller.say(f"The network is whole again, and all copies are equal after {took:.1f} s.")
+        teller.say(f"The network has recovered. Replicas converged in {took:.1f} s.")
         facts = self.facts["partition"]
         values = stage.cart()
         teller.claim(
@@ -198,8 +195,8 @@ class Story:
             f"{CART} has {len(values)} values now: {'  and  '.join(map(words, values))}",
         )
         teller.more(
-            "Neither write knew of the other, so neither may replace the other. Such values are "
-            "called siblings; a reader gets them all, and decides."
+            "The writes were concurrent, so neither replaces the other. Such values are "
+            "called siblings; a reader receives all of them and merges them."
         )
         facts |= {"siblings": values, "healed_seconds": round(took, 3)}
 
@@ -209,12 +206,11 @@ class Story:
         values = stage.cart(r="all")
         teller.claim(
             values == [merged],
-            f"Resolved, by one write that has seen both: {CART} = "
-            f"{'  and  '.join(map(words, values))}",
+            f"Resolved by writing the merged value: {CART} = {'  and  '.join(map(words, values))}",
         )
         self.facts["partition"]["resolved"] = values
 
-    # --- what is said of the load ---------------------------------------------------------------
+    # --- reporting on the load ------------------------------------------------------------------
 
     def _mark(self) -> Counts:
         traffic = self._stage.traffic
@@ -226,10 +222,10 @@ class Story:
         traffic = self._stage.traffic
         calls = counts.writes + counts.reads
         slowest_ms = max(traffic.writes.slowest_ms, traffic.reads.slowest_ms)
-        older = f" Reads that showed an older value: {counts.older:,}." if counts.older else ""
+        older = f" Stale reads: {counts.older:,}." if counts.older else ""
         failed = f"{counts.failed:,} failed"
         if counts.failed:
-            failed += f" (the last: {traffic.error})"
+            failed += f" (last error: {traffic.error})"
         enough = counts.writes > 0 and counts.reads > 0
         self._teller.claim(
             enough and counts.failed * 100 <= calls * FAILED_PER_CENT_MAX,
@@ -244,15 +240,15 @@ class Story:
         verdict = stage.traffic.verify(stage.kv)
         teller.claim(
             verdict.kept == verdict.keys and not counts.wrong,
-            f"The load has stopped: {counts.writes:,} writes were acknowledged, to "
-            f"{verdict.keys:,} keys. Read again from all 3 owners: "
-            f"{verdict.kept:,} of {verdict.keys:,} as they should be.",
+            f"The load has stopped: {counts.writes:,} writes were acknowledged for "
+            f"{verdict.keys:,} keys. Read back from all 3 replicas: "
+            f"{verdict.kept:,} of {verdict.keys:,} are correct.",
         )
         cities = stage.records.cities
         equal = stage.verify_cities()
         teller.claim(
             equal == len(cities),
-            f"And the cities, from all 3 owners: {equal:,} of {len(cities):,} equal.",
+            f"Cities read back from all 3 replicas: {equal:,} of {len(cities):,} are correct.",
         )
         self.facts["records"]["equal"] = equal
         self.facts["load"] = {
@@ -269,9 +265,9 @@ def _told(counts: Counts) -> dict[str, int]:
 
 
 def _kept(side: Side) -> str:
-    """Who keeps a write of one side of the partition."""
+    """Describe which nodes stored one side's write."""
     keep = [
         f"by {name} for {side.stand_ins[name]}" if name in side.stand_ins else f"by {name}"
         for name in side.acked_by
     ]
-    return f"   (kept {listed(keep)})"
+    return f"   (stored {listed(keep)})"

@@ -1,12 +1,10 @@
-"""Ctrl-C, SIGTERM and SIGHUP all end the demo the same way: as an exception in the main thread.
+"""Turn SIGINT, SIGTERM and SIGHUP into exceptions in the main thread, so that cleanup runs.
 
-So everything that was opened is closed by the `with` that opened it, whichever signal it was. While
-that goes on, further signals are ignored: an impatient second Ctrl-C would leave behind what the
-first one was about to clear away.
+Signals are ignored during cleanup, because a second Ctrl-C would interrupt it.
 
-While nodes are being started a signal is noted, and raised when they are up; only the third one is
-heard at once. An exception between the fork of a node and the line that remembers the process would
-leave a node behind, which writes into a directory that is being removed.
+While nodes are starting, the first two signals are deferred and only a third raises immediately. An
+exception between forking a node and recording its process would leave that node running in a
+directory that is being deleted.
 """
 
 from __future__ import annotations
@@ -19,11 +17,11 @@ from types import FrameType, TracebackType
 from typing import Any, Self
 
 STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-PATIENCE = 2  # signals that wait for the end of a start
+PATIENCE = 2  # signals deferred while nodes are starting
 
 
 class Stops:
-    """Around everything: signals raise. `closing()` is called when closing begins."""
+    """A context manager in which stop signals raise. Call `closing()` when cleanup begins."""
 
     def __init__(self) -> None:
         self._before: dict[int, Any] = {}
@@ -40,7 +38,7 @@ class Stops:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Signals wait until the end of this block."""
+        """Defer signals until the end of the block."""
         self._holding = True
         try:
             yield
@@ -50,7 +48,7 @@ class Stops:
             _raise(self._noted[0])
 
     def closing(self) -> None:
-        """From here on no signal interrupts."""
+        """Ignore all further stop signals."""
         for number in self._before:
             signal.signal(number, signal.SIG_IGN)
 
@@ -73,4 +71,4 @@ class Stops:
 def _raise(number: int) -> None:
     if number == signal.SIGINT:
         raise KeyboardInterrupt
-    raise SystemExit(128 + number)  # as a shell counts a death by signal
+    raise SystemExit(128 + number)  # the shell's exit code for a signal

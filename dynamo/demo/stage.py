@@ -1,7 +1,7 @@
-"""The stage: five nodes on this machine, and what the script and the keys do to them.
+"""The demo's five local nodes, and the actions that can be applied to them.
 
-One thread at a time acts (the script, or the worker of the live view), another may load; the rest
-only look, at attributes that are replaced and never changed in place.
+One thread runs actions, while another may load records. Other threads only read attributes, which
+are replaced rather than mutated.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LEFT_ALONE = 2
 SIDES = (("n1", "n2"), ("n3", "n4", "n5"))
 CART = "cart:7"
 FIRST = ["tea"]
-# What the two sides put into the cart, by turns; then it starts anew.
+# Items that the two sides add, one pair per network partition. The cart is then reset.
 GOODS = (("milk", "jam"), ("bread", "honey"), ("rice", "figs"))
 LOAD_BATCH = 250
 LOAD_TRIES = 5
@@ -42,11 +42,11 @@ State = dict[str, Any]
 
 
 class Cannot(DynamoError):
-    """What was asked for makes no sense now; the text says what does."""
+    """The action is not possible in the current state. The message explains why."""
 
 
 class Side(NamedTuple):
-    """What one side of a partition was told, and who keeps it."""
+    """The value written on one side of a network partition, and the nodes that stored it."""
 
     via: str
     value: list[str]
@@ -55,7 +55,7 @@ class Side(NamedTuple):
 
 
 class Stage:
-    """The ring, a client of it, and the load. A context manager; nothing is left behind."""
+    """A context manager that owns the ring, a client and the background load."""
 
     def __init__(self, path: Path | None, records: Records) -> None:
         self.records = records
@@ -87,7 +87,7 @@ class Stage:
         self._open.close()
 
     def _owners(self) -> list[tuple[str, ...]]:
-        """The owners of every arc, which no failure changes."""
+        """Return the replicas of each partition. Failures do not change them."""
         for answer in self._admin.ring(self.addresses, 5.0).values():
             return unpack_owners(answer.owners, [member[0] for member in answer.members])
         return []
@@ -96,26 +96,26 @@ class Stage:
 
     @property
     def url(self) -> str:
-        """One node that answers, as a seed: short, and enough to find the others."""
+        """The URL of one running node, from which a client discovers the others."""
         up = [name for name in self.addresses if name not in self.down]
         return f"dynamo://{self.addresses[up[0]]}"
 
     def ask(self, what: str = "status") -> dict[str, State]:
-        """What each node says that should be running; those that are down are not waited for."""
+        """Return the status of each node, skipping those that were killed."""
         down = self.down
         asked = {name: at for name, at in self.addresses.items() if name not in down}
         return self._admin.status(asked, what, ASK_S)
 
     def hints_for(self, home: str) -> int:
-        """How many writes wait for a node on the others."""
+        """Return the number of pending hints for the node `home`."""
         return sum(state["hints"].get(home, 0) for state in self.ask().values())
 
     # --- acts -----------------------------------------------------------------------------------
 
     def load(self, told: Callable[[int], None]) -> None:
-        """Store a first cart and all records; tells how many are in after each batch.
+        """Store the initial cart and all records, calling `told` with the total after each batch.
 
-        Called again after an error it goes on where it was.
+        After an error, call it again to resume.
         """
         if not self.loaded:
             seen = self.kv.read(CART)
@@ -135,7 +135,7 @@ class Stage:
             told(self.loaded)
 
     def verify_cities(self) -> int:
-        """Read all records from all three owners; how many are as they were."""
+        """Read every record from all three replicas, and return how many are correct."""
         cities = self.kv.bucket(CITIES)
         equal = 0
         for batch in batches(self.records.cities, LOAD_BATCH):
@@ -144,16 +144,16 @@ class Stage:
         return equal
 
     def kill(self) -> str:
-        """kill -9 a node; its name."""
+        """Kill the next node with SIGKILL, and return its name."""
         if NODES - len(self.down) <= LEFT_ALONE:
-            raise Cannot("Two nodes are left, and a write needs two disks. Press r to revive.")
+            raise Cannot("Writes need the last two nodes. Press r to restart the others.")
         name = next(name for name in ORDER if name not in self.down)
         self.down = (*self.down, name)
         self.ring.kill(name)
         return name
 
     def revive(self) -> tuple[str, ...]:
-        """Start all nodes that are down; their names."""
+        """Restart all killed nodes, and return their names."""
         if not self.down:
             raise Cannot("All nodes are up.")
         names = self.down
@@ -163,11 +163,11 @@ class Stage:
         return names
 
     def split(self) -> list[Side]:
-        """Cut the network in two, and write the cart on both sides; what each side keeps."""
+        """Partition the network, write the cart on both sides, and return the two writes."""
         if self.sides:
-            raise Cannot("The network is split already. Press h to heal it.")
+            raise Cannot("The network is already partitioned. Press h to heal it.")
         if len(self.down) > 1:
-            raise Cannot("With several nodes down one side could take no writes. Press r first.")
+            raise Cannot("One side would have too few nodes to write. Press r first.")
         before = self._cart_before()
         self.sides = SIDES
         self.ring.partition(*SIDES)
@@ -178,7 +178,7 @@ class Stage:
         ]
 
     def _cart_before(self) -> Any:
-        """The cart as both sides know it: one value, and not too long."""
+        """Read the cart, resetting it first if it has siblings or is too long."""
         entry = self.kv.read(CART)
         wanted = entry.siblings[0] if len(entry.siblings) == 1 else FIRST
         if len(wanted) > 2 * len(GOODS):
@@ -198,12 +198,12 @@ class Stage:
     def heal(self) -> None:
         """End the partition."""
         if not self.sides:
-            raise Cannot("The network is whole.")
+            raise Cannot("The network is not partitioned.")
         self.ring.heal()
         self.sides = ()
 
     def wait_equal(self, timeout: float) -> float:
-        """Until nobody owes a hint and all copies are equal; the seconds it took."""
+        """Wait until the replicas converge, and return the elapsed seconds."""
         began = time.monotonic()
         self.ring.wait_converged(timeout)
         return time.monotonic() - began
@@ -214,10 +214,10 @@ class Stage:
         return sorted(values)
 
     def resolve(self) -> list[str]:
-        """One write that has seen all values of the cart, and keeps everything in them."""
+        """Replace the cart's siblings with their union, and return it."""
         entry = self.kv.read(CART)
         if len(entry.siblings) < 2:
-            raise Cannot(f"{CART} has one value: there is nothing to decide.")
+            raise Cannot(f"{CART} has no siblings to merge.")
         merged: list[str] = dynamo.merge.union(entry.siblings)
         self.kv.put(CART, merged, context=entry.context)
         return merged
@@ -229,12 +229,12 @@ def _address(text: str) -> Address:
 
 
 def words(value: list[str]) -> str:
-    """A cart for people: [tea, milk]"""
+    """Format a cart as `[tea, milk]`."""
     return f"[{', '.join(map(str, value))}]"
 
 
 def listed(names: tuple[str, ...] | list[str]) -> str:
-    """n1, n2 and n3"""
+    """Format names as `n1, n2 and n3`."""
     if len(names) < 2:
         return "".join(names)
     return f"{', '.join(names[:-1])} and {names[-1]}"

@@ -1,14 +1,12 @@
-"""Reads and writes that go on in the background, each remembered, so that a loss would show.
+"""Background load that records its writes so that they can be verified.
 
-Some threads write visits (which city was visited, and the visit's number), as many others read
-visits and cities. The book keeps, per key, the last number that was acknowledged and the last
-that was tried. Later every key is read again, and must hold one from the first to the second: below
-it an acknowledged write was lost, above it or beside it somebody made a value up.
+Writer threads store numbered visits to cities, and reader threads read visits and cities. `Book`
+tracks each key's last acknowledged and last attempted visit. A stored visit must lie between the
+two: a lower number is a lost write, and any other value was never written.
 
-Keys are used again after a while, so a demo may run for hours. Each belongs to one thread, and
-writers share a client that never reads; so its puts are one line of succession per key. (While the
-network is split, a read through the same client may show an older value. The next put would take
-that for all its user has seen, and rightly become a sibling.)
+Keys are reused, so the demo can run for hours. Each key has one writer thread. Writers share a
+client that never reads, because a stale read during a network partition would turn the next put
+into a sibling.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from dynamo.embedded.ring import Ring
 THREADS = 4  # of either kind
 KEYS = 4_000  # fewer than a client remembers (client.memory), and a multiple of THREADS
 CALLS_PER_S = 200  # of either kind
-# Longer than the client's default: the promise under test is that a write gets through.
+# Longer than the client's default, because the demo checks availability rather than latency.
 TIMEOUT_S = 5.0
 WINDOW_S = 2.0
 SAMPLES_MAX = 4_000
@@ -37,7 +35,7 @@ VISITS, CITIES = "visits", "cities"
 
 
 class Rate(NamedTuple):
-    """The last moments of one kind of call. Times are None where there were no calls."""
+    """Recent throughput and latency of one kind of call. Latencies are None when idle."""
 
     per_s: float
     p50_ms: float | None
@@ -48,7 +46,7 @@ IDLE = Rate(0.0, None, None)
 
 
 class Meter:
-    """Counts calls, and remembers how long the latest took."""
+    """Counts calls and keeps their recent latencies."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -76,13 +74,13 @@ class Meter:
 
 
 class Counts(NamedTuple):
-    """What the load has done since it began."""
+    """Totals since the load started."""
 
     writes: int = 0  # acknowledged
     reads: int = 0
-    failed: int = 0  # calls that ended with an error; of a write, nothing is promised then
-    older: int = 0  # reads that showed an older value than one acknowledged before
-    wrong: int = 0  # reads that showed what nobody had written: never
+    failed: int = 0  # calls that raised; a failed write may still have been applied
+    older: int = 0  # stale reads
+    wrong: int = 0  # reads of a value that was never written; must be 0
 
     def since(self, earlier: Counts) -> Counts:
         return Counts(*(now - then for now, then in zip(self, earlier, strict=True)))
@@ -92,7 +90,7 @@ NOTHING = Counts()
 
 
 class Verdict(NamedTuple):
-    """Every key that was written, read again."""
+    """The result of reading back every written key."""
 
     keys: int
     lost: tuple[str, ...]  # keys that hold less than what was acknowledged
@@ -103,7 +101,7 @@ class Verdict(NamedTuple):
 
 
 class Book:
-    """Per key the last visit that was acknowledged, and the last that was tried; -1 for none."""
+    """The last acknowledged and last attempted visit of each key, or -1 if there is none."""
 
     def __init__(self) -> None:
         self.acked = [-1] * KEYS
@@ -121,7 +119,7 @@ class Book:
 
 
 class Traffic:
-    """The load. A context manager: it starts paused, and its threads are gone in the end."""
+    """The background load. A context manager that starts paused and joins its threads on exit."""
 
     def __init__(self, ring: Ring, cities: Mapping[str, City]) -> None:
         self.writes, self.reads = Meter(), Meter()
@@ -129,7 +127,7 @@ class Traffic:
         self.error = ""  # the latest failure, in words
         self._cities = cities
         self._names = list(cities)
-        # Apart from other runs on the same --path, whose visits are another book's.
+        # A random key prefix separates this run from earlier runs on the same --path.
         self._run = random.SystemRandom().randrange(16**4)
         self._writer = ring.client(timeout=TIMEOUT_S, merge=latest)
         self._reader = ring.client(timeout=TIMEOUT_S)
@@ -155,7 +153,7 @@ class Traffic:
     ) -> None:
         self._over.set()
         self._going.set()  # wakes those that pause
-        # Calls under way end with ClientClosed: nobody waits for a node that is not there.
+        # Closing makes calls in flight raise ClientClosed instead of waiting for a dead node.
         self._writer.close()
         self._reader.close()
         for thread in self._threads:
@@ -166,14 +164,14 @@ class Traffic:
         return self._going.is_set()
 
     def switch(self, on: bool) -> None:
-        """Go on, or pause."""
+        """Resume or pause the load."""
         if on:
             self._going.set()
         else:
             self._going.clear()
 
     def stop(self) -> Counts:
-        """Pause, and return when the calls under way have ended."""
+        """Pause the load, wait for calls in flight, and return the totals."""
         self.switch(False)
         deadline = time.monotonic() + 2 * TIMEOUT_S
         while self._under_way and time.monotonic() < deadline:
@@ -206,7 +204,7 @@ class Traffic:
                     self._count(failed=1)
             self._count(under_way=-1)
             visit += THREADS
-            # A pace, not a backlog: what a slow moment missed is not made up for.
+            # Skip missed calls instead of sending them in a burst.
             due = max(due + period_s, time.monotonic())
             self._over.wait(due - time.monotonic())
 
@@ -264,10 +262,10 @@ class Traffic:
         visit: Any = value.get("visit") if isinstance(value, dict) else None
         return self.book.plausible(slot, visit, at_least) and value == self._value(visit)
 
-    # --- the reckoning --------------------------------------------------------------------------
+    # --- verification ---------------------------------------------------------------------------
 
     def verify(self, kv: Client) -> Verdict:
-        """Read every acknowledged visit again from all its owners; also while writes go on."""
+        """Read back every acknowledged visit from all replicas. Writes may continue meanwhile."""
         written = self.book.written()
         visits = kv.bucket(VISITS, merge=latest).with_options(write_back=False)
         lost = []
@@ -281,5 +279,5 @@ class Traffic:
 
 
 def latest(siblings: list[Any]) -> Any:
-    """Of several values of a visit's key the one written last: they are numbered."""
+    """Return the sibling with the highest visit number."""
     return max(siblings, key=lambda value: int(value["visit"]))

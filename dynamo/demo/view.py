@@ -1,8 +1,7 @@
-"""A scene as a screen of text: 80 by 24 is enough; a larger one shows more events, and the ring
-beside the nodes.
+"""Render a scene for a terminal of at least 80 by 24 characters.
 
-Colours are the terminal's own sixteen without white, black, yellow and blue, so that the screen
-reads on a light background as on a dark one; what a colour says is also said in a word.
+Larger terminals show more events, and the ring next to the nodes. The palette avoids white, black,
+yellow and blue so that it works on light and dark backgrounds. Colour is never the only signal.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from dynamo.demo import scene as sc
 from dynamo.demo.scene import Event, NodeScene, Scene, advice
 from dynamo.demo.traffic import Rate
 
-WIDE = 140  # from here on nodes and ring stand side by side
-TALL = 30  # from here on there are blank lines between the parts
-TALLER = 34  # ... and the words are explained
+WIDE = 140  # minimum width for showing the ring next to the nodes
+TALL = 30  # minimum height for blank lines between sections
+TALLER = 34  # minimum height for the list of terms
 LABEL = 10
 NODES_WIDTH = 65
 
@@ -36,13 +35,13 @@ STATES = {
 SIDES = ("A", "B")
 SIDE_STYLES = (MARK, HINT)
 WORDS = (
-    ("hint", "a write that a node keeps for another that is away, and delivers when it is back"),
-    ("siblings", "values written without knowing of each other; both stay until someone decides"),
-    ("arc", "a slice of all keys, the same for ever; each arc has 3 nodes that own its keys"),
+    ("hint", "a write stored for an unreachable replica, and delivered when it returns"),
+    ("siblings", "concurrently written values of a key, kept until a client merges them"),
+    ("replica", "one of the 3 nodes that store a partition, which is a fixed share of the keys"),
 )
 KEYS = (
     ("k", "kill"),
-    ("r", "revive"),
+    ("r", "restart"),
     ("p", "partition"),
     ("h", "heal"),
     ("w", "load"),
@@ -65,7 +64,7 @@ class View:
 
 
 def lines(scene: Scene, width: int, height: int) -> list[Text]:
-    """The screen, line by line. What does not fit is left out, what to press last of all."""
+    """Return the screen's lines. If space is short, the instructions are the last to be cut."""
     gap = [Text()] if height >= TALL else []
     top = [_title(scene, width), *gap]
     nodes, ring = _nodes(scene), _ring(scene)
@@ -106,12 +105,12 @@ def _label(name: str) -> Text:
 
 def _title(scene: Scene, width: int) -> Text:
     text = Text().append(" dynamo demo", STRONG)
-    text.append("   5 nodes; each key on 3; a write counts once 2 have it")
+    text.append("   5 nodes, 3 replicas per key, write quorum of 2")
     return text.append(_clock(scene.elapsed_s).rjust(width - len(text) - 1), QUIET)
 
 
 def _nodes(scene: Scene) -> list[Text]:
-    head = f" {'node':6}{'state':13}{'keys':>8}  {'hints for it':>12}   keeps hints for"
+    head = f" {'node':6}{'state':13}{'keys':>8}  {'hints for it':>12}   holds hints for"
     return [Text().append(head, QUIET), *(_node(node) for node in scene.nodes)]
 
 
@@ -135,10 +134,10 @@ def _hint(any_left: int) -> str:
 
 
 def _ring(scene: Scene) -> list[Text]:
-    """A column per arc, with the numbers of the nodes that keep it; a mark over the cart's."""
+    """Draw one column of replica numbers per partition, and mark the cart's partition."""
     owners = scene.owners
     found = [_ring_head(scene)]
-    labels = ("the ring", f"{len(owners)} arcs,", "3 copies")
+    labels = ("the ring", "(replica", "nodes)")
     nodes = {node.name: node for node in scene.nodes}
     for row, label in enumerate(labels):
         text = Text().append(f" {label:{LABEL}}", QUIET)
@@ -150,9 +149,9 @@ def _ring(scene: Scene) -> list[Text]:
 
 
 def _ring_head(scene: Scene) -> Text:
-    """What the columns are, beside the mark over the cart's: on the side that has the room."""
+    """Draw the cart's marker, with the caption on whichever side has room."""
     text = Text().append(" " * (LABEL + 1))
-    told, arc = "columns: who keeps a slice", scene.cart_arc
+    told, arc = "one column per partition", scene.cart_arc
     mark = "cart:7 ▼"
     if arc < 0:
         return text.append(told, QUIET)
@@ -231,13 +230,13 @@ def _events(events: Sequence[Event], room: int) -> list[Text]:
 
 def _words() -> list[Text]:
     return [
-        _label("words" if number == 0 else "").append(f"{word:10}").append(meaning, QUIET)
+        _label("terms" if number == 0 else "").append(f"{word:10}").append(meaning, QUIET)
         for number, (word, meaning) in enumerate(WORDS)
     ]
 
 
 def _advice(scene: Scene, width: int) -> list[Text]:
-    """Two lines, always, so that nothing jumps."""
+    """Draw the advice on exactly two lines, so that the layout is stable."""
     told = advice(scene)
     head = Text().append(" next ", KEY if told.key else QUIET).append(" " * (LABEL - 5))
     if told.key:

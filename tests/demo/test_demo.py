@@ -144,7 +144,7 @@ def test_the_screen_fits_and_ends_with_the_keys_and_the_ways_in(scene, width, he
     assert len(lines) == height
     assert all(len(line) <= width for line in lines)
     assert not any("…" in line for line in lines), "something was cut off"
-    assert re.search(r"k .*kill.* r .*revive.* p .*partition.* h .*heal", "".join(lines[-3:]))
+    assert re.search(r"k .*kill.* r .*restart.* p .*partition.* h .*heal", "".join(lines[-3:]))
     assert 'dynamo.connect("dynamo://127.0.0.1:17054")' in lines[-2]
     assert "--url dynamo://127.0.0.1:17054" in lines[-1]
 
@@ -181,12 +181,12 @@ def test_the_mark_of_the_cart_stands_over_its_arc_wherever_that_is():
         (moment(load_on=False), "w", "pause"),
         (killed(), "r", "345 hints"),
         (moment(settled=False), "", "being delivered"),
-        (moment(done=frozenset({"kill"})), "p", "in two"),
+        (moment(done=frozenset({"kill"})), "p", "Partition"),
         (split(), "h", "Heal"),
-        (moment(undecided=True), "s", "while apart"),
+        (moment(undecided=True), "s", "concurrently"),
         (moment(undecided=True, shown=True), "s", "siblings"),
-        (moment(done=frozenset({"kill", "split"})), "", "whole story"),
-        (killed(busy="Starting what is down"), "", "Starting"),
+        (moment(done=frozenset({"kill", "split"})), "", "tour is complete"),
+        (killed(busy="Restarting nodes"), "", "Restarting"),
     ],
 )
 def test_a_newcomer_is_led_from_key_to_key(scene, key, words):
@@ -233,12 +233,12 @@ def test_the_story_in_a_pipe_holds_and_leaves_nothing(tmp_path):
         "kill -9 n3",
         "hints",
         "caught up",
-        "The network splits",
+        "Network partition",
         "[tea, jam]  and  [tea, milk]",
         "siblings",
         "Resolved",
         "400 of 400",
-        "The story held",
+        "All checks passed",
     ):
         assert said in " ".join(done.stdout.split()) or said in done.stdout, said
     assert all(len(line) <= 100 for line in done.stdout.splitlines())
@@ -278,7 +278,7 @@ def test_a_story_that_does_not_hold_has_a_marked_line_and_exits_with_1(tmp_path)
     assert done.returncode == 1
     marked = [line for line in done.stdout.splitlines() if re.match(r" *\d+\.\d s !", line)]
     assert "replicas were not all equal" in marked[0]
-    assert "THE STORY DID NOT HOLD" in marked[-1]
+    assert "THE DEMO FAILED" in marked[-1]
     assert left_behind(tmp_path) == []
 
 
@@ -408,29 +408,27 @@ def test_a_newcomer_presses_what_the_screen_suggests(on_screen, tmp_path):
     on_screen.until(r"[1-9]\d* hints\.")
     on_screen.until(r"press  r ")
     on_screen.press("r")
-    on_screen.until(r"came back")
+    on_screen.until(r"n3 restarted")
     on_screen.until(r"no acknowledged write is lost")
     on_screen.until(r"press  p ")
     on_screen.press("p")
-    on_screen.until(r"Cutting the network|The network is split", seconds=1.0)
-    on_screen.until(r"Side B took cart:7 = \[tea, jam\]")
+    on_screen.until(r"Partitioning the network|The network is partitioned", seconds=1.0)
+    on_screen.until(r"Side B wrote cart:7 = \[tea, jam\]")
     on_screen.until(r"press  h ")
     on_screen.press("h")
-    on_screen.until(r"All copies are equal")
+    on_screen.until(r"Replicas converged")
     on_screen.until(r"press  s ")
     on_screen.press("s")
     on_screen.until(r"cart:7 has 2 values")
     on_screen.press("s")
-    on_screen.until(r"Resolved by one write that has seen both: \[tea, milk, jam\]")
-    on_screen.until(r"whole story")
+    on_screen.until(r"Merged the siblings: \[tea, milk, jam\]")
+    on_screen.until(r"tour is complete")
     on_screen.press("w")
     on_screen.until(r"Reads and writes pause")
     on_screen.press("q")
     assert on_screen.end() == 0, on_screen.text
     assert on_screen.restored()
-    assert re.search(
-        r"writes were acknowledged; none that was read back was missing", on_screen.text
-    )
+    assert re.search(r"writes were acknowledged; no verified write was lost", on_screen.text)
     assert left_behind(tmp_path) == []
 
 
