@@ -1,12 +1,12 @@
-"""Small programs to copy from. Each runs by itself, on five nodes that it starts on this machine:
+"""Example programs. Each one starts its own ring of five local nodes:
 
-    python -m dynamo.examples.cart         a shopping cart that loses nothing
-    python -m dynamo.examples.limiter      so many calls a minute, counted by everybody
-    python -m dynamo.examples.websessions  sessions of a WSGI application
-    python -m dynamo.examples.features     features that are switched on and off while it runs
-    python -m dynamo.examples.cache        results kept for a while
-    python -m dynamo.examples.shop         a shop on Flask, served by several processes
+    python -m dynamo.examples.cart         a shopping cart that merges concurrent changes
+    python -m dynamo.examples.limiter      a rate limiter shared by all processes
+    python -m dynamo.examples.websessions  session middleware for WSGI
+    python -m dynamo.examples.features     feature flags
+    python -m dynamo.examples.cache        a shared cache with expiry
+    python -m dynamo.examples.shop         a Flask shop served by several processes
 
-`main(ring)` is the story that is told then; the class above it is what to take with you. Each
+`main(ring)` runs the demonstration, and the code above it is meant to be copied. Each example
 states its guarantees during node failures and network partitions; `tests/examples` checks them.
 """

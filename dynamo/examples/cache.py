@@ -1,8 +1,8 @@
-"""A cache for what takes long to make, shared by all processes, each entry for a while.
+"""A cache of expensive results, shared by all processes.
 
-A cache may forget, so it asks for less than others do: one copy is enough to read and to write, and
-a ring that does not answer soon is a miss. What goes wrong never reaches the caller. When an entry
-has just expired, several processes may make it again at the same time; the newest one stays.
+A cache can tolerate data loss, so it uses r=1, w=1 and a short timeout. `get` treats any dynamo
+error as a miss. When an entry expires, several processes may recompute it concurrently, and the
+last write wins.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Cache:
-    """Results under their keys, for `ttl` seconds."""
+    """Caches results by key for `ttl` seconds."""
 
     def __init__(self, kv: dynamo.Bucket[Any], ttl: float) -> None:
         cached = kv.bucket("cache", merge=dynamo.merge.newest)
@@ -26,7 +26,7 @@ class Cache:
         self._ttl = ttl
 
     def get(self, key: str, make: Callable[[], T]) -> T:
-        """What is known under a key; if nothing is, what `make` returns, also to others."""
+        """Return the cached value. On a miss, call `make` and cache its result."""
         try:
             found = self._cached.get(key)
         except dynamo.DynamoError:
@@ -35,20 +35,20 @@ class Cache:
             value: T = found[0]
             return value
         value = make()
-        with suppress(dynamo.DynamoError):  # the next one will try again
-            self._cached.put(key, [value], ttl=self._ttl)  # in a list: None is a result, too
+        with suppress(dynamo.DynamoError):  # the next miss retries
+            self._cached.put(key, [value], ttl=self._ttl)  # wrapped so that None can be cached
         return value
 
     def forget(self, key: str) -> None:
-        """Have it made anew: what it was made of has changed. Raises DynamoError."""
+        """Invalidate an entry. Raises DynamoError on failure."""
         self._cached.delete(key, timeout=1.0)
 
 
 def main(ring: Any, sleep: Callable[[float], None] = time.sleep) -> None:
-    """Ask for a report again and again."""
+    """Show a miss, a hit, an expiry and an outage."""
 
     def report() -> str:
-        print("  (made, which takes long)")
+        print("  (cache miss: computing the report)")
         return "1,024 carts"
 
     with ring.client() as one, ring.client() as other:
@@ -59,7 +59,7 @@ def main(ring: Any, sleep: Callable[[float], None] = time.sleep) -> None:
         print("After 2 s:       ", there.get("report", report))
         for node in ("n1", "n2", "n3", "n4", "n5"):
             ring.kill(node)
-        print("Without any node:", here.get("report", report))
+        print("All nodes down:  ", here.get("report", report))
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""A shopping cart that loses nothing: the one of the Dynamo paper, nearly without its flaw.
+"""The Dynamo paper's shopping cart, built on a CRDT set.
 
-A customer's phone and laptop change one cart at the same time, even while the network between them
-is cut. What was put in is in, and what was taken out is out, unless somebody put it in again
-meanwhile. (In the paper "deleted items can resurface": there whole carts were merged. Here one can
-only if the node that was told of it was cut off at that moment, and another one took it over.)
+Two devices can change one cart concurrently, even during a network partition. Additions are never
+lost, and a removed item stays removed unless it was added again concurrently. The paper merges
+whole carts, so "deleted items can resurface". Here, that happens only if an add reached a node just
+as it became isolated, and was retried on another node.
 
-The cart is a set of lines, each with an id of its own. So two teas are two lines; a removal takes
-out those lines that its user has seen; and a line that is sent twice is in the cart once.
+The cart is a set of lines with unique ids. Adding tea twice creates two lines, a removal affects
+only the lines that the client has read, and a line that is delivered twice appears once.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ class Cart:
     """The cart of one customer."""
 
     def __init__(self, kv: dynamo.Bucket[Any], customer: str) -> None:
-        # One owner of the key is enough to see the cart: what others know of comes later.
+        # With r=1, the cart is readable from one replica, although it may be stale.
         self._lines = kv.bucket("carts").with_options(r=1).set(customer)
 
     def add(self, item: str, count: int = 1) -> None:
-        """Put something in. Raises DynamoError if it may not be in."""
+        """Add an item. Raises DynamoError if the write was not acknowledged."""
         self._lines.add((uuid4().hex, item, count))
 
     def remove(self, item: str) -> None:
-        """Take out all of it that is to be seen here."""
+        """Remove every line for this item that this client can see."""
         self._lines.discard(*(line for line in self._lines.value if line[1] == item))
 
     def items(self) -> dict[str, int]:
-        """How many there are of each."""
+        """Return the quantity of each item."""
         found: Counter[str] = Counter()
         for _, item, count in self._lines.value:
             found[item] += count
@@ -42,7 +42,7 @@ class Cart:
 
 
 def main(ring: Any) -> None:
-    """Shop on both sides of a cut."""
+    """Change one cart on both sides of a network partition."""
     with ring.client(via="n1") as one, ring.client(via="n4") as other:
         phone, laptop = Cart(one, "ada"), Cart(other, "ada")
         phone.add("tea", 2)
@@ -54,13 +54,13 @@ def main(ring: Any) -> None:
         phone.add("milk")
         laptop.add("tea")
         laptop.remove("soap")
-        print("The network is cut. Her phone adds milk, her laptop a tea, and removes the soap.")
+        print("Network partition: her phone adds milk; her laptop adds tea and removes the soap.")
         print("The phone shows:       ", phone.items())
         print("The laptop shows:      ", laptop.items())
 
         ring.heal()
         ring.wait_converged()
-        print("Whole again, both show:", phone.items())
+        print("After the merge:       ", phone.items())
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Features that are switched on and off while an application runs, in all of its processes.
+"""Feature flags that can be changed at run time for all processes of an application.
 
-Which are on is a set. `is_on` looks at a copy of it in memory that is renewed every few seconds. So
-it costs next to nothing, is that much behind, and goes on with what it knew while the ring cannot
-be reached. Where one person switches a feature on and another one off at the same time, it is on.
+The enabled flags are a CRDT set. `is_on` reads a local copy that is refreshed every few seconds, so
+it is cheap but may be that stale. While the ring is unreachable, it uses the last known flags. If a
+flag is enabled and disabled concurrently, it ends up enabled.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import dynamo
 
 
 class Features:
-    """The features of one application. `fresh_s`: how old what `is_on` says may be."""
+    """The feature flags of one application, cached for `fresh_s` seconds."""
 
     def __init__(
         self,
@@ -32,16 +32,16 @@ class Features:
         self._until_s = float("-inf")
 
     def is_on(self, feature: str) -> bool:
-        """Whether it is on; before the ring has answered for the first time everything is off."""
+        """Return whether a flag is enabled. All flags are off until the first successful read."""
         now_s = self._clock()
         if now_s >= self._until_s:
-            self._until_s = now_s + self._fresh_s  # first, so that other threads do not ask as well
-            with suppress(dynamo.DynamoError):  # what was known is better than no answer
+            self._until_s = now_s + self._fresh_s  # set first, so that other threads skip the read
+            with suppress(dynamo.DynamoError):  # keep the last known flags
                 self._known = self._set.value
         return feature in self._known
 
     def switch(self, feature: str, on: bool) -> None:
-        """Switch it, for everybody. Raises DynamoError; to repeat it does no harm."""
+        """Enable or disable a flag. Raises DynamoError on failure, and is safe to retry."""
         if on:
             self._set.add(feature)
         else:
@@ -50,13 +50,13 @@ class Features:
 
 
 def main(ring: Any, clock: Callable[[], float] = time.monotonic, sleep: Any = time.sleep) -> None:
-    """Switch a feature on in one process; watch another one, also while the ring is away."""
+    """Enable a flag through one client and read it through another, including during an outage."""
     with ring.client() as office, ring.client() as web:
         switches = Features(office, "shop", clock=clock)
         shop = Features(web, "shop", clock=clock)
         print("At first:                      ", shop.is_on("new-checkout"))
         switches.switch("new-checkout", True)
-        print("Just switched on, not seen yet:", shop.is_on("new-checkout"))
+        print("Enabled, but still cached:     ", shop.is_on("new-checkout"))
         sleep(5)
         print("5 s later:                     ", shop.is_on("new-checkout"))
         for node in ("n1", "n2", "n3", "n4"):

@@ -1,15 +1,13 @@
-"""A rate limiter that all processes of an application share: so many calls per user and window.
+"""A fixed-window rate limiter, shared by all processes of an application.
 
-What the limit means in a ring that is never closed:
+* In a healthy ring, the limit is never exceeded. Each call increments the counter before reading
+  it, so concurrent calls may be rejected slightly below the limit.
+* During a network partition, each side enforces the limit separately.
+* If the counter is unavailable, `unsure` decides whether the call is allowed.
+* Windows start at the same time for all users, so a burst across a window boundary can reach twice
+  the limit. Rejected calls are counted too.
 
-* As long as enough nodes answer, it is never exceeded. A call is counted before the counter is
-  read, so of those that come at the same time some may be refused though one had been left.
-* While the network is cut, each side counts its own calls: the limit holds once per side.
-* Where nothing can be counted or read, `unsure` says whether the call is let through.
-* A window begins for all users at the same time, so around its beginning there may be twice as many
-  calls in as short a time. Refused calls count, too: who goes on trying stays out until the next.
-
-It keeps users from too much by accident. It is not for what must never be sold twice.
+Use it to prevent accidental overuse, not to enforce a strict quota such as stock.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ import dynamo
 
 
 class Limiter:
-    """At most `calls` in each window of `seconds`. Each limit of an application has a `name`."""
+    """Allows each user `calls` calls per window of `seconds`. `name` separates limits."""
 
     def __init__(
         self,
@@ -33,7 +31,7 @@ class Limiter:
         name: str = "calls",
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self._counts = kv.bucket(f"{name}-{seconds:g}s")  # windows of other lengths count apart
+        self._counts = kv.bucket(f"{name}-{seconds:g}s")  # one bucket per window length
         self._calls = calls
         self._seconds = seconds
         self._unsure = unsure
@@ -43,7 +41,7 @@ class Limiter:
         return int(self._clock() / self._seconds)
 
     def allow(self, user: str) -> bool:
-        """Count a call; whether it is within the limit."""
+        """Count a call, and return whether it is within the limit."""
         count = self._counts.counter(f"{user}:{self._window()}")
         try:
             count.increment()  # not repeated if it fails: it may have been counted
@@ -52,7 +50,7 @@ class Limiter:
             return self._unsure
 
     def sweep(self) -> int:
-        """Delete the counters of past windows; how many. For one process, now and then."""
+        """Delete old counters and return their number. Run this periodically in one process."""
         past = [
             entry.key
             for entry in self._counts.scan()
@@ -68,13 +66,13 @@ def main(
     clock: Callable[[], float] = time.time,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Ask too often, from two processes' clients in turn."""
+    """Exceed the limit by alternating between two clients."""
     with ring.client() as one, ring.client() as other:
         web = [Limiter(kv, calls=5, seconds=10, clock=clock) for kv in (one, other)]
         sleep(10 - clock() % 10)  # a window begins
         answers = [web[call % 2].allow("ada") for call in range(8)]
         print("Ada calls 8 times, and 5 are allowed in 10 s:", *map(_shown, answers))
-        print("Bob has a limit of his own:                  ", _shown(web[0].allow("bob")))
+        print("Bob has a separate limit:                    ", _shown(web[0].allow("bob")))
         sleep(10)
         print("Ada again, in the next window:               ", _shown(web[1].allow("ada")))
         sleep(10)

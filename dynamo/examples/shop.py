@@ -1,17 +1,17 @@
-"""A small shop on Flask: several processes and threads serve one customer, who clicks twice.
+"""A small Flask shop that handles concurrent requests from one customer, such as a double click.
 
     DYNAMO_URL=dynamo://127.0.0.1:7001 gunicorn --workers 4 --threads 4 dynamo.examples.shop:app
 
-Three ways to write, by what the value is for:
+It shows three ways to write:
 
-    the cart      a plain list, changed by `modify`: every item that was put in is in
-    the session   plain puts: the last one holds, and nobody minds which of two clicks that was
-    page views    a counter
+    the cart      a list updated with `modify`, so that no added item is lost
+    the session   plain puts, where it does not matter which of two clicks wins
+    page views    a CRDT counter
 
-Each page is a request of its own for dynamo, which hears of them from Flask. While nodes are down
-or the network is cut all three go on where enough nodes are in reach; two changes of a cart may
-then stand side by side, and the merge function of its bucket puts them together (two equal items of
-two sides are one then; `dynamo.examples.cart` counts them).
+dynamo detects Flask requests and tracks reads separately for each. During a node failure or network
+partition, all three work as long as a quorum is reachable. A cart may then get siblings, which the
+bucket's merge function combines. It collapses equal items added on both sides into one; see
+`dynamo.examples.cart` for a cart that counts them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ COOKIE_S = 30 * 86_400
 
 
 def make(kv: dynamo.Bucket[Any]) -> Flask:
-    """The application, for a client that all of its threads share."""
+    """Create the Flask application. All its threads share the client `kv`."""
     app = Flask("shop")
     carts = kv.bucket("carts", merge=dynamo.merge.union)
     sessions = kv.bucket("sessions")
@@ -57,18 +57,18 @@ def make(kv: dynamo.Bucket[Any]) -> Flask:
 
 
 def main(ring: Any) -> None:
-    """Ada clicks, and the server in the next room knows it."""
+    """Send one customer's requests to two application servers."""
     with ring.client(via="n1") as one, ring.client(via="n4") as other:
         here, there = make(one).test_client(), make(other).test_client()
         print("Ada looks at tea:      ", here.post("/ada/session/tea").get_json())
-        print("She puts it in:        ", here.post("/ada/cart/tea").get_json())
-        print("And jam, elsewhere:    ", there.post("/ada/cart/jam").get_json())
-        print("Her page knows her:    ", there.get("/ada").get_json())
+        print("She adds it:           ", here.post("/ada/cart/tea").get_json())
+        print("Jam, on another server:", there.post("/ada/cart/jam").get_json())
+        print("Her home page:         ", there.get("/ada").get_json())
         print("Her cart:              ", here.get("/ada/cart").get_json())
 
 
 def __getattr__(name: str) -> Any:
-    """`app` for gunicorn, made when it is asked for: DYNAMO_URL says where the ring is."""
+    """Create `app` for gunicorn on first access, connected to DYNAMO_URL."""
     if name != "app":
         raise AttributeError(name)
     globals()["app"] = app = make(dynamo.connect())

@@ -1,13 +1,11 @@
-"""Sessions of a web application, for any WSGI framework and any number of servers.
+"""Session middleware for any WSGI framework and any number of servers.
 
-Browsers ask for several things at once, so requests of one session change it side by side, in
-different processes. Stores that write back the whole session lose one of these changes: somebody
-logs out while a picture loads, and is logged in again. Here each field has a number that grows with
-every change, and what was written side by side is put together field by field. Only where two
-requests change the same field at the same time, one of the changes is dropped.
+Browsers send requests in parallel, so several processes can change one session concurrently. A
+store that writes back the whole session loses one of the changes: for example, a slow image request
+can undo a logout. Here, each field has a version number, and siblings are merged field by field. A
+change is lost only if two requests change the same field concurrently.
 
-If the ring cannot tell what is in a session, or keep it, the request fails: to greet a user as a
-stranger, or to forget a login without a word, would be worse.
+If the session cannot be read or saved, the request fails instead of silently losing a login.
 """
 
 from __future__ import annotations
@@ -21,12 +19,12 @@ from wsgiref.util import setup_testing_defaults
 
 import dynamo
 
-Fields = dict[str, tuple[int, Any]]  # how often it was changed, and its value; None: removed
+Fields = dict[str, tuple[int, Any]]  # name -> (version, value); None marks a removed field
 App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
 
 def together(siblings: list[Fields]) -> Fields:
-    """One session of several: of each field the value that was changed more often."""
+    """Merge siblings by keeping the highest version of each field."""
     fields: Fields = {}
     for sibling in siblings:
         for name, field in sibling.items():
@@ -36,10 +34,10 @@ def together(siblings: list[Fields]) -> Fields:
 
 
 class Sessions:
-    """WSGI middleware: `environ["session"]` is a dict that the next request finds as it was left.
+    """WSGI middleware that persists the dict `environ["session"]` between requests.
 
-    It is kept for `ttl` seconds after its last change. Values: whatever dynamo stores. Where you
-    serve HTTPS, add "; Secure" to the cookie.
+    A session expires `ttl` seconds after its last change, and can hold any value that dynamo can
+    store. If you serve HTTPS, add "; Secure" to the cookie.
     """
 
     def __init__(self, app: App, kv: dynamo.Bucket[Any], ttl: float = 86_400) -> None:
@@ -50,7 +48,7 @@ class Sessions:
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
         name = _cookie(environ.get("HTTP_COOKIE", ""))
         entry = self._sessions.read(name) if name else None
-        if entry is None or not entry.exists:  # a name that we have not given is not taken over
+        if entry is None or not entry.exists:  # ignore unknown ids to prevent session fixation
             entry = self._sessions.read(secrets.token_urlsafe(24))
         stored = together(entry.siblings)
         before = {name: value for name, (_, value) in stored.items() if value is not None}
@@ -65,7 +63,7 @@ class Sessions:
 
         pages = self._app(environ, start)
         try:
-            body = [*pages]  # all of it: it may change the session to the end
+            body = [*pages]  # generating the body may still change the session
         finally:
             getattr(pages, "close", lambda: None)()
         for name in before.keys() | session.keys():
@@ -76,8 +74,7 @@ class Sessions:
             self._sessions.put(entry.key, stored, context=entry.context, ttl=self._ttl)
         status, headers, *more = begun
         if entry.exists or session:
-            # Not for an empty one: a picture that loads while somebody logs in would come back with
-            # another name, and the login be forgotten.
+            # An empty session gets no cookie, which could overwrite that of a concurrent login.
             value = f"session={entry.key!s}; Path=/; HttpOnly; SameSite=Lax"
             headers = [*headers, ("Set-Cookie", value)]
         start_response(status, headers, *more)
@@ -85,7 +82,7 @@ class Sessions:
 
 
 def _cookie(header: str) -> str:
-    """The value of our cookie, whatever others there are. (`SimpleCookie` gives up at some.)"""
+    """Return the session cookie. `SimpleCookie` would fail on some unrelated cookies."""
     pairs = (part.strip().partition("=") for part in header.split(";"))
     return next((value for name, _, value in pairs if name == "session"), "")
 
@@ -98,19 +95,19 @@ def shop(environ: dict[str, Any], start_response: Callable[..., Any]) -> list[by
         session[words[0]] = words[1]
     elif verb == "drop":
         session.pop(words[0], None)
-    environ.get("meanwhile", lambda: None)()  # what the browser asks for before this is answered
+    environ.get("meanwhile", lambda: None)()  # simulates a concurrent request
     start_response("200 OK", [("Content-Type", "text/plain; charset=utf-8")])
     return [str(dict(sorted(session.items()))).encode()]
 
 
 class Browser:
-    """Keeps its cookies, and asks whichever server it is told to."""
+    """A minimal WSGI client that keeps cookies between requests."""
 
     def __init__(self) -> None:
         self._cookies = SimpleCookie()
 
     def get(self, server: App, path: str, meanwhile: Callable[[], Any] = lambda: None) -> str:
-        """The page."""
+        """Request `path` and return the body, calling `meanwhile` during the request."""
         environ: dict[str, Any] = {"PATH_INFO": path, "meanwhile": meanwhile}
         environ["HTTP_COOKIE"] = self._cookies.output(attrs=[], header="", sep=";").strip()
         setup_testing_defaults(environ)
@@ -127,15 +124,15 @@ def main(ring: Any) -> None:
         first, second = Sessions(shop, one), Sessions(shop, other)
         ada = Browser()
         print("Ada logs in:                     ", ada.get(first, "/set/user/ada"))
-        print("Another server knows her:        ", ada.get(second, "/"))
+        print("Session on another server:       ", ada.get(second, "/"))
 
         def log_out() -> None:
             print("... and logs out before it loads:", ada.get(second, "/drop/user"))
 
-        print("She asks for dark pages ...")
+        print("She selects the dark theme ...")
         ada.get(first, "/set/theme/dark", log_out)
-        print("Both are so:                     ", ada.get(first, "/"))
-        print("Somebody else:                   ", Browser().get(first, "/"))
+        print("Both changes are kept:           ", ada.get(first, "/"))
+        print("Another visitor:                 ", Browser().get(first, "/"))
 
 
 if __name__ == "__main__":

@@ -22,47 +22,47 @@ from tests.support.pages import DOCS
 
 STORIES = {
     "cache": """\
-  (made, which takes long)
+  (cache miss: computing the report)
 First:            1,024 carts
 Another process:  1,024 carts
-  (made, which takes long)
+  (cache miss: computing the report)
 After 2 s:        1,024 carts
-  (made, which takes long)
-Without any node: 1,024 carts
+  (cache miss: computing the report)
+All nodes down:   1,024 carts
 """,
     "cart": """\
 Ada's cart:             {'soap': 1, 'tea': 2}
-The network is cut. Her phone adds milk, her laptop a tea, and removes the soap.
+Network partition: her phone adds milk; her laptop adds tea and removes the soap.
 The phone shows:        {'milk': 1, 'soap': 1, 'tea': 2}
 The laptop shows:       {'tea': 3}
-Whole again, both show: {'milk': 1, 'tea': 3}
+After the merge:        {'milk': 1, 'tea': 3}
 """,
     "features": """\
 At first:                       False
-Just switched on, not seen yet: False
+Enabled, but still cached:      False
 5 s later:                      True
 4 of 5 nodes are dead:          True
 """,
     "limiter": """\
 Ada calls 8 times, and 5 are allowed in 10 s: yes yes yes yes yes no no no
-Bob has a limit of his own:                   yes
+Bob has a separate limit:                     yes
 Ada again, in the next window:                yes
 Counters of past windows that were deleted:   2
 """,
     "shop": """\
 Ada looks at tea:       {'item': 'tea'}
-She puts it in:         ['tea']
-And jam, elsewhere:     ['tea', 'jam']
-Her page knows her:     {'hello': 'ada', 'last': 'tea'}
+She adds it:            ['tea']
+Jam, on another server: ['tea', 'jam']
+Her home page:          {'hello': 'ada', 'last': 'tea'}
 Her cart:               ['tea', 'jam']
 """,
     "websessions": """\
 Ada logs in:                      {'user': 'ada'}
-Another server knows her:         {'user': 'ada'}
-She asks for dark pages ...
+Session on another server:        {'user': 'ada'}
+She selects the dark theme ...
 ... and logs out before it loads: {}
-Both are so:                      {'theme': 'dark'}
-Somebody else:                    {}
+Both changes are kept:            {'theme': 'dark'}
+Another visitor:                  {}
 """,
 }
 
