@@ -1,4 +1,4 @@
-"""The page of every public name, made of the signatures and docstrings in the code.
+"""Generate the API reference from the signatures and docstrings in the code.
 
 python -m tests.support.reference    rewrites dynamo/docs/reference.md
 """
@@ -17,35 +17,43 @@ from dynamo.client import merge
 from dynamo.client.api import typed
 
 PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "reference.md"
-HEAD = """# Every public name
+HEAD = """# API reference
 
-Made of the code by `python -m tests.support.reference`. How things belong together:
+This page describes the [public API](upgrade.md#public-api). It is generated from the code by
+`python -m tests.support.reference`. For an introduction, see the guides:
 [client](client.md), [conflicts](conflicts.md), [data types](data-types.md).
 
-Times are in seconds, as int or float; sizes in bytes; `stamps` in seconds since 1970. A *level*
-(`r`, `w`, `pr`, `pw`) is a count, "one", "quorum" or "all". None stands for the default of the
-bucket, and that for the ring's.
+Durations are in seconds, sizes are in bytes, and `stamps` are Unix timestamps. A consistency level
+(`r`, `w`, `pr`, `pw`) is a count, "one", "quorum" or "all". `None` selects the bucket's default,
+or the ring's if the bucket has none.
 
-Every call has one timeout for all that it does, 1 s if nothing else was said, and raises nothing
-but `DynamoError`s, and what functions of yours raise. Of each call:
+A call's timeout includes its retries and defaults to 1 second. In a batch, it applies to each key.
+Apart from exceptions in your own callbacks, every error is a `DynamoError`. Any call can raise:
 
 | error | when |
 |---|---|
-| `ConnectionFailed`, `AccessDenied` | no node could be reached, or none lets this client in |
-| `QuorumUnavailable`, `QuorumTimeout`, `Overloaded` | too few nodes answer, or none has time |
-| `KeyInvalid`, `KeyTooLong`, `ConfigurationError`, `WrongType` | an argument can never work |
-| `ClientClosed`, `ProtocolError` | this client is of no use any more |
-| `ClientForked` | an asyncio client, in a forked child, inside the event loop of the parent |
+| `ConnectionFailed`, `AccessDenied` | no node is reachable, or the client is not authorised |
+| `QuorumUnavailable`, `QuorumTimeout`, `Overloaded` | too few nodes respond, or they are overloaded |
+| `KeyInvalid`, `KeyTooLong`, `ConfigurationError`, `WrongType` | an argument is invalid |
+| `ClientClosed`, `ProtocolError` | the client is closed, or cannot understand the nodes |
+| `ClientForked` | a forked child uses an asyncio client in the parent's event loop |
 
-Of reads also `ConflictError`, `CodecError`, and in a session `StaleRead`; of writes `CodecError`,
-`ValueTooLarge`, `DiskFull`, `BadContext` and, with `context=None`, `TooManySiblings`; of `modify`,
-`pop` and `setdefault`, which read first, `ConflictError` and `Overtaken`.
-Whether a write may have happened all the same is in `.maybe_applied`.
+Reads can also raise `ConflictError`, `CodecError` and, in a session, `StaleRead`.
+Writes can raise `CodecError`, `ValueTooLarge`, `DiskFull`, `BadContext` and, with
+`context=None`, `TooManySiblings`. `modify`, `pop` and `setdefault` can also raise
+`ConflictError` and `Overtaken`.
+After a failed write, `.maybe_applied` says whether it may have been applied.
 """
 CALLS = (
-    "connect", "connect_async", "local", "deadline", "request", "in_request", "per_request",
-)  # fmt: skip
-OBJECT = re.compile(r"=<[^>]*>")  # as a default: what it is called is nobody's business
+    "connect",
+    "connect_async",
+    "local",
+    "deadline",
+    "request",
+    "in_request",
+    "per_request",
+)
+OBJECT = re.compile(r"=<[^>]*>")  # sentinel defaults, shown as "..."
 ENDS = re.compile(r"\n{3,}")
 
 
@@ -63,13 +71,15 @@ def page() -> str:
     parts = [HEAD, "## Functions\n"]
     parts += [entry(f"dynamo.{name}", getattr(dynamo, name)) for name in CALLS]
     for title, found in (
-        ("Classes", others), ("Values that merge by themselves", handles), ("Errors", errors),
-    ):  # fmt: skip
+        ("Classes", others),
+        ("CRDTs", handles),
+        ("Errors", errors),
+    ):
         parts.append(f"## {title}\n")
         parts += [section(name, each) for name, each in found]
     parts.append("## Merge functions, in `dynamo.merge`\n")
     parts += [entry(name, getattr(merge, name)) for name in merge.__all__]
-    parts.append("## For tests, in `dynamo.testing`\n")
+    parts.append("## Test utilities, in `dynamo.testing`\n")
     for name in dynamo.testing.__all__:
         found = getattr(dynamo.testing, name)
         parts.append(section(name, found) if inspect.isclass(found) else entry(name, found))
@@ -77,22 +87,22 @@ def page() -> str:
 
 
 def section(name: str, found: type) -> str:
-    """A class: what it is for, and what it has of its own or from classes that nobody sees."""
+    """Document a class, with its own members and those inherited from internal base classes."""
     parts = [f"### {name}\n", paragraphs(found)]
     bases = [base for base in found.__mro__[1:] if base.__name__ in dynamo.__all__]
     if bases and bases[0] is not found:
-        parts.append(f"Has all of `{bases[0].__name__}`.\n")
+        parts.append(f"Inherits from `{bases[0].__name__}`.\n")
     known = {name for base in bases for name, _ in public(base)}
     twin = getattr(dynamo, name.removeprefix("Async"), None)
     if twin is not found and inspect.isclass(twin):
-        parts.append(f"Has the calls of `{twin.__name__}`.\n")
+        parts.append(f"Has the same methods as `{twin.__name__}`.\n")
         known |= {name for name, _ in public(twin)}
     parts += [entry(each, value) for each, value in public(found) if each not in known]
     return "\n".join(parts)
 
 
 def public(found: Any) -> Iterator[tuple[str, Any]]:
-    """Names that users may use, with a docstring, in the order of the alphabet."""
+    """Yield the documented public methods and properties in alphabetical order."""
     for name, value in inspect.getmembers(found):
         is_call = inspect.isroutine(value) and inspect.isfunction(inspect.unwrap(value))
         shown = is_call or isinstance(value, property) or inspect.ismethod(value)
