@@ -33,7 +33,7 @@ Apart from exceptions in your own callbacks, every error is a `DynamoError`. Any
 | error | when |
 |---|---|
 | `ConnectionFailed`, `AccessDenied` | no node is reachable, or the client is not authorised |
-| `QuorumUnavailable`, `QuorumTimeout`, `Overloaded` | too few nodes respond, or they are overloaded |
+| `QuorumUnavailable`, `QuorumTimeout`, `Overloaded` | nodes are down, slow or overloaded |
 | `KeyInvalid`, `KeyTooLong`, `ConfigurationError`, `WrongType` | an argument is invalid |
 | `ClientClosed`, `ProtocolError` | the client is closed, or cannot understand the nodes |
 | `ClientForked` | a forked child uses an asyncio client in the parent's event loop |
