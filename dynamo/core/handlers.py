@@ -32,15 +32,39 @@ Handler = Callable[[Any, Any, int], None]
 # What requests are made of. Nothing of it concerns the parts that work in the background, unless
 # one of them says so: a step of nothing else passes them by.
 _REQUESTS = {
-    m.Put, m.Get, m.Replicate, m.ReplicateOk, m.Fetch, m.Fetched, m.AskId, m.IdIs, m.Forward,
-    m.Forwarded, m.Ping, m.Pong,
-}  # fmt: skip
+    m.Put,
+    m.Get,
+    m.Replicate,
+    m.ReplicateOk,
+    m.Fetch,
+    m.Fetched,
+    m.AskId,
+    m.IdIs,
+    m.Forward,
+    m.Forwarded,
+    m.Ping,
+    m.Pong,
+}
 
 # What concerns rows: not for a node that may have an old disk, and is about to be told (Y5).
 OF_ROWS = {
-    m.Replicate, m.Fetch, m.AskId, m.State, m.StateIs, m.Roots, m.RootsAre, m.Parents, m.Leaves,
-    m.Keys, m.KeysAre, m.Offer, m.Sweep, m.Bury, m.AskDeleted, m.RelayScan,
-}  # fmt: skip
+    m.Replicate,
+    m.Fetch,
+    m.AskId,
+    m.State,
+    m.StateIs,
+    m.Roots,
+    m.RootsAre,
+    m.Parents,
+    m.Leaves,
+    m.Keys,
+    m.KeysAre,
+    m.Offer,
+    m.Sweep,
+    m.Bury,
+    m.AskDeleted,
+    m.RelayScan,
+}
 
 # What a step does with a message of some kind: who handles it, whether it has a time to live, and
 # whether it concerns the parts that work in the background.
@@ -84,7 +108,7 @@ def _marked(handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], H
 
 
 def for_clients(node: Components) -> dict[type[m.Message], Handled]:
-    """Kinds of messages that clients send."""
+    """The handlers for messages from clients."""
     return _marked(
         {
             m.Put: node.dispatch.on_request,
@@ -98,7 +122,7 @@ def for_clients(node: Components) -> dict[type[m.Message], Handled]:
 
 
 def for_peers(node: Components) -> dict[type[m.Message], Handled]:
-    """Kinds of messages that other nodes send."""
+    """The handlers for messages from other nodes."""
     return _marked(
         {
             m.Replicate: node.serving.on_replicate,

@@ -1,43 +1,37 @@
 """A node: `step(now_ms, inbox) -> outbox` over a store.
 
-    inbox ──▶ Requests        admission, routing, deadlines     ┐
-              Writes, Fanout  puts                              │
-              Reads           gets                              │
-              Serving         what coordinators elsewhere ask   ├──▶ Replica, Hints ──▶ store.commit
-              EpochCheck      who is at which phase of a move   │
-              HintDelivery    hints go home                     │    (the write doors)       │
-              Exchange        owners compare arcs               │                            ▼
-              FailureDetector who answers                       │
-              Gossip          what the ring is                  │                          outbox
-              Rollback        whether the disk is the latest    │
-              Duplicates      whether another process is n1, too│
-              RowHandover     rows that others own              │
-              Returning       what a removed node may bring back│
-              TombstoneGC     deleted rows that may go          │
-              Scanning        which keys an arc has             │
-              Scrub           what has rotted unseen            │
-              Gaps            what a damaged disk has lost      │
-              Changes         what people want of the ring      │
-              Inspection      what people ask                   ┘
+    inbox ──▶ components ──▶ Replica, Hints ──▶ store.commit ──▶ outbox
 
-The order commit-then-send exists once, here, so server and simulator cannot disagree about it:
+    Dispatch, Operations   admission and deadlines
+    Writes, Fanout, Reads  coordination of puts and gets
+    Serving, Scanning      requests from other coordinators; key listing
+    EpochCheck, Moves      partition moves
+    HintDelivery           hinted handoff
+    Exchange               anti-entropy
+    FailureDetector        peer reachability
+    Gossip                 cluster state
+    Rollback, Duplicates   detection of outdated disks and cloned nodes
+    RowHandover, Returning rows left on former replicas and removed nodes
+    TombstoneGC            garbage collection
+    Scrub, Gaps            corruption and lost rows
+    Changes, Inspection    operator commands and queries
 
-  N1  Nothing leaves before everything it depends on is durable at the configured level.
+The commit-then-send order is implemented only here, so the server and the simulator share it.
 
-    A stores a value, says so, dies before the commit; W was two, and one copy is left.
+Invariants
+  N1  No message is sent before everything it depends on is durable at the configured level.
+      Otherwise a node could acknowledge a value and crash before the commit, leaving fewer than W
+      replicas.
+  N2  The same state, inbox and times produce the same outbox.
 
-    Questions depend on nothing, nor does the object of a put that has just been minted: whoever
-    gets it counts for himself. These go *ahead*, while the disk is waited for, which saves a put a
-    third of its time. The store says after which ends this may have begun (`outrun`, `replica`):
+Queries do not depend on the commit. Neither does replicating a new put, because each receiver
+acknowledges for itself. These messages are sent *ahead*, during the disk sync, which cuts put
+latency by a third. If the power fails during that sync, a peer may hold dot (a,7) while this node
+restarts at 6. Reusing (a,7) would make a merge drop a live value, so the store reports this case
+(`outrun`) and the node switches to new actors (see `identity`).
 
-    A mints (a,7), sends it, the power fails during the commit; A restarts at 6 and mints (a,7) for
-    another value. Replicas take the two for one event, and a merge drops a live value.
-
-  N2  Same state, same inbox, same times: same outbox. No clock, no socket, no global randomness.
-
-A message that a peer or client should not have sent is counted and dropped; it must not be able
-to stop a node. A failed commit goes through to the caller, and the only right answer to it is to
-exit, because memory is now ahead of the disk.
+An invalid message is counted and dropped; it must never stop a node. A failed commit propagates to
+the caller, which must exit because memory is now ahead of the disk.
 """
 
 from __future__ import annotations
@@ -102,7 +96,7 @@ HELD_MAX = 1_000  # messages
 
 
 class Cluster(NamedTuple):
-    """Which ring this is. The secret seals contexts; frames carry only `tag`."""
+    """A cluster's name and secret. The secret seals contexts; frames carry only `tag`."""
 
     name: str
     secret: bytes
@@ -357,14 +351,14 @@ class Node:
     def step(
         self, now_ms: int, inbox: list[tuple[Any, Message, int]], wall_ms: int = 0
     ) -> list[tuple[Any, Message]]:
-        """Handle everything in `inbox`, do what is due at `now_ms`, and return what to send.
+        """Handle `inbox` and any due work, and return the messages to send.
 
-        That is `prepare` and `commit` in one, for those who gain nothing by sending early.
+        This combines `prepare` and `commit`, for callers that gain nothing by sending early.
         """
         return self.prepare(now_ms, inbox, wall_ms) + self.commit()
 
     def commit(self) -> list[tuple[Any, Message]]:
-        """End the step that `prepare` began, on the disk; what to send now, if this returns."""
+        """Commit the step that `prepare` started, and return the remaining messages to send."""
         if self.replica.torn:
             self._mend()
         self._store.commit(sync=self._sync)  # N1
@@ -387,15 +381,14 @@ class Node:
     def prepare(
         self, now_ms: int, inbox: list[tuple[Any, Message, int]], wall_ms: int = 0
     ) -> list[tuple[Any, Message]]:
-        """Do the work of a step up to its commit, which must follow; what may be sent before it.
+        """Run a step up to its commit. The caller must call `commit` next.
 
         `inbox` holds (sender, message, born_ms): a peer's name or a client's token (bytes), a
-        message as `frames` decodes it, and `now_ms` less the time it was under way. The
-        result pairs receivers with messages in the same way; there is none if the disk is not
-        waited for.
+        decoded message, and `now_ms` minus its time in transit. Returns the (receiver, message)
+        pairs that may be sent during the commit, or none if the commit will not wait for the disk.
 
-        `now_ms` is a monotonic count; going backwards is a caller's bug and asserts. `wall_ms`
-        is the wall clock, for stamps and expiry only (see `ringtime`); it may jump.
+        `now_ms` is monotonic and must not decrease. `wall_ms` is used only for timestamps and
+        expiry (see `ringtime`) and may jump.
         """
         assert now_ms >= self._now_ms, "time goes forward"
         self._now_ms = now_ms
@@ -574,7 +567,7 @@ class Node:
         self.turn.awake = True
 
     def next_due_ms(self) -> int:
-        """Until when there is nothing to do unless a message comes."""
+        """When the next step is due if no message arrives."""
         if self._followed != self.cluster.people + self.table.changes:
             return self._now_ms
         due = self._background_due_ms
@@ -592,7 +585,7 @@ class Node:
         return due
 
     def lost(self, peer: str) -> None:
-        """A frame to this peer could not be handed over: it counts as silence."""
+        """Record a failed send to `peer` as a missed response."""
         self.detector.lost(peer)
         self.stats["frames_lost"] += 1
 
@@ -639,7 +632,7 @@ class Node:
 
     @property
     def boot(self) -> int:
-        """Which life this is, as frames carry it (see `frames`)."""
+        """The identifier of this run, as sent in frames."""
         return self.rollback.boot
 
     @property
@@ -648,14 +641,14 @@ class Node:
         return self.exchange.ready and self.replica.trust.vouched
 
     def check(self) -> None:
-        """Assert what is cheap to assert; the simulator calls it after every step."""
+        """Assert the inexpensive invariants. The simulator calls this after every step."""
         for req, op in self.operations.pending.items():
             assert op.open, "C1: ended operations leave the table"
             assert op.req == req, "C1"
             assert len({*op.acked}) == len(op.acked), "C2: an acknowledgement per node"
 
     def check_rows(self) -> None:
-        """Assert what needs every row: the table, trees and the hint index."""
+        """Verify the cluster state, Merkle trees and hint index. Reads every row."""
         self.cluster.check()
         self.replica.check()
         self.hints.check()

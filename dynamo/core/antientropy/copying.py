@@ -26,12 +26,22 @@ PUSHED_MS = 20  # after which what was pushed has most likely arrived
 
 
 class Copy:
-    """One arc that is compared with `need` of the owners that are allowed."""
+    """A transfer that syncs one partition with `need` approved replicas."""
 
     __slots__ = (
-        "allowed", "arc", "ask", "bytes", "differ", "met", "need", "owed", "retry",
-        "rows", "stay", "walk",
-    )  # fmt: skip
+        "allowed",
+        "arc",
+        "ask",
+        "bytes",
+        "differ",
+        "met",
+        "need",
+        "owed",
+        "retry",
+        "rows",
+        "stay",
+        "walk",
+    )
 
     def __init__(self, arc: int, need: int, stay: Collection[str]) -> None:
         self.arc = arc
@@ -49,7 +59,7 @@ class Copy:
 
 
 class Copies:
-    """All copies of one node, and what is due in them."""
+    """A node's partition transfers and their pending work."""
 
     __slots__ = ("_asked", "_bucket", "_parked", "done", "of")
 
@@ -62,7 +72,7 @@ class Copies:
         self._parked: dict[int, Walk] = {}  # arc -> a walk that waits for tokens
 
     def allow(self, arc: int, peer: str, need: int, stay: Collection[str]) -> None:
-        """From now on a comparison with `peer` counts. With need 0 there is nobody to ask."""
+        """Approve `peer` as a source. If `need` is 0, no source is required."""
         copy = self.of.get(arc)
         if copy is None:
             copy = self.of[arc] = Copy(arc, need, stay)
@@ -72,7 +82,7 @@ class Copies:
             copy.ask[peer] = None
 
     def again(self, arc: int) -> None:
-        """Rows of an arc are lost here: whatever was compared for its copy counts no more."""
+        """Restart a partition's transfer after local rows were lost."""
         copy = self.of.get(arc)
         if copy is not None:
             self.drop(arc)
@@ -80,17 +90,17 @@ class Copies:
                 self.allow(arc, peer, copy.need, copy.stay)
 
     def drop(self, arc: int) -> None:
-        """Forget a copy: its register is no more."""
+        """Cancel a transfer whose ownership record is obsolete."""
         self.of.pop(arc, None)
         self._parked.pop(arc, None)
         self.done.pop(arc, None)
 
     def per_second(self, now_ms: int) -> int:
-        """Bytes that copies brought in the last second."""
+        """The bytes received by partition transfers in the last second."""
         return self._bucket.per_second(now_ms)
 
     def whole(self) -> list[Copy]:
-        """Copies that have met as many owners as they need; they are done."""
+        """Complete the transfers that have synced with enough replicas."""
         found = [copy for copy in self.of.values() if len(copy.met) >= copy.need]
         for copy in found:
             self.drop(copy.arc)
@@ -100,7 +110,7 @@ class Copies:
     # --- what is due ------------------------------------------------------------------------------
 
     def questions(self, now_ms: int, known: Callable[[int], bool]) -> dict[str, list[Copy]]:
-        """Whom to ask for the roots of which copies; later, where the tree here is not `known`."""
+        """The roots to request from each peer. Partitions wait until their tree is `known`."""
         for req, (peer, copies, due_ms) in list(self._asked.items()):
             if now_ms >= due_ms:
                 del self._asked[req]
@@ -124,7 +134,7 @@ class Copies:
         self._asked[req] = (peer, copies, due_ms)
 
     def answered(self, req: int, sender: str) -> list[Copy]:
-        """The copies that a ROOTS_ARE is about, none if it is not about copies."""
+        """The transfers that a ROOTS_ARE response refers to, if any."""
         peer, copies, _ = self._asked.get(req, ("", [], 0))
         if peer != sender:
             return []
@@ -132,7 +142,7 @@ class Copies:
         return [copy for copy in copies if self.of.get(copy.arc) is copy]
 
     def found(self, copy: Copy, peer: str, equal: bool, evidence: bool, now_ms: int) -> None:
-        """What came of asking a peer for its root."""
+        """Record the result of comparing roots with a peer."""
         if not evidence:
             copy.retry[peer] = now_ms + RETRY_MS
         elif equal:
@@ -141,7 +151,7 @@ class Copies:
             copy.differ[peer] = None
 
     def walks(self, now_ms: int) -> list[Walk]:
-        """Walks that begin, or go on, now."""
+        """The tree walks to start or resume now."""
         if self._bucket.free_ms(now_ms) > now_ms:
             return []
         found = list(self._parked.values())
@@ -156,12 +166,12 @@ class Copies:
         return [walk for walk in found if self.alive(walk)]
 
     def alive(self, walk: Walk) -> bool:
-        """Whether a walk still serves a copy."""
+        """Whether a walk still belongs to an active transfer."""
         copy = self.of.get(walk.arc)
         return copy is not None and copy.walk is walk
 
     def answered_by(self, walk: Walk, now_ms: int) -> None:
-        """An answer came. The next question waits its turn; after the last, others may be equal."""
+        """Schedule a walk's next page or, after its last, recheck the other replicas."""
         copy = self.of[walk.arc]
         copy.rows += walk.rows
         copy.bytes += walk.bytes
@@ -197,7 +207,7 @@ class Copies:
         return PUSHED_MS if len(owed) < before else RETRY_MS
 
     def lost(self, walk: Walk, reachable: bool) -> None:
-        """A page did not come. It is asked for again, of another owner if this one is away."""
+        """Retry a lost page, with another replica if this one is down."""
         copy = self.of[walk.arc]
         if reachable:
             self._parked[walk.arc] = walk
@@ -206,7 +216,7 @@ class Copies:
             copy.ask[walk.peer] = None
 
     def next_due_ms(self, now_ms: int) -> int:
-        """When something is due here, apart from pages on their way."""
+        """When work is next due, excluding pages in flight."""
         if not (self.of or self._asked or self._parked):
             return NEVER_MS  # as on nearly every node
         due = min((at for _, _, at in self._asked.values()), default=NEVER_MS)

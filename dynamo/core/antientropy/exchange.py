@@ -50,7 +50,7 @@ TAUGHT_MAX = 64  # registers that one answer may make this node tell
 
 
 class Exchange:
-    """Schedules comparisons, and keeps them going."""
+    """Schedules and runs anti-entropy rounds."""
 
     __slots__ = (
         "_config",
@@ -71,7 +71,7 @@ class Exchange:
         "schedule",
         "stats",
         "sync_status",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -101,9 +101,15 @@ class Exchange:
         self._peers = self.peer_progress.peers
         self.asked = Asked()  # STATE and ROOTS
         self.schedule = Schedule(
-            config, detector, self.sync_status, self.peer_progress, self.copies, self.pace,
-            MerkleDiff(config, table, replica, outbox, self.sync_status.heard), self._reqs,
-        )  # fmt: skip
+            config,
+            detector,
+            self.sync_status,
+            self.peer_progress,
+            self.copies,
+            self.pace,
+            MerkleDiff(config, table, replica, outbox, self.sync_status.heard),
+            self._reqs,
+        )
         self._due_ms = 0
         self.ready = True
         self._followed = [UNKNOWN] * config.partitions
@@ -118,7 +124,7 @@ class Exchange:
     # --- who shares what ----------------------------------------------------------------------
 
     def follow(self, arc: int, now_ms: int) -> None:
-        """Take up the arc's register, if it has changed."""
+        """Apply any change to a partition's ownership record."""
         before, register = self._followed[arc], self._table.registers[arc]
         if register is before:
             return
@@ -136,7 +142,7 @@ class Exchange:
             self.ready = False
 
     def watch(self, arc: int) -> None:
-        """Take up an arc that the replica has come to doubt."""
+        """Start tracking a partition that has become unsynced."""
         self.copies.again(arc)
         if self._me not in self._table.owners(arc):
             return
@@ -147,9 +153,9 @@ class Exchange:
         self.stir()
 
     def is_missed(self) -> bool:
-        """Whether reads may have too few owners to ask while arcs are not synced here.
+        """Whether this node's unsynced partitions could leave reads short of a quorum.
 
-        Not so if all others are there and have no such arcs, and a read does not ask all owners.
+        False if all other nodes are up and synced and reads do not need every replica.
         """
         if not self.sync_status.open:
             return False
@@ -159,14 +165,14 @@ class Exchange:
         )
 
     def review(self) -> None:
-        """People have changed who belongs to the ring, or whose copies count."""
+        """Re-evaluate sync status after a membership change or forced removal."""
         self.sync_status.review()
         self.stir()
 
     # --- rounds -------------------------------------------------------------------------------
 
     def hurry(self, peers: list[str]) -> None:
-        """Compare with these peers at the next turn."""
+        """Sync with these peers in the next step."""
         for name in peers:
             if name in self._peers:
                 self._peers[name].due_ms = 0
@@ -176,13 +182,13 @@ class Exchange:
         self.hurry(list(self._peers))
 
     def stir(self) -> None:
-        """Look for work at the next turn, whatever is due."""
+        """Check for work in the next step, regardless of timers."""
         self.peer_progress.stir()
 
     def look_soon(self, now_ms: int, names: Iterable[str]) -> None:
-        """Compare with these before long, or when they are up, however often this is asked for.
+        """Sync with these peers soon, or once they are up.
 
-        Past the window each write refuses a hint, and each refusal asks for this.
+        Calls are coalesced, because every rejected hint triggers one.
         """
         soon_ms = now_ms + UNSYNCED_RETRY_MS
         for name in names:
@@ -193,21 +199,21 @@ class Exchange:
                 self.stir()
 
     def compare(self, arcs: list[int], now_ms: int) -> None:
-        """Compare these arcs now, with all who share them, and walk at once what differs."""
+        """Sync these partitions with all their replicas immediately."""
         for name, peer in self._peers.items():
             asked = [arc for arc in arcs if arc in peer.arcs]
             if asked:
                 self._send_roots(name, asked, True)
 
     def allow(self, arc: int, peer: str, needed: int) -> None:
-        """A comparison that begins from now on counts for the copy; it takes `needed` of them."""
+        """Approve a source for a transfer that requires `needed` syncs started from now on."""
         register = self._table.registers[arc]
         stay = () if gaining(register) else register.next
         self.copies.allow(arc, peer, needed, stay)
         self.stir()
 
     def run(self, now_ms: int) -> None:
-        """Send the comparisons that are due, and keep the walks going."""
+        """Start the rounds that are due and advance the tree walks."""
         if not self.peer_progress.stirred and now_ms < self._due_ms:
             return
         self.peer_progress.stirred = False
@@ -249,8 +255,7 @@ class Exchange:
             self._outbox.append((name, m.State(req, wait_ms, state)))
 
     def missed(self, arcs: Iterable[int]) -> dict[str, int]:
-        """Nodes that are down, and with how many arcs that are not synced here each has yet to be
-        compared. For people: until then this node has no say in them."""
+        """For each down node, the number of unsynced partitions that are waiting for it."""
         awaited = self.sync_status.awaited(arcs)
         return {x: awaited[x] for x in sorted(awaited) if self._detector.state(x) == DOWN}
 

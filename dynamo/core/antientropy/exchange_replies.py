@@ -28,9 +28,9 @@ Row = tuple[bytes, bytes]
 def read_page(
     replica: Replica, start: bytes, end: bytes, spans: Sequence[Span], limit: int
 ) -> tuple[list[Row], bytes]:
-    """Up to `limit` rows of these spans between `start` and `end`, and up to where it is all.
+    """Read up to `limit` rows of these ranges, and return them with a cursor.
 
-    Ends early after PAGE_BYTES: a page of large values would come too late, again and again.
+    Stops after PAGE_BYTES, because a page of large values could time out repeatedly.
     """
     found: list[Row] = []
     size = 0
@@ -66,7 +66,7 @@ class ExchangeReplies:
         self._outbox = outbox
 
     def on_state(self, sender: str, message: m.State, born_ms: int) -> None:
-        """Say whether the roots of all arcs that are shared with the sender are the same."""
+        """Report whether the roots of all shared partitions match the sender's."""
         peer = self._peer_progress.peers.get(sender)
         same = peer is not None and self._peer_progress.state(peer)[1] == message.hash
         arcs = peer.arcs if peer is not None else {}
@@ -74,7 +74,7 @@ class ExchangeReplies:
         self._outbox.append((sender, m.StateIs(message.req, int(same), unsynced)))
 
     def on_roots(self, sender: str, message: m.Roots, born_ms: int) -> None:
-        """Say which roots differ; and to an owner that is not synced, what it has to know."""
+        """Report which roots differ, plus put ids and ballots for an unsynced replica."""
         theirs = message.roots
         trees, evidence = self._replica.trees, self._sync_status
         try:
@@ -103,7 +103,7 @@ class ExchangeReplies:
         self._outbox.append((sender, m.Leaves(message.req, int(known), counts, groups)))
 
     def on_keys(self, sender: str, message: m.Keys, born_ms: int) -> None:
-        """Compare one page: say what is wanted, hand over what the sender lacks, and how far."""
+        """Compare a page and return the wanted keys, the objects the sender lacks and a cursor."""
         low, high = (
             ring.arc_range(message.arc)
             if 0 <= message.arc < self._config.partitions

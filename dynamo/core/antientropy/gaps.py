@@ -51,10 +51,15 @@ from dynamo.core.tombstones.deletions import Deletions
 
 KEY = b"gaps"
 NAMES = {
-    OBJECTS: "keys", HINTS: "hints", IDS: "ids of puts", FADING: "notes on deleted keys",
-    TREES: "trees", QUARANTINE: "damaged records", ASIDE: "rows set aside",
+    OBJECTS: "keys",
+    HINTS: "hints",
+    IDS: "ids of puts",
+    FADING: "notes on deleted keys",
+    TREES: "trees",
+    QUARANTINE: "damaged records",
+    ASIDE: "rows set aside",
     ERASED: "notes on erased keys",
-}  # fmt: skip
+}
 # Of more arcs than this no actors are retired one by one: the whole store takes new ones.
 RETIRED_MAX = 16
 LAPSED_MAX = 10_000
@@ -65,7 +70,7 @@ Loss = tuple[int, bytes, bytes | None]  # space, start, end
 
 
 class Gap(NamedTuple):
-    """How many keys of an arc are lost, or UNCOUNTED; whether no other node has them."""
+    """A partition's number of lost keys, or UNCOUNTED, and whether the loss is permanent."""
 
     keys: int
     gone: bool
@@ -75,7 +80,7 @@ _decode = msgspec.msgpack.Decoder(dict[int, Gap]).decode
 
 
 class Gaps:
-    """What one store has lost, and which of that is healed."""
+    """Tracks a store's lost rows and their repair."""
 
     __slots__ = (
         "_cluster",
@@ -90,12 +95,17 @@ class Gaps:
         "_store",
         "_unowed",
         "arcs",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, cluster: ClusterState, replica: Replica, hints: Hints, exchange: Exchange,
-        deletions: Deletions, store: Store,
-    ) -> None:  # fmt: skip
+        self,
+        cluster: ClusterState,
+        replica: Replica,
+        hints: Hints,
+        exchange: Exchange,
+        deletions: Deletions,
+        store: Store,
+    ) -> None:
         self._cluster = cluster
         self._partitions = cluster.table.partitions
         self._replica = replica
@@ -118,7 +128,7 @@ class Gaps:
     # --- the store tells ------------------------------------------------------------------------
 
     def hear(self, space: int, start: bytes, end: bytes | None) -> None:
-        """Rows are gone. From here on nothing in this step takes them for absent."""
+        """Record lost rows, so that the rest of the step does not treat them as absent."""
         replica = self._replica
         self._heard.append((space, start, end))
         replica.torn = True
@@ -144,13 +154,16 @@ class Gaps:
     # --- what must be on disk -------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Conclude what follows from the losses heard; may be called wherever a row is read."""
+        """Persist the effects of reported losses. Safe to call during any row read."""
         replica = self._replica
         settled: dict[int, Callable[[bytes, bytes | None], None]] = {
-            OBJECTS: self._lose_rows, IDS: replica.ids.restore_ids, FADING: self._lose_lines,
-            QUARANTINE: self._lose_damaged, ERASED: lambda start, end: self._deletions.lose(),
+            OBJECTS: self._lose_rows,
+            IDS: replica.ids.restore_ids,
+            FADING: self._lose_lines,
+            QUARANTINE: self._lose_damaged,
+            ERASED: lambda start, end: self._deletions.lose(),
             HINTS: lambda start, end: self._unowed.append((start, end)),
-        }  # fmt: skip
+        }
         while self._heard:
             space, start, end = self._heard.pop(0)
             if space in (OBJECTS, HINTS, IDS):
@@ -214,7 +227,7 @@ class Gaps:
     # --- between steps --------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Conclude all that follows from what was heard."""
+        """Process all reported losses, including lost hints."""
         self.settle()
         while self._unowed:
             start, end = self._unowed.pop()
@@ -225,7 +238,7 @@ class Gaps:
         self._replica.torn = False
 
     def tend(self) -> None:
-        """See which arcs have been counted, and which are healed."""
+        """Update the loss counts and find the partitions that have been repaired."""
         replica, trees = self._replica, self._replica.trees
         replica.expiry_index.finish(trees.growing)
         if not self.arcs:
@@ -265,12 +278,12 @@ class Gaps:
     # --- for people -----------------------------------------------------------------------------
 
     def accept(self) -> None:
-        """People know what is gone for good, and need not be told again."""
+        """Stop reporting permanent losses that an operator has acknowledged."""
         self.arcs = {arc: gap for arc, gap in self.arcs.items() if not gap.gone}
         self._keep()
 
     def view(self) -> dict[str, Any]:
-        """Keys that this disk has lost: those that others bring back, and those that are gone."""
+        """Report the lost keys, both recoverable and permanent."""
         return {
             "healing": _told({arc: x for arc, x in self.arcs.items() if not x.gone}),
             "gone": _told({arc: x for arc, x in self.arcs.items() if x.gone}),

@@ -46,12 +46,27 @@ DIGEST_BYTES = 12  # of a row in a page, beside its key
 
 
 class Walk:
-    """One arc being compared with one peer: what is left of it, and when a question is lost."""
+    """The progress and timeout of syncing one partition with one peer."""
 
     __slots__ = (
-        "arc", "asked_ms", "at", "bytes", "copying", "counts", "due_ms", "end", "keys", "moved",
-        "peer", "pushed", "rows", "spans", "stays", "sure", "suspects",
-    )  # fmt: skip
+        "arc",
+        "asked_ms",
+        "at",
+        "bytes",
+        "copying",
+        "counts",
+        "due_ms",
+        "end",
+        "keys",
+        "moved",
+        "peer",
+        "pushed",
+        "rows",
+        "spans",
+        "stays",
+        "sure",
+        "suspects",
+    )
 
     def __init__(self, peer: str, arc: int, sure: bool = True, copying: bool = False) -> None:
         self.peer = peer
@@ -73,15 +88,14 @@ class Walk:
 
     @property
     def whole(self) -> bool:
-        """Whether everything was compared that was to be."""
+        """Whether the walk compared everything it had to."""
         return self.spans is not None and self.at >= self.end
 
 
 class Patience:
-    """How long pages of each peer may take: longer after some that came when they were given up.
+    """Per-peer page timeouts, which grow after late responses.
 
-    Otherwise one large value on a slow link is given up, dropped when it comes, and asked for
-    again, for ever.
+    Otherwise a large value on a slow link would time out and be requested again forever.
     """
 
     __slots__ = ("_given_up", "late")
@@ -91,30 +105,34 @@ class Patience:
         self._given_up: dict[int, None] = {}  # the latest requests of which there is no answer yet
 
     def give_up(self, req: int) -> None:
-        """An answer has not come in time."""
+        """Record that a request timed out."""
         self._given_up[req] = None
         if len(self._given_up) > GIVEN_UP_KEPT:
             del self._given_up[next(iter(self._given_up))]
 
     def came(self, peer: str, req: int) -> None:
-        """A page is here: a late one, perhaps, or one that came twice."""
+        """Record a page's arrival, which may be late or a duplicate."""
         if self._given_up.pop(req, self) is None:
             self.late[peer] = self.late.get(peer, 0) + 1
 
     def is_quick(self, peer: str) -> None:
-        """A page of it took no longer than usual."""
+        """Record that a peer responded within the normal time."""
         self.late.pop(peer, None)
 
 
 class MerkleDiff:
-    """Asks what it takes to compare an arc; `exchange` says when, `exchange_replies` answers."""
+    """The requesting side of a tree walk. `exchange_replies` responds."""
 
     __slots__ = ("_config", "_heard", "_outbox", "_replica", "_table", "stats")
 
     def __init__(
-        self, config: Config, table: Table, replica: Replica, outbox: list[tuple[Any, Message]],
+        self,
+        config: Config,
+        table: Table,
+        replica: Replica,
+        outbox: list[tuple[Any, Message]],
         heard: Callable[[int, str], Collection[bytes]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`heard`: what a peer has said that is superseded in an arc (see `sync_status`)."""
         self._config = config
         self._heard = heard
@@ -124,10 +142,7 @@ class MerkleDiff:
         self.stats = replica.stats
 
     def ask(self, walk: Walk, req: int, now_ms: int, late: int = 0) -> None:
-        """Send the next question of a walk, or the last one once more.
-
-        `late`: pages of this peer that came too late (see `Patience`).
-        """
+        """Send or repeat a walk's request. `late` counts the peer's late pages (see `Patience`)."""
         tree = self._replica.trees.tree(walk.arc)
         if walk.spans is None and not tree.rows:
             walk.spans = [list(ring.arc_range(walk.arc))]
@@ -156,7 +171,7 @@ class MerkleDiff:
         self.stats["compare_bytes"] += sum([len(row[0]) + DIGEST_BYTES for row in page])
 
     def on_leaves(self, walk: Walk, message: m.Leaves, now_ms: int) -> None:
-        """Find the leaves that differ; a walk that is not sure of them has to `confirm`."""
+        """Find the leaves that differ. A walk that is not `sure` must then `confirm` them."""
         walk.counts = walk.counts and bool(message.counts)
         if not message.known or not self._replica.trees.known(walk.arc):
             walk.moved, walk.spans, walk.at = True, [], walk.end  # M3: nothing was compared
@@ -180,7 +195,7 @@ class MerkleDiff:
             walk.suspects = differ
 
     def confirm(self, walk: Walk) -> None:
-        """Some time has passed: leaves that are as they were do differ."""
+        """Keep the differing leaves that stayed unchanged during the waiting period."""
         tree = self._replica.trees.tree(walk.arc)
         groups = {leaf // FAN: tree.leaves(leaf // FAN) for leaf in walk.suspects}
         still = {
@@ -207,7 +222,7 @@ class MerkleDiff:
             walk.at = walk.end
 
     def on_keys_are(self, walk: Walk, message: m.KeysAre) -> None:
-        """Take what came, bring what is wanted, and note how far it went."""
+        """Merge the received objects, send the wanted ones and advance the cursor."""
         want = message.want
         if not walk.at <= message.upto <= walk.end:
             raise Malformed("KEYS_ARE goes beyond its page")
@@ -261,8 +276,18 @@ class MerkleDiff:
             register = self._table.registers[walk.arc]
             wait_ms = self._config.background_timeout_ms
             message: Message = m.Replicate(
-                0, wait_ms, skey_key(skey), register.ver, register.phase, "", 0, 0, b"", dead, obj,
-            )  # fmt: skip
+                0,
+                wait_ms,
+                skey_key(skey),
+                register.ver,
+                register.phase,
+                "",
+                0,
+                0,
+                b"",
+                dead,
+                obj,
+            )
             self._outbox.append((walk.peer, message))
             walk.bytes += len(skey) + len(obj)
             self.stats["exchange_pushed"] += 1

@@ -19,12 +19,20 @@ QUESTIONS_KEPT = 8  # to one peer
 
 
 class Peer:
-    """What this node shares with one other."""
+    """The partitions shared with one peer, and their sync state."""
 
     __slots__ = (
-        "arcs", "bytes", "differing", "doubtful", "due_ms", "keys", "late_ms", "moving", "unsynced",
+        "arcs",
+        "bytes",
+        "differing",
+        "doubtful",
+        "due_ms",
+        "keys",
+        "late_ms",
+        "moving",
+        "unsynced",
         "whole_ms",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.arcs: dict[int, int] = {}  # -> when it was last found equal, or was first shared
@@ -40,25 +48,25 @@ class Peer:
 
     @property
     def next_ms(self) -> int:
-        """When there is something to ask it next."""
+        """When the next request to this peer is due."""
         return min(self.due_ms, self.late_ms)
 
     def found_equal(self, arc: int, now_ms: int) -> None:
-        """Both hold the same of an arc: nothing of it is to be done."""
+        """Record that a partition matches, and clear its pending work."""
         self.arcs[arc] = now_ms
         for known in (self.differing, self.doubtful, self.moving, self.keys):
             known.pop(arc, None)
 
 
 def partners(register: Register) -> tuple[str, ...]:
-    """Who compares an arc with whom, as a matter of course."""
+    """The nodes that take part in a partition's regular anti-entropy."""
     if register.phase == COPYING:
         return register.cur
     return (*register.cur, *(name for name in register.next if name not in register.cur))
 
 
 class PeerProgress:
-    """The peers of one node, as the registers have them."""
+    """The sync state of every peer that shares a partition with this node."""
 
     __slots__ = ("_me", "_trees", "_turn", "peers", "stirred")
 
@@ -72,11 +80,11 @@ class PeerProgress:
         self.stirred = True
 
     def stir(self) -> None:
-        """Something has changed."""
+        """Signal that there may be new work."""
         self.stirred = self._turn.awake = True
 
     def follow(self, arc: int, before: Register, register: Register, now_ms: int) -> None:
-        """An arc has other owners from now on."""
+        """Apply a change to a partition's replica set."""
         theirs, mine = partners(before), partners(register)
         for name in theirs if self._me in theirs else ():
             if name not in mine or self._me not in mine:
@@ -90,28 +98,33 @@ class PeerProgress:
         if peer is None:
             return
         for known in (
-            peer.arcs, peer.doubtful, peer.differing, peer.moving, peer.unsynced, peer.keys,
+            peer.arcs,
+            peer.doubtful,
+            peer.differing,
+            peer.moving,
+            peer.unsynced,
+            peer.keys,
             peer.bytes,
-        ):  # fmt: skip
+        ):
             known.pop(arc, None)
         if not peer.arcs:
             del self.peers[name]
 
     def state(self, peer: Peer) -> tuple[list[int], bytes]:
-        """The arcs shared with a peer whose trees are known, and one hash of all their roots."""
+        """The shared partitions with known trees, and one hash over their roots."""
         trees = self._trees
         arcs = sorted(arc for arc in peer.arcs if trees.known(arc))
         text = b"".join([b"%x:%x " % (arc, trees.root(arc)) for arc in arcs])
         return arcs, mmh3.mmh3_x64_128_digest(text)
 
     def equal_ms(self, arc: int, now_ms: int) -> dict[str, int]:
-        """How long ago an arc was found equal with each peer that shares it."""
+        """The time since a partition last matched each peer."""
         return {
             name: now_ms - peer.arcs[arc] for name, peer in self.peers.items() if arc in peer.arcs
         }
 
     def view(self, now_ms: int) -> dict[str, Any]:
-        """For people: [arc, peer, ms since they were found equal, keys that differed, bytes]."""
+        """Status rows: [partition, peer, ms since last match, differing keys, bytes]."""
         pairs: list[list[Any]] = [
             [arc, name, now_ms - at_ms, peer.keys.get(arc, 0), peer.bytes.get(arc, 0)]
             for name, peer in sorted(self.peers.items())
@@ -120,8 +133,7 @@ class PeerProgress:
         return {"pairs": pairs, **self.sums(now_ms)}
 
     def sums(self, now_ms: int) -> dict[str, int]:
-        """Of all pairs: since when the one that waits longest was not found equal, and what of
-        them differed and is to be walked."""
+        """Totals over all peers: the longest time without a match, and pending differences."""
         peers = self.peers.values()
         oldest = [min(peer.arcs.values()) for peer in peers if peer.arcs]
         return {
@@ -132,10 +144,10 @@ class PeerProgress:
 
 
 class Asked:
-    """The latest questions to each peer about many arcs, whose answers are still waited for.
+    """Recent multi-partition requests that are awaiting a response.
 
-    Not only the last one: where an answer takes longer than the pause between two questions, it
-    would never count, and no owner ever become sure of its rows.
+    Several are kept per peer. Otherwise a peer slower than the request interval could never
+    complete a sync.
     """
 
     __slots__ = ("_sent",)
@@ -148,18 +160,18 @@ class Asked:
         return sum(map(len, self._sent.values()))
 
     def note(self, name: str, req: int, arcs: list[int], sure: bool) -> None:
-        """A question is sent."""
+        """Record a sent request."""
         sent = self._sent.setdefault(name, {})
         sent[req] = arcs, sure
         if len(sent) > QUESTIONS_KEPT:
             del sent[next(iter(sent))]
 
     def answered(self, name: str, req: int) -> tuple[list[int], bool] | None:
-        """What it was about; None if nobody waits for that answer any more."""
+        """The subject of a pending request, or None if it is not pending."""
         return self._sent.get(name, {}).pop(req, None)
 
     def forget(self, arc: int) -> None:
-        """What is answered of this arc counts for nothing."""
+        """Ignore a partition in the responses to pending requests."""
         for sent in self._sent.values():
             for req, (arcs, sure) in sent.items():
                 sent[req] = [other for other in arcs if other != arc], sure

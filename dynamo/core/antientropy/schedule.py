@@ -28,7 +28,7 @@ from dynamo.core.safety.sync_status import SyncStatus
 
 
 class Schedule:
-    """The walks of one node: those that wait for an answer, and those that wait for their turn."""
+    """A node's in-flight and queued tree walks."""
 
     __slots__ = (
         "_config",
@@ -45,7 +45,7 @@ class Schedule:
         "_under_way",
         "_walks",
         "stats",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -75,23 +75,23 @@ class Schedule:
         self._silent: dict[str, int] = {}  # peer -> questions in a row that it did not answer
 
     def ordinary(self) -> Iterator[Walk]:
-        """Walks of ordinary repair, but for those of copies."""
+        """The repair walks, excluding partition transfers."""
         return (w for w in (*self._under_way.values(), *self._resting) if not w.copying)
 
     def doubt(self, arc: int) -> None:
-        """What was compared of an arc so far proves nothing, also if the last of it is to come."""
+        """Invalidate a partition's sync progress, including responses in flight."""
         for walk in self.ordinary():
             walk.moved = walk.moved or walk.arc == arc
 
     # --- what is due ----------------------------------------------------------------------------
 
     def tend(self, now_ms: int) -> None:
-        """Give up what is overdue, and go on with what has rested."""
+        """Time out overdue walks and resume waiting ones."""
         self._lose_answers(now_ms)
         self._confirm(now_ms)
 
     def start(self, now_ms: int) -> None:
-        """Walk what differs, the pair first that was not found equal for the longest time."""
+        """Start walks, least recently matched first."""
         waiting = {name: peer for name, peer in self._peers.items() if peer.differing}
         if not waiting or self._pace.free_ms(now_ms, urgent=True) > now_ms:
             return
@@ -134,7 +134,7 @@ class Schedule:
         return arcs
 
     def ask(self, walk: Walk, now_ms: int) -> None:
-        """Send the next question of a walk."""
+        """Send a walk's next request."""
         if not walk.copying:
             self._pace.ask(now_ms)
         req = next(self._reqs)
@@ -250,7 +250,7 @@ class Schedule:
     # --- when -----------------------------------------------------------------------------------
 
     def next_due_ms(self, now_ms: int) -> int:
-        """When a walk is overdue, has rested, or may begin."""
+        """When a walk next times out, resumes or can start."""
         due = NEVER_MS
         for walk in self._under_way.values():
             due = min(due, walk.due_ms)

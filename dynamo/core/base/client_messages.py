@@ -20,7 +20,7 @@ class Malformed(Exception):
 
 
 class Message(msgspec.Struct, array_like=True, gc=False):
-    """What all kinds have in common. Nobody changes a message: it may have several receivers."""
+    """The base class of messages. Do not modify a message: it may have several receivers."""
 
     if not TYPE_CHECKING:  # programs of earlier releases read fields by number, the kind first
 
@@ -29,7 +29,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
 
 
 class Request(Message):
-    """A question that nobody waits for for ever."""
+    """A message with a timeout."""
 
     req: int
     timeout_ms: int
@@ -97,7 +97,7 @@ SAME = 1  # what is held has the digest that was sent
 
 
 class Put(Request, tag=1):
-    """Store a value; with UPDATE, `value` is what to change of a convergent one (see `updates`)."""
+    """Store a value. With UPDATE, `value` holds CRDT operations (see `updates`)."""
 
     key: bytes
     ver: int
@@ -123,25 +123,25 @@ class Get(Request, tag=2):
 
 
 class Ring(Request, tag=3):
-    """Which ring is this?"""
+    """Request the cluster's identity, members and ownership table."""
 
     known_version: int
 
 
 class Status(Request, tag=4):
-    """Answered by the node that is asked, see `inspection`."""
+    """Request the receiving node's status (see `inspection`)."""
 
     what: str
 
 
 class Faults(Request, tag=5):
-    """Cut yourself off from these; only where the configuration allows faults."""
+    """Simulate a network partition from the given nodes, if fault injection is enabled."""
 
     blocked: list[Any]
 
 
 class Scan(Request, tag=6):
-    """One page of the keys of one arc."""
+    """Request one page of a partition's keys."""
 
     arc: int
     ver: int
@@ -153,14 +153,14 @@ class Scan(Request, tag=6):
 
 
 class Change(Request, tag=7):
-    """What an operator wants of the ring, see `changes`."""
+    """An operator's command to change the cluster (see `changes`)."""
 
     verb: str
     body: bytes  # JSON
 
 
 class Backup(Request, tag=8):
-    """Write down all that this node holds, see `server/backup`."""
+    """Request a backup of the receiving node (see `server/backup`)."""
 
     path: str
 
@@ -169,7 +169,7 @@ class Backup(Request, tag=8):
 
 
 class Answer(Message):
-    """What a client hears."""
+    """The base class of responses to clients."""
 
     req: int
 
@@ -181,7 +181,7 @@ VALUE_EXPIRES_MS: Final = 2
 
 
 class WithValues(Answer):
-    """What answers that show values have in common."""
+    """The base class of responses that carry values."""
 
     context: bytes
     # [stamp_ms, payload], and of what expires the wall clock of that, in ms. In a `PutOk` [] means
@@ -206,7 +206,7 @@ class GetOk(WithValues, tag=17):
 
 
 class Conflict(WithValues, tag=18):
-    """An auto put met values beyond its context, and did nothing."""
+    """An AUTO put found values that its context does not cover, and stored nothing."""
 
     identical: int = 0  # as in `GetOk`
 
@@ -247,7 +247,7 @@ class ScanIs(Answer, tag=22):
 
 
 class Changed(Answer, tag=23):
-    """What became of a change, or why nothing did."""
+    """The result of a `Change`, or the reason it was rejected."""
 
     done: int
     body: bytes  # JSON

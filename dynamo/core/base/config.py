@@ -128,7 +128,6 @@ class Config:
 
     @property
     def quiet_ms(self) -> int:
-        """After how long nothing that was sent or begun before is under way: the longest deadline
-        of any message, and a little for clocks that do not run alike."""
+        """How long in-flight work can last: the longest deadline plus a clock drift margin."""
         longest_ms = max(self.timeout_ms_max, self.background_timeout_ms)
         return longest_ms + longest_ms // 20 + 100

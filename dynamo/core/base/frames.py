@@ -70,10 +70,10 @@ def encode_frame(
 
 
 def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
-    """Unpack a batch of messages of the `allowed` kinds.
+    """Decode a batch of messages of the `allowed` types.
 
-    `tag` b"" accepts any cluster (a client that has not yet learnt its ring). Raises `Malformed`
-    for anything that is not a whole, intact frame of this cluster with known kinds in shape.
+    An empty `tag` accepts any cluster, for a client's first connection. Raises `Malformed` if the
+    frame is truncated, corrupt, invalid or from another cluster.
     """
     if len(frame) < _HEAD.size:
         raise Malformed("shorter than a frame header", reason="short")
@@ -118,12 +118,12 @@ def _number_of(fields: Any) -> int:
 
 
 def pack(message: Message) -> msgspec.Raw:
-    """One message that goes inside of another."""
+    """Encode a message for embedding in another."""
     return msgspec.Raw(_encode(message))
 
 
 def unpack(packed: bytes | msgspec.Raw, allowed: Kinds) -> Any:
-    """The message in it, which must be of one of the `allowed` kinds, or `Malformed`."""
+    """Decode an embedded message. Raises `Malformed` unless its type is `allowed`."""
     try:
         return _decoders_of(allowed)[1](packed)
     except _UNREADABLE as error:
@@ -137,8 +137,7 @@ def frame_tag(frame: bytes) -> bytes:
 
 
 def only_claims(messages: list[Message]) -> bool:
-    """Whether a frame says no more than that a process is there: its sender may be a second one
-    with the name of a node, also of the receiver, and is not taken for that node."""
+    """Whether a frame has only claims. Its sender may be a clone and is not treated as the node."""
     return bool(messages) and all(type(message) is Claim for message in messages)
 
 
@@ -157,19 +156,16 @@ class _Offset:
 
 
 class Ages:
-    """How old a frame is on arrival, from the two monotonic clocks and the fastest frame lately.
+    """Estimates how long each frame was delayed, using both sides' monotonic clocks.
 
-    A frame may wait in a kernel buffer while its receiver is stopped, or in ZeroMQ while its sender
-    is, and then arrive with its deadline untouched. `arrival - sent_ms` differs per pair by a
-    constant plus the time under way; the least difference seen stands for the constant. It may rise
-    by 1 ms in `CREEP_MS`, so that clocks which drift apart (1 in 10,000 at the worst) do not age
-    every frame for ever.
+    A frame can wait in a buffer while either process is suspended and arrive with its timeout
+    unchanged. `arrival - sent_ms` is the clock offset plus the delay, so its minimum estimates the
+    offset. The estimate may rise by 1 ms per `CREEP_MS` to allow for clock drift.
 
-    It rises at once where all frames of some seconds were late: then the clock of the sender stood
-    still, as that of a suspended machine does, and each of its frames would be taken for minutes
-    old, and dropped. Those seconds begin with the first late frame, so that a node which sends one
-    frame a second has enough of them, too. A burst of frames that were held up proves nothing, as
-    it comes all at once.
+    The estimate resets if all frames are late for several seconds, as after the sender's machine
+    was suspended; otherwise all its frames would expire. That window starts at the first late
+    frame, so one frame per second is enough. A single burst of delayed frames does not trigger a
+    reset.
     """
 
     CREEP_MS = 10_000

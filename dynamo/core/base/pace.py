@@ -32,7 +32,7 @@ NEVER_MS = 1 << 62
 
 
 class Bucket:
-    """Bytes that may be copied now: filled with time, overdrawn by at most one page."""
+    """A token bucket of bytes, which one page may overdraw."""
 
     __slots__ = ("_at_ms", "_burst_ms", "_second", "_thousandths", "rate")
 
@@ -59,7 +59,7 @@ class Bucket:
         self._thousandths = min(full, self._thousandths + passed_ms * self.rate)
 
     def take(self, count: int, now_ms: int, factor: float = 1.0) -> None:
-        """Note `count` bytes, and have them cost `factor` times as much."""
+        """Record `count` bytes and charge `factor` times as many tokens."""
         self._fill(now_ms)
         self._thousandths -= int(count * factor * 1_000)
         self.per_second(now_ms)
@@ -73,7 +73,7 @@ class Bucket:
 
 
 class Pace:
-    """The rate of ordinary repair on one node; people may change it while it runs."""
+    """A node's repair rate limit. Operators can change it at runtime."""
 
     __slots__ = ("_asked_ms", "_bucket", "_wait_ms", "paused")
 
@@ -85,33 +85,33 @@ class Pace:
 
     @property
     def rate(self) -> int:
-        """Bytes a second when nobody waits."""
+        """Bytes per second when no client requests are queuing."""
         return self._bucket.rate
 
     def set_rate(self, bytes_per_s: int) -> None:
         self._bucket.rate = bytes_per_s
 
     def feel(self, wait_ms: int, now_ms: int) -> None:
-        """The longest that a client's request of this step had waited for its turn; -1: no such."""
+        """Record this step's longest client queuing delay, or -1 if there were no requests."""
         if wait_ms >= 0:
             self._asked_ms = now_ms
         self._wait_ms += (max(0, wait_ms) - self._wait_ms) / 16
 
     def is_busy(self, now_ms: int) -> bool:
-        """Whether clients have asked something lately."""
+        """Whether there were recent client requests."""
         return now_ms - self._asked_ms < BUSY_MS
 
     @property
     def slowed(self) -> float:
-        """How many times slower than its rate it goes now."""
+        """The current backoff factor."""
         return min(SLOWEST, max(1.0, self._wait_ms / CALM_WAIT_MS))
 
     def ask(self, now_ms: int) -> None:
-        """A question is asked."""
+        """Charge for one request."""
         self._bucket.take(ASK_BYTES, now_ms, self.slowed)
 
     def take(self, rows: int, size: int, now_ms: int) -> None:
-        """A page of so many rows and bytes was compared or brought."""
+        """Charge for a page that was compared or transferred."""
         self._bucket.take(size + rows * ROW_BYTES, now_ms, self.slowed)
 
     def free_ms(self, now_ms: int, urgent: bool = False) -> int:

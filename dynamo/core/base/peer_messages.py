@@ -12,7 +12,7 @@ from dynamo.core.base.client_messages import Kinds, Message, Request
 
 
 class Replicate(Request, tag=32):
-    """Store this object, as an owner, or as a stand-in for `home`."""
+    """Store an object, either as a replica or as a hint for `home`."""
 
     key: bytes
     ver: int
@@ -62,7 +62,7 @@ class IdIs(Message, tag=37):
 
 
 class WithRegister(Message):
-    """What kinds that carry the register of an arc have in common."""
+    """The base class of messages that carry a partition's ownership record."""
 
     req: int
     arc: int
@@ -74,16 +74,16 @@ class WithRegister(Message):
 
     @property
     def register(self) -> tuple[int, int, int, list[Any], list[Any]]:
-        """As `read_register` takes it."""
+        """The ownership record's fields, for `read_register`."""
         return self.ver, self.phase, self.tie, self.cur, self.next
 
 
 class Refused(WithRegister, tag=38):
-    """The sender has another register of the arc, this one."""
+    """Rejects a request with a different epoch and returns the responder's ownership record."""
 
 
 class Forward(Message, tag=39):
-    """A request of a client, for an owner to answer."""
+    """A client request forwarded to a replica."""
 
     req: int
     request: msgspec.Raw
@@ -109,21 +109,21 @@ class Pong(Message, tag=42):
 
 
 class PingFor(Message, tag=58):
-    """Probe it for me."""
+    """Request an indirect probe of another node."""
 
     seq: int
     target: str
 
 
 class PongFor(Message, tag=59):
-    """It answered."""
+    """Report that an indirect probe succeeded."""
 
     seq: int
     target: str
 
 
 class Claim(Message, tag=74):
-    """A process that has this name is there, see `duplicates`."""
+    """Announce that a process is using a node name (see `duplicates`)."""
 
     name: str
     rank: int
@@ -137,12 +137,12 @@ class Claim(Message, tag=74):
 
     @property
     def place(self) -> str:
-        """Where nodes reach it."""
+        """The claimant's peer address."""
         return f"@{self.host}:{self.peer_port}"
 
     @property
     def client(self) -> str:
-        """Where clients reach it."""
+        """The claimant's client address."""
         return f"{self.host}:{self.client_port}"
 
 
@@ -214,7 +214,7 @@ class Gossip(Message, tag=47):
 
 
 class Buckets(Message, tag=48):
-    """The answer to a GOSSIP of another hash."""
+    """The response to a GOSSIP message whose hash differs."""
 
     promise: list[Any]
     life: int
@@ -233,17 +233,17 @@ class Items(Message, tag=49):
 
 
 class Register(WithRegister, tag=50):
-    """Adopt it, write it down, say so."""
+    """Request that a node adopt, persist and confirm an ownership record."""
 
 
 class Registered(WithRegister, tag=51):
-    """What is held now, on disk."""
+    """Report the ownership record that is now on disk."""
 
     promised: int
 
 
 class Goal(Message, tag=64):
-    """What the REGISTER that follows is for."""
+    """The planned replica set for the REGISTER that follows."""
 
     arc: int
     ver: int
@@ -252,7 +252,7 @@ class Goal(Message, tag=64):
 
 
 class Promise(Message, tag=52):
-    """Serve no ballot below this one, as to what follows (ver, phase)."""
+    """Paxos prepare: reject lower ballots for the successor of (ver, phase)."""
 
     req: int
     arc: int
@@ -271,7 +271,7 @@ class Promised(Message, tag=53):
 
 
 class Vote(Message, tag=54):
-    """Agree that version `ver` switches, or that it is dead."""
+    """Paxos accept: vote to switch to version `ver` or to abort it."""
 
     req: int
     arc: int
@@ -308,7 +308,7 @@ class Offered(Message, tag=57):
 
 
 class Sweep(Request, tag=60):
-    """Does anything of these arcs lie where it should not?"""
+    """Ask whether a node has hints, leftover rows or operations for some partitions."""
 
     people: int  # hash of all who are not gone
     arcs: list[Any]  # [[arc, ver, phase, mark], ...], see `marks`
@@ -320,7 +320,7 @@ class Swept(Message, tag=61):
 
 
 class Bury(Request, tag=62):
-    """May these rows go?"""
+    """Ask a replica to confirm that rows can be purged, or to purge them."""
 
     arc: int
     ver: int
@@ -337,7 +337,7 @@ class Buried(Message, tag=63):
 
 
 class AskDeleted(Request, tag=75):
-    """A removed node asks an owner what was deleted since."""
+    """Ask a replica which keys were deleted since the sender's removal."""
 
     arc: int
     ver: int
@@ -348,7 +348,7 @@ class AskDeleted(Request, tag=75):
 
 
 class DeletedAre(Message, tag=76):
-    """Also the answer to an OFFER of a lower mark."""
+    """The response to ASK_DELETED, or to an OFFER with an outdated mark."""
 
     req: int
     arc: int

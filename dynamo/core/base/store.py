@@ -42,12 +42,11 @@ class Store(Protocol):
         end: bytes | None = None,
         limit: int | None = None,
     ) -> Iterator[Row]:
-        """Rows with start <= key < end in byte order, at most `limit`; no `end`: to the last one.
+        """Yield up to `limit` rows with start <= key < end, in byte order. `end` is optional.
 
-        Read lazily, page by page (PAGE_ROWS, PAGE_BYTES); the caller may write meanwhile, also
-        to this space. A row shows the state at the moment its page was read: a write behind the
-        page is not seen, one beyond it is. Nothing is pinned between pages, so a scan may be left
-        unfinished for as long as one likes.
+        Rows are read lazily in pages (PAGE_ROWS, PAGE_BYTES). The caller may write during a scan;
+        writes appear only in pages not yet read. No resources are held between pages, so a scan may
+        be abandoned.
         """
         ...
 
@@ -56,29 +55,29 @@ class Store(Protocol):
         ...
 
     def write(self) -> bool:
-        """Hand the open batch to the system, where `commit` would have to wait for the disk.
+        """Pass the open batch to the operating system if `commit` would wait for the disk.
 
-        True if it does have to. Then the batch survives the death of the process from now on, and
-        the power cord once `commit` has returned. False if there is nothing to be gained by it.
+        Returns whether it did. The batch then survives a process crash, and survives power loss
+        once `commit` returns.
         """
         ...
 
     def commit(self, sync: bool = False) -> None:
-        """Make the open batch durable. Call it when nothing was written, too: it pays a due sync.
+        """Make the open batch durable. Call this even without writes, to perform a due sync.
 
-        `sync` forces the disk at "interval". Raises StoreFailed, and the store is over (S3).
+        `sync` forces a sync with durability "interval". After StoreFailed, the store is unusable
+        (S3).
         """
         ...
 
     def report_losses(self, hear: Callable[[int, bytes, bytes | None], None]) -> None:
-        """`hear(space, start, end)`: rows in start <= key < end could not be read and are gone.
+        """Register `hear(space, start, end)`, called when unreadable rows in a range are dropped.
 
-        Called within the `get`, `scan`, `write` or `commit` that met the damage, before it returns;
-        other rows in the range may still be there. `hear` only takes note: it must not use the
-        store. Until a `commit` has begun after the call and succeeded, the loss is told again to
-        the listener of the next run, at once; `close` is no such commit. Without a listener, losses
-        wait for one. META and RING are never told: their damage ends the store (S3), and the next
-        start says `unclean`.
+        It runs inside the `get`, `scan`, `write` or `commit` that found the corruption and must not
+        use the store. Other rows in the range may remain. A loss is reported again in the next run
+        unless a later `commit` succeeded; `close` does not count. Losses are queued until there is
+        a listener. Corruption in META or RING instead fails the store (S3), and the next start is
+        `unclean`.
         """
         ...
 
@@ -87,8 +86,9 @@ class Store(Protocol):
         ...
 
     def close(self, clean: bool = True) -> None:
-        """Clean: commit the open batch, synced, and note that this run ended well. Else drop it.
+        """Close the store. If `clean`, sync the open batch and record a clean shutdown.
 
-        Harmless when repeated, and after a StoreFailed (then nothing is noted).
+        Otherwise the batch is discarded. Safe to repeat, and to call after StoreFailed, when
+        nothing is recorded.
         """
         ...

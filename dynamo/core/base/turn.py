@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Turn:
-    """Every part of a node has the same one."""
+    """The current step's number and time, and the flags that components set during it."""
 
     __slots__ = ("awake", "now_ms", "step", "sync", "wall_ms")
 

@@ -1,6 +1,6 @@
-"""Where requests of clients come in: what a node takes up at all, and who goes on with it.
+"""Admits client requests and passes them to the read or write path.
 
-A node that is no owner of the key hands the request to one (see `forwarding`).
+A node that is not a replica of the key forwards the request to one (see `forwarding`).
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Dispatch:
         self._begin(client, asked, born_ms, forwarded=False)
 
     def on_forward(self, sender: str, message: m.Forward, born_ms: int) -> None:
-        """PUT or GET that a node passed on because this one is an owner."""
+        """Handle a request that another node forwarded to this replica."""
         req = message.req
         asked: m.Put | m.Get = unpack(message.request, FORWARDED)
         # A node that is out of the ring says so whatever it still believes about the arc.

@@ -38,7 +38,7 @@ REFUSALS_MAX = 32  # every owner, old and new, at every phase of a move, with ro
 
 
 class EpochCheck:
-    """What a node makes of refusals, and of registers that it is taught."""
+    """Handles epoch rejections and the ownership records that they carry."""
 
     __slots__ = ("_cluster", "_operations", "_replies", "_table", "_turn", "stats")
 
@@ -51,7 +51,7 @@ class EpochCheck:
         self.stats = cluster.stats
 
     def on_refused(self, sender: str, message: m.Refused, born_ms: int) -> None:
-        """A peer holds another register: take it, or teach it this one, and ask again."""
+        """Adopt the peer's ownership record or send it ours, then retry."""
         arc = message.arc
         # Who has heard nothing of the arc yet refuses with a register that names nobody.
         theirs = self.learn(arc, message.register) if message.ver else self._unknown(arc)
@@ -75,9 +75,9 @@ class EpochCheck:
         return UNKNOWN
 
     def learn(self, arc: int, fields: Iterable[Any]) -> Register:
-        """Adopt a register from outside if it is above the one held; return it as it was sent.
+        """Parse and return a peer's ownership record, adopting it if it is newer.
 
-        Raises `Malformed` for one that is none, or whose round is out of reach (G3).
+        Raises `Malformed` if it is invalid or its round is too far ahead (G3).
         """
         if not 0 <= arc < self._table.partitions:
             raise Malformed("a register of an arc that this ring has not")

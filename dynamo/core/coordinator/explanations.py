@@ -19,7 +19,7 @@ from dynamo.core.coordinator.requests import Operation
 
 
 class Explanation(dict[str, str]):
-    """`Operation.waiting`, which notes who comes and who goes."""
+    """An `Operation.waiting` dict that records each request and response."""
 
     __slots__ = ("_began_ms", "_events", "_me", "_turn")
 
@@ -44,11 +44,11 @@ class Explanation(dict[str, str]):
         return home
 
     def told(self, op: Operation, behind: list[str]) -> list[Any]:
-        """The account as it is now."""
+        """The trace so far."""
         return [self._me, list(op.owners), behind, self._events[:]]
 
 
 def told(op: Operation, behind: list[str]) -> list[Any]:
-    """What an answer has to say of who answered: names, and behind them the account."""
+    """The names of the nodes that responded, followed by the trace."""
     assert isinstance(op.waiting, Explanation), "of requests with EXPLAIN"
     return [*op.acked, op.waiting.told(op, behind)]

@@ -62,7 +62,7 @@ from dynamo.core.values.records import CHECK_BYTES
 
 
 class Fanout:
-    """Replicates puts that were minted here, and counts who has them."""
+    """Replicates puts coordinated by this node and counts their acknowledgements."""
 
     __slots__ = (
         "_config",
@@ -103,13 +103,13 @@ class Fanout:
         self.copy = copy
 
     def begin(self, op: Put) -> None:
-        """Take over a put that was just minted."""
+        """Start replicating a put that was just stored locally."""
         op.stage = self
         self.spread(op)
         self.progress(op)
 
     def spread(self, op: Put) -> None:
-        """Send what was minted to every other owner, or to whoever stands in for it."""
+        """Send the object to every other replica, or to its fallback node."""
         me = self._me
         if op.flags & DURABLE:
             self._turn.sync = True
@@ -147,7 +147,7 @@ class Fanout:
         return op.quorum.within(op.homes.keys() | asked)
 
     def send(self, op: Put, name: str, home: str, spare: bool = False) -> None:
-        """Send the object to an owner, or to a stand-in for `home`, who may be spared it."""
+        """Send the object to a replica, or as a hint for `home`. A `spare` hint is optional."""
         op.waiting[name] = home
         op.used[name] = None
         self.replies.ahead.append((name, self._message(op, home, spare)))
@@ -169,15 +169,15 @@ class Fanout:
         )
 
     def cover_spared(self, op: Put) -> None:
-        """Take up again for whom hints were refused: W needs them after all."""
+        """Requeue rejected optional hints that are now needed to reach W."""
         if op.spared and not op.done:
             op.uncovered |= op.spared
             op.spared.clear()
 
     def cover(self, op: Put, homes: list[str], spare: bool = False) -> None:
-        """Have somebody keep the write for owners that do not answer.
+        """Store hints for unresponsive replicas.
 
-        `spare`: W does not need it, and whoever has kept hints for too long may refuse.
+        `spare` means that W does not need them, so a fallback node may reject them.
         """
         used = op.used
         nodes = [n for n in self._routing.stand_ins(op.arc) if n not in used and n not in op.owners]
@@ -193,17 +193,17 @@ class Fanout:
 
     @staticmethod
     def by_need(op: Put, homes: list[str]) -> list[str]:
-        """Owners of both lists first, so that few stand-ins go far."""
+        """Order replicas so that those in both replica sets get fallback nodes first."""
         lists = op.quorum.lists
         if len(lists) == 1:
             return homes
         return sorted(homes, key=lambda home: -sum(home in names for names, _, _ in lists))
 
     def retarget(self, op: Put) -> None:
-        """Go on under the register that holds now, with what has been acknowledged (C4).
+        """Continue under the current ownership record, keeping acknowledgements (C4).
 
-        Under a new number, and everybody who has not acknowledged is asked anew: an answer on its
-        way may be that of a stand-in which is an owner now, and would count for a row it lacks.
+        Outstanding requests are resent with a new number. Otherwise a hint's acknowledgement from a
+        node that has become a replica would count for a row that it lacks.
         """
         self._stats["puts_retargeted"] += 1
         self._operations.close(op)
@@ -227,7 +227,7 @@ class Fanout:
     # --- silence and refusals -------------------------------------------------------------------
 
     def silent(self, op: Put, now_ms: int) -> int:
-        """Whoever has not answered gets a stand-in."""
+        """Use fallback nodes for replicas that have not responded."""
         self._stats["owners_silent"] += 1
         self.cover_spared(op)
         self.cover(op, list(op.uncovered))
@@ -236,7 +236,7 @@ class Fanout:
         return now_ms + self._config.replica_timeout_ms
 
     def again(self, op: Put, peer: str) -> None:
-        """A peer has refused: send it once more, or go on with the owners that there are now."""
+        """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         if op.register is not self._table.registers[op.arc]:
             self.retarget(op)
         else:
@@ -245,7 +245,7 @@ class Fanout:
     # --- acknowledgements -----------------------------------------------------------------------
 
     def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
-        """Count one node, once, unless it proves that this store has forgotten (C2)."""
+        """Count an acknowledgement once (C2), unless it reveals a local rollback."""
         if sender not in op.waiting:
             return
         home = op.waiting.pop(sender)
@@ -327,7 +327,7 @@ class Fanout:
         return True
 
     def progress(self, op: Put) -> None:
-        """Answer at W, and leave once everybody is covered."""
+        """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.met:
             self._answer(op)
         self._finish(op)

@@ -34,7 +34,7 @@ FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
 
 
 class Forward(Operation):
-    """A request that an owner is handling for this node."""
+    """A request that this node has forwarded to a replica."""
 
     __slots__ = (
         "_asked",
@@ -106,7 +106,7 @@ class Forward(Operation):
         self._left = [name for name in ordered[: up + 1] if name not in self.waiting]
 
     def silent(self, now_ms: int) -> int:
-        """Give the request to the next owner; when none is left, act for them."""
+        """Try the next replica, or coordinate as a fallback if none is left."""
         if now_ms < self._patient_ms:
             return self._patient_ms
         if self._once and self.waiting:
@@ -142,7 +142,7 @@ class Forward(Operation):
         return self.deadline_ms
 
     def again(self, peer: str) -> None:
-        """Give it to the owners of the register that holds now; to `peer` first if it is one."""
+        """Retry with the current replicas, starting with `peer` if it is one."""
         self.heard(peer)
         register = self._table.registers[self.arc]
         if register is not self.register:
@@ -154,17 +154,17 @@ class Forward(Operation):
         self.next_one()
 
     def heard(self, peer: str) -> None:
-        """An owner has answered, or refused.
+        """Record a replica's response or rejection.
 
-        If it did so before, this may be a late second copy, and the owner at work on what it was
-        given since: then "nothing was done" is not true (I2).
+        A repeated response may be a late duplicate while the replica is processing a retry, so the
+        put's outcome becomes unknown (I2).
         """
         del self.waiting[peer]
         self.maybe = self.maybe or (self.is_put and peer in self._heard)
         self._heard[peer] = None
 
     def next_one(self) -> None:
-        """Whoever had the request has not taken it: give it to the next at once."""
+        """Try the next replica immediately after a rejection."""
         if not self.waiting:
             # Under a new number, so that a second copy of an answer is not taken for one to what is
             # sent now. A request arrives once at most: whoever refuses it has done nothing.
@@ -190,7 +190,7 @@ class Forward(Operation):
 
 
 class Forwarding:
-    """Passes requests on, and their answers back."""
+    """Forwards requests and relays their responses."""
 
     __slots__ = ("_config", "_operations", "_replies", "_routing", "_stats", "_turn")
 
@@ -219,8 +219,7 @@ class Forwarding:
         register: Register,
         stand_in: Callable[[int], None],
     ) -> None:
-        """Give a request to an owner. `stand_in` acts for them if none answers: it is told how many
-        attempts of a put there have been."""
+        """Forward a request. If no replica responds, call `stand_in` with the attempt count."""
         op = Forward(
             self._config,
             self._routing,

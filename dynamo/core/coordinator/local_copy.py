@@ -21,7 +21,7 @@ class Held(NamedTuple):
 
 
 class LocalCopy:
-    """Reads, merges and mints where the copy of this node is."""
+    """Reads and writes this node's row or hint for a key."""
 
     __slots__ = ("_me", "_replica", "_table", "_turn", "hints")
 
@@ -37,7 +37,7 @@ class LocalCopy:
         return self._replica.obj(skey) if is_owner else self.hints.peek(skey)
 
     def for_reader(self, arc: int, skey: bytes) -> Held:
-        """What another node is told that reads the key."""
+        """The record to return for another node's read."""
         if self._me in self._table.owners(arc):
             record = self._replica.record(skey)
             return Held(record, self._replica.tells(arc, skey, record))
@@ -49,7 +49,7 @@ class LocalCopy:
     # --- puts that are coordinated here -----------------------------------------------------------
 
     def holds(self, op: Put) -> bool:
-        """Whether the put is in there, and nothing has replaced it."""
+        """Whether the put is stored here and has not been superseded."""
         return op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self.obj(op.skey, op.is_owner)))
 
     def take_in(self, op: Put, obj: bytes) -> None:
@@ -60,7 +60,7 @@ class LocalCopy:
             self.hints.take(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
 
     def mint(self, op: Put, record: bytes, clock: dvv.Clock) -> None:
-        """Write the put's value over what is held: `record` where this node is an owner."""
+        """Store the put under a new dot. On a replica, `record` is the current row."""
         apart = op.mode != BLIND
         if op.is_owner:
             minted = self._replica.put(
@@ -73,5 +73,5 @@ class LocalCopy:
         op.clock, op.obj, op.actor, op.n, op.gone = minted
 
     def keep_for(self, op: Put, home: str) -> None:
-        """Mark this node's own row as owed to another owner: nobody else can stand in."""
+        """Store a hint that refers to the local row, when no fallback node is available."""
         self.hints.keep_own(op.skey, home, self._turn.wall_ms, op.gone)

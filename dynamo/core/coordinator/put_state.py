@@ -14,28 +14,28 @@ from dynamo.core.values import dvv
 
 
 class Stage(Protocol):
-    """Who is at work on a put: `Writes` while others are asked about its id, then `Fanout`."""
+    """A put's current handler: `Writes` during the put id check, then `Fanout`."""
 
     replies: Replies
 
     def silent(self, op: Put, now_ms: int) -> int:
-        """Somebody has not answered; when to look again."""
+        """Handle a missing response and return the time of the next check."""
 
     def again(self, op: Put, peer: str) -> None:
-        """A peer has refused what it was asked, under the register that the put had then."""
+        """Retry after an epoch rejection, with the new replicas if ownership has changed."""
 
     def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
-        """A node has stored the put, or has not."""
+        """Handle a node's response to REPLICATE."""
 
 
 class Put(Operation):
-    """A put or delete under way.
+    """An in-flight put or delete.
 
-    Invariants
-      C2  Acknowledgements are counted per distinct owner: by itself, or by one stand-in, never
-          both. So no duplicate reaches W alone, and no hint that has been delivered, and erased,
-          meanwhile. And per distinct disk: a stand-in that became an owner counts once.
-      C3  Each stand-in acts for one named owner; a strict put (sloppy off) does not count it.
+    C2: Each replica counts once toward W, directly or through one fallback node, so duplicates and
+    delivered hints do not count twice. Each disk also counts once, even if a fallback node becomes
+    a replica.
+
+    C3: Each fallback node acts for one specific replica and counts only in a sloppy quorum.
     """
 
     __slots__ = (
@@ -91,14 +91,14 @@ class Put(Operation):
         self.spared: dict[str, None] = {}  # owners for whom a hint was refused as W needed none
 
     def aim(self, routing: Routing, default_w: int) -> None:
-        """Make it one for the owners that its arc has now, and keep its levels within reach."""
+        """Target the partition's current replicas and cap W and PW at their number."""
         register = self.register = routing.table.registers[self.arc]
         self.owners = routing.table.writers(self.arc)
         self.is_owner = routing.me in self.owners
         self.quorum = of_write(default_w, register.write_sets, *self.levels)
 
     def count(self, node: str, home: str) -> None:
-        """Count `node` toward W, for itself or for the owner `home` that it stands in for."""
+        """Count `node` toward W, as a replica or as the fallback for `home`."""
         owner = home or node
         counted = self.homes.get(owner)
         if counted is None:
@@ -116,24 +116,24 @@ class Put(Operation):
 
     @property
     def met(self) -> bool:
-        """Whether as many have it as the client wants."""
+        """Whether the write quorum has been reached."""
         quorum = self.quorum
         return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.met(self.homes))
 
     def silent(self, now_ms: int) -> int:
-        """Somebody has not answered."""
+        """Handle a missing response and return the time of the next check."""
         return self.stage.silent(self, now_ms)
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
-        """A node has stored it, or has not."""
+        """Handle a node's response to REPLICATE."""
         self.stage.on_replicate_ok(self, sender, message)
 
     def again(self, peer: str) -> None:
-        """A peer has refused."""
+        """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         self.stage.again(self, peer)
 
     def expired(self) -> None:
-        """Say what is known: it may have been stored, and may yet spread."""
+        """Report a timeout. The write may have been stored and may still replicate."""
         if not self.done:
             self.done = True
             self.stage.replies.fail(

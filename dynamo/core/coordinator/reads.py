@@ -63,7 +63,7 @@ BEHIND_MS = 1_000
 
 
 class Get(Operation):
-    """A get under way. `answers` has what each node holds; `waiting` those asked and silent."""
+    """An in-flight get. `answers` holds each node's object, and `waiting` the pending nodes."""
 
     __slots__ = (
         "answers",
@@ -103,13 +103,13 @@ class Get(Operation):
         self.started_ms = 0
 
     def wait_for(self, names: list[str]) -> None:
-        """From now on wait for these alone."""
+        """Replace the set of nodes being waited for."""
         self.waiting.clear()
         for name in names:
             self.waiting[name] = ""
 
     def silent(self, now_ms: int) -> int:
-        """Ask one more; if repairs are awaited, wait no longer."""
+        """Send a hedged request to the next node, or stop waiting for read repair."""
         return self.reads.hedge(self, now_ms)
 
     def expired(self) -> None:
@@ -137,7 +137,7 @@ class Get(Operation):
 
 
 class Reads:
-    """Coordinates gets, and answers what other coordinators ask."""
+    """Coordinates gets and read repair."""
 
     __slots__ = (
         "_behind",
@@ -188,7 +188,7 @@ class Reads:
         self._behind: dict[str, int] = {}  # owners whose answers do not count, and until when
 
     def start(self, client: Client, asked: m.Get, deadline_ms: int, forwarded: bool) -> None:
-        """Take up a GET: hand it to an owner, or coordinate it here."""
+        """Coordinate a GET or forward it to a replica."""
         key, r, pr, flags = asked.key, asked.r, asked.pr, asked.flags
         skey = ring.storage_key(key, self._table.partitions)
         arc = skey_arc(skey)
@@ -278,7 +278,7 @@ class Reads:
         )
 
     def again(self, op: Get, peer: str) -> None:
-        """A peer has refused to answer, or to be repaired, under the register of this read."""
+        """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         moved = op.register is not self._table.registers[op.arc]
         if op.repairing:
             # The quorum of the read stands; who owns the arc no longer need not be repaired.
@@ -343,7 +343,7 @@ class Reads:
         return max(2, self._operations.turn_ms(op, slow_ms, len(op.left)))
 
     def ask(self, op: Get, name: str) -> None:
-        """Ask one node for what it holds, unless it is what is held here."""
+        """Request a node's object if its checksum differs from the local one."""
         register = op.register
         op.waiting[name] = ""
         left_ms = self._operations.remaining_ms(op)
@@ -352,7 +352,7 @@ class Reads:
         )
 
     def hedge(self, op: Get, now_ms: int) -> int:
-        """Somebody is slow: ask the next, or stop waiting for repairs."""
+        """Send a hedged request to the next node, or stop waiting for read repair."""
         if op.repairing:
             if now_ms < op.repair_due_ms:
                 return op.repair_due_ms  # woken for the hedge that was due before
@@ -427,7 +427,7 @@ class Reads:
     # --- answers ----------------------------------------------------------------------------------
 
     def on_fetched(self, sender: str, message: m.Fetched, born_ms: int) -> None:
-        """Take one answer; at R the client gets its own."""
+        """Record a response, and respond to the client at R."""
         op = self._operations.pending.get(message.req)
         if not isinstance(op, Get) or sender not in op.waiting or op.repairing:
             return
@@ -547,7 +547,7 @@ class Reads:
         return sent
 
     def on_replicate_ok(self, op: Get, sender: str, message: m.ReplicateOk) -> None:
-        """A repair was stored; its row comes back if it knows more than was sent."""
+        """Handle a read repair acknowledgement, merging the row if one is returned."""
         if not op.repairing or sender not in op.waiting:
             return
         if message.obj:
@@ -563,7 +563,7 @@ class Reads:
             self._operations.close(op)
 
     def answer(self, op: Get) -> None:
-        """Give the client what was merged."""
+        """Send the merged result to the client."""
         op.done = True
         op.repairing = False
         dead = self._replica.dead

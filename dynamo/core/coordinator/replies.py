@@ -25,9 +25,9 @@ class Replies:
         self.ahead: list[tuple[Any, Message]] = []  # may be sent before the commit
 
     def reply(self, client: Client, message: Message, step: int = -1) -> None:
-        """Answer a client, here or behind the node that forwarded.
+        """Respond to a client, directly or through the node that forwarded its request.
 
-        `step`: the last one of whose rows the answer tells, where that is known (N1).
+        `step` is the latest step whose writes the response depends on, if known (N1).
         """
         if type(client) is tuple:
             client, message = client[0], m.Forwarded(client[1], pack(message))
@@ -48,7 +48,7 @@ class Replies:
         silent: list[str] | None = None,
         maybe_applied: bool = False,
     ) -> None:
-        """Answer FAILED: what was required, what was received, from whom."""
+        """Respond FAILED, with the required and received acknowledgements."""
         retry_ms = RETRY_AFTER_MS if code == OVERLOADED else 0
         self.reply(
             client,

@@ -37,7 +37,7 @@ Client = Any  # bytes: a client of this node; (peer, req): one of a node that fo
 
 
 class Refused(Exception):
-    """A request that is answered FAILED having done nothing."""
+    """Rejects a request without side effects."""
 
     def __init__(self, code: int, text: str, required: int = 0, received: int = 0) -> None:
         super().__init__(text)
@@ -48,7 +48,7 @@ class Refused(Exception):
 
 
 class Operation:
-    """One request under way. `waiting` maps each silent node to the home it stands for, or ""."""
+    """An in-flight request. `waiting` maps each pending node to its hint target, or ""."""
 
     __slots__ = (
         "acked",
@@ -103,18 +103,18 @@ class Operation:
         self.waiting: dict[str, str] = {}
 
     def silent(self, now_ms: int) -> int:
-        """React to silence; return when to be called again."""
+        """Handle a missing response and return the time of the next check."""
         raise AssertionError("each kind of operation has its own")
 
     def expired(self) -> None:
-        """The deadline has come: answer if that has not happened."""
+        """Handle the deadline, responding to the client if necessary."""
         raise AssertionError("each kind of operation has its own")
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
-        """A node has stored what this operation sent it, or has not. Most send nothing."""
+        """Handle a node's response to REPLICATE."""
 
     def again(self, peer: str) -> None:
-        """Ask a peer that has refused once more, or whoever the register names that holds now."""
+        """Retry after an epoch rejection, with the new replicas if ownership has changed."""
 
 
 class Operations:
@@ -150,14 +150,14 @@ class Operations:
             same.append(op)
 
     def close(self, op: Operation) -> None:
-        """Forget an operation; later answers to it are ignored."""
+        """Remove an operation. Later responses to it are ignored."""
         if op.open:
             op.open = False
             del self.pending[op.req]
             self.bytes_held -= op.size
 
     def run(self) -> None:
-        """Call what has waited long enough."""
+        """Run the timers that are due."""
         times, now_ms = self._times, self._turn.now_ms
         while times and times[0] <= now_ms:
             for op in self._due.pop(heappop(times)):
@@ -172,7 +172,7 @@ class Operations:
                         self.wake(op, max(next_ms, now_ms + 1))
 
     def next_due_ms(self) -> int | None:
-        """When `run` has something to do; operations that ended do not count."""
+        """The time of the next timer of an open operation."""
         times = self._times
         while times:
             same = self._due[times[0]]
@@ -188,16 +188,16 @@ class Operations:
         return left_ms if left_ms > 0 else 1
 
     def turn_ms(self, op: Operation, most_ms: int, left: int) -> int:
-        """How long to wait for one node before the next is asked, with so many `left` after it.
+        """How long to wait for one node when `left` more remain to be tried.
 
-        They, and one more try, have as long by the deadline: an owner that hears nothing may still
-        speak, and so be UP.
+        The remaining time is shared with them and one retry, because a node that can send but not
+        receive still appears UP.
         """
         return min(most_ms, self.remaining_ms(op) // (left + 2))
 
 
 def check_levels(register: Register, **levels: int) -> None:
-    """Refuse a request that its arc has too few owners for, or that names no level."""
+    """Reject consistency levels that are invalid or exceed the number of replicas."""
     owners = max(len(register.cur), len(register.next))
     for name, asked in levels.items():
         if asked > owners:
@@ -209,7 +209,7 @@ def check_levels(register: Register, **levels: int) -> None:
 
 
 def as_values(shown: list[dvv.Value]) -> list[list[Any]]:
-    """Values as answers carry them."""
+    """Convert values to their format in responses."""
     return [
         [stamp_ms, payload, ends_ms] if ends_ms else [stamp_ms, payload]
         for _, _, stamp_ms, ends_ms, payload in shown
@@ -219,7 +219,7 @@ def as_values(shown: list[dvv.Value]) -> list[list[Any]]:
 def unavailable(
     what: str, required: int, found: int, names: list[str], do: str = "can be reached"
 ) -> Refused:
-    """The refusal of a request that too few live nodes could serve."""
+    """The error for a request that has too few available nodes."""
     nodes = "1 node" if required == 1 else f"{required} nodes"
     seen = f"{found} ({', '.join(names)})" if names else "none"
     return Refused(UNAVAILABLE, f"{what} needs {nodes}: {seen} {do}", required, found)

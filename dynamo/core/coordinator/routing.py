@@ -34,16 +34,16 @@ class Routing:
         self._stats = stats
 
     def unheard(self) -> Refused:
-        """The refusal of a request for an arc of which this node was told nothing yet."""
+        """The error for a partition whose ownership this node does not know yet."""
         return Refused(NOT_READY, f"{self.me} has not heard yet who owns this key")
 
     def stand_ins(self, arc: int) -> list[str]:
-        """Nodes beyond the owners that may keep a hint, best first, never this one."""
+        """The reachable fallback nodes, best first, excluding this node."""
         found = self.table.fallbacks(arc, self.detector.usable)
         return self.detector.in_order([name for name in found if name != self.me])
 
     def stale(self, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
-        """Whether a request was made under another register; if so its sender gets this one."""
+        """Whether a request's epoch differs. If so, send its sender the local ownership record."""
         register = self.table.registers[arc]
         if register.ver == ver and register.phase == phase:
             return False

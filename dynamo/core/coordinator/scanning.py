@@ -60,7 +60,7 @@ Row = tuple[bytes, int, bytes]  # storage key, space, record
 
 
 class Scanning:
-    """Answers SCAN: a bounded queue of pages to look up, a bounded share of them a step."""
+    """Serves SCAN requests from a bounded queue, with bounded work per step."""
 
     __slots__ = (
         "_cluster",
@@ -105,7 +105,7 @@ class Scanning:
         self._relay_count = 0
 
     def on_scan(self, client: Any, message: m.Scan, born_ms: int) -> None:
-        """Take up a request, or refuse it at once."""
+        """Queue a scan request or reject it."""
         refusal = self._refusal(message.arc, message.start, message.limit)
         closed = self._cluster.closed
         if closed is not None:
@@ -173,7 +173,7 @@ class Scanning:
         return ""
 
     def run(self) -> None:
-        """Answer what waits, as far as this step's share goes."""
+        """Serve queued pages, up to this step's limit."""
         queue = self._queue
         if not queue:
             return  # as in nearly every step

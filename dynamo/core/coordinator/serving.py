@@ -87,7 +87,7 @@ class Serving:
         self.store = store
 
     def on_replicate(self, sender: str, message: m.Replicate, born_ms: int) -> None:
-        """Store an object that somebody else minted: as an owner, or as a stand-in for `home`."""
+        """Store an object from another node, as a replica or as a hint."""
         req, home, dead, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey_arc(skey)
@@ -130,7 +130,7 @@ class Serving:
             self._replies.outbox.append((sender, m.ReplicateOk(req, status, seen, returned)))
 
     def on_fetch(self, sender: str, message: m.Fetch, born_ms: int) -> None:
-        """Say what is held here, and whether it counts toward R."""
+        """Return the local object and whether it counts toward R."""
         skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey_arc(skey)
         if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
@@ -155,9 +155,10 @@ class Serving:
         self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
 
     def answer_alone(self, client: Client, asked: m.Get, skey: bytes) -> bool:
-        """Answer with the copy of this node, if it counts, to a client that asks the others, too.
+        """Serve a direct read from the local replica. Returns False if it cannot count.
 
-        They agree if all hold the same under the same register: then nothing was to be merged.
+        The client queries the other replicas itself. No merge is needed if their checksums and
+        epochs match.
         """
         arc = skey_arc(skey)
         register, replica = self._table.registers[arc], self._replica

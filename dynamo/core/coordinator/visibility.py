@@ -23,16 +23,16 @@ class Visibility:
         self._turn = replica.turn
 
     def keeps_newest(self, key: bytes) -> bool:
-        """Whether the last write holds in the bucket of this full key."""
+        """Whether this full key is in a last-write-wins bucket."""
         held = self._cluster.properties
         return bool(held) and properties_of(held, key).conflicts == NEWEST
 
     def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
-        """What a reader may see of a clock, here and now."""
+        """The values of a clock that are currently live."""
         return dvv.live(clock, self._turn.wall_ms, self._replica.dead)
 
     def told(self, clock: dvv.Clock, newest: bool) -> list[dvv.Value]:
-        """`shown`, or the one that holds in a bucket where that is the last write."""
+        """The live values, reduced to the last write if `newest` is set."""
         if newest:
             return last_write(clock, self._turn.wall_ms, self._replica.dead)
         return self.shown(clock)

@@ -91,7 +91,7 @@ ATTEMPTS_MAX = 1 << 16
 
 
 class Writes:
-    """Takes up puts and brings them to their mint; from there on they are `Fanout`'s."""
+    """Validates puts and stores them locally, then passes them to `Fanout`."""
 
     __slots__ = (
         "_cluster",
@@ -146,7 +146,7 @@ class Writes:
     # --- from the client to the mint ------------------------------------------------------------
 
     def start(self, client: Client, asked: m.Put, deadline_ms: int, forwarded: bool) -> None:
-        """Take up a PUT: refuse it, hand it to an owner, or coordinate it here."""
+        """Coordinate a PUT, forward it to a replica or reject it."""
         key = asked.key
         skey = ring.storage_key(key, self._table.partitions)
         register = self._table.registers[skey_arc(skey)]
@@ -338,7 +338,7 @@ class Writes:
             self._mint(op)
 
     def silent(self, op: Put, now_ms: int) -> int:
-        """The questions are given up."""
+        """Stop waiting for the put id check and store the put."""
         self._stats["questions_unanswered"] += 1
         op.asking = 0
         op.waiting.clear()
@@ -346,9 +346,9 @@ class Writes:
         return now_ms + self._config.replica_timeout_ms
 
     def again(self, op: Put, peer: str) -> None:
-        """A peer refuses to answer: ask it once more, or whoever the register names that holds now.
+        """Repeat the put id check after an epoch rejection, using the current replicas.
 
-        There is no object yet: what is acknowledged now would count for one minted later.
+        Nothing is replicated yet, because an acknowledgement now would count for a later object.
         """
         if op.register is self._table.registers[op.arc]:
             self._stats["asked_again"] += 1

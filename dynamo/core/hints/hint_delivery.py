@@ -56,7 +56,7 @@ OF_HINTS = 1 << 39
 
 
 class Sent(NamedTuple):
-    """A hint on its way."""
+    """A hint in flight."""
 
     home: str
     skey: bytes
@@ -65,7 +65,7 @@ class Sent(NamedTuple):
 
 
 class HintDelivery:
-    """What of the hints of one node is on its way, and what has to change its home."""
+    """Tracks hint deliveries and reroutes hints after ownership changes."""
 
     __slots__ = (
         "_cluster",
@@ -80,7 +80,7 @@ class HintDelivery:
         "_seq",
         "_table",
         "stats",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class HintDelivery:
     # --- delivery -----------------------------------------------------------------------------
 
     def run(self, now_ms: int, slowed: float = 1.0) -> None:
-        """Send the next hints to every home that answers; `slowed`: see `pace`."""
+        """Send hints to every reachable target. `slowed` is the backoff factor from `pace`."""
         hints = self._hints
         self._now_ms = now_ms
         if self._sent:
@@ -232,10 +232,21 @@ class HintDelivery:
         self._outbox.append(
             (
                 home,
-                m.Replicate(req, wait_ms, skey_key(skey), register.ver, register.phase, "", 0,
-                 SYNCED_IF_KEPT, b"", list(gone), obj),
+                m.Replicate(
+                    req,
+                    wait_ms,
+                    skey_key(skey),
+                    register.ver,
+                    register.phase,
+                    "",
+                    0,
+                    SYNCED_IF_KEPT,
+                    b"",
+                    list(gone),
+                    obj,
+                ),
             )
-        )  # fmt: skip
+        )
         return len(obj)
 
     def _give_up_lost(self, now_ms: int) -> None:
@@ -252,7 +263,7 @@ class HintDelivery:
             self.stats["hints_unanswered"] += 1
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
-        """A hint has come home, or found no room there."""
+        """Handle a target's response to a hint delivery."""
         hints = self._hints
         sent = self._sent.get(message.req)
         if sent is None or sent.home != sender:
@@ -274,7 +285,7 @@ class HintDelivery:
             self.stats["hints_outgrown"] += 1
 
     def drop_node(self, name: str) -> None:
-        """Forget what is on its way to a peer that is heard again; it will be sent again."""
+        """Clear the deliveries in flight to a peer that has come back, so that they are resent."""
         self._hints.stirred = self._replica.turn.awake = True
         for req in [req for req, sent in self._sent.items() if sent.home == name]:
             del self._sent[req]

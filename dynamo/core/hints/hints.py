@@ -44,12 +44,23 @@ NOTHING = dvv.encode([])
 
 
 class Hints:
-    """The hint rows of one node, and what is owed to whom."""
+    """A node's stored hints, indexed by target replica."""
 
     __slots__ = (
-        "_bytes", "_config", "_oldest", "_replica", "_store", "_table", "arcs", "astray", "events",
-        "needs_repair", "owed", "stats", "stirred",
-    )  # fmt: skip
+        "_bytes",
+        "_config",
+        "_oldest",
+        "_replica",
+        "_store",
+        "_table",
+        "arcs",
+        "astray",
+        "events",
+        "needs_repair",
+        "owed",
+        "stats",
+        "stirred",
+    )
 
     def __init__(self, config: Config, table: Table, store: Store, replica: Replica) -> None:
         self._config = config
@@ -77,13 +88,18 @@ class Hints:
     # --- keeping ------------------------------------------------------------------------------
 
     def take(
-        self, skey: bytes, home: str, obj: bytes, needed: bool, wall_ms: int,
+        self,
+        skey: bytes,
+        home: str,
+        obj: bytes,
+        needed: bool,
+        wall_ms: int,
         dead: Iterable[bytes] = (),
-    ) -> bool:  # fmt: skip
-        """Keep `obj` for `home`; False if it was not needed and the window or the cap says no.
+    ) -> bool:
+        """Store a hint for `home`. Returns False if it is optional and exceeds the window or cap.
 
-        `dead` are put ids that `obj` superseded. They go home with it. Otherwise a late second
-        attempt of such a put finds nobody there that knows it, and is minted once more.
+        `dead` lists the put ids that `obj` superseded. They are delivered with it, so that the
+        target recognises late retries.
         """
         if not needed and self._closed(home, skey, wall_ms):
             self.stats["hints_refused"] += 1
@@ -102,7 +118,7 @@ class Hints:
         return True
 
     def keep_own(self, skey: bytes, home: str, wall_ms: int, dead: Iterable[bytes] = ()) -> None:
-        """Mark this node's own row of the key as owed to `home`: nobody else can stand in."""
+        """Store a hint for `home` that refers to the local row."""
         if self._closed(home, skey, wall_ms):
             self.stats["hints_refused"] += 1
             self.leave(home)
@@ -126,10 +142,7 @@ class Hints:
         update: dvv.Mintable | None = None,
         apart: bool = False,
     ) -> Minted:
-        """Write a client's value here because no owner can be reached; owed to all of them.
-
-        The actor is one of the hint space (D3).
-        """
+        """Store a client's write as a hint for all replicas, using a hint-space actor (D3)."""
         homes, since, held, before = self._standing_for(skey, wall_ms)
         clock = dvv.decode(held)
         new, actor, n = self._replica.mint(HINT_ARC, clock, context, value, update, apart)
@@ -141,10 +154,7 @@ class Hints:
         return new, obj, actor, n, gone
 
     def peek(self, skey: bytes) -> bytes:
-        """The object of a hint held for this key, b"" for none.
-
-        A hint may be about nothing but put ids. That is no answer to a read (I6).
-        """
+        """The hint's object, or b"" if there is none or it has only put ids (I6)."""
         row = self.row(skey)
         return row.obj if row is not None and row.obj != NOTHING else b""
 
@@ -156,7 +166,7 @@ class Hints:
         return row
 
     def leave(self, home: str) -> None:
-        """Leave it to the exchange to bring `home` a write that nobody owes it."""
+        """Schedule anti-entropy with `home` for a write that has no hint."""
         self.needs_repair[home] = None
         self.stirred = self._replica.turn.awake = True
 
@@ -170,7 +180,7 @@ class Hints:
     # --- rows ---------------------------------------------------------------------------------
 
     def row(self, skey: bytes) -> HintRow | None:
-        """Whom the hint on this key is owed to, since when, and its object; None for no hint."""
+        """The hint for this key, or None."""
         record = self._store.get(HINTS, skey)
         return None if record is None else self.read(skey, record)
 
@@ -183,7 +193,7 @@ class Hints:
         return None
 
     def give_up(self, skey: bytes) -> None:
-        """What was owed is not here any more: leave the homes to the exchange, all of them."""
+        """Abandon a lost hint and schedule anti-entropy with all its targets."""
         self._store.delete(HINTS, skey)
         self.stats["hints_corrupt"] += 1
         self.events.append(("hint corrupt", skey.hex()))
@@ -192,9 +202,9 @@ class Hints:
             self.drop(home, skey)
 
     def lose(self, start: bytes, end: bytes | None) -> None:
-        """Rows of a range are gone from the disk: leave those who were owed them to the exchange.
+        """Schedule anti-entropy for the targets of hints lost from a key range.
 
-        Some may have been written since, and be owed to fewer homes.
+        Some keys may have been rewritten since, with fewer targets.
         """
         for home, owed in list(self.owed.items()):
             for skey in [skey for skey in owed if start <= skey and (end is None or skey < end)]:
@@ -246,15 +256,15 @@ class Hints:
             del self.owed[home], self._bytes[home], self._oldest[home], self.arcs[home]
 
     def is_wrong(self, home: str, arc: int) -> bool:
-        """Whether a home owns nothing of the arc any more (H5).
+        """Whether a hint's target has stopped owning the partition (H5).
 
-        A node that the register names is the home, removed or not: its hints count toward W, and
-        wait for the owner that comes in its place. The owners that are left may have the write.
+        A removed node remains the target while the ownership record lists it. Its hints count
+        toward W and wait for its replacement.
         """
         return home not in self._table.writers(arc)
 
     def page(self, start: bytes, end: bytes, rows: int, size: int) -> list[tuple[bytes, bytes]]:
-        """Records from `start` on: so many, or until they have so many bytes."""
+        """One page of hint records from `start`, limited by count and size."""
         found = []
         for skey, record in self._store.scan(HINTS, start, end, rows):
             found.append((skey, record))
@@ -264,7 +274,7 @@ class Hints:
         return found
 
     def owe(self, skey: bytes, row: HintRow, homes: list[str]) -> None:
-        """Owe a row to these homes from now on, and to no others."""
+        """Replace a hint's list of targets."""
         if homes:
             self.write(skey, row._replace(homes=homes))
         else:
@@ -274,11 +284,11 @@ class Hints:
                 self.drop(home, skey)
 
     def owes(self, arc: int) -> bool:
-        """Whether any hint of an arc is left here."""
+        """Whether any hints are pending for a partition."""
         return any(arc in arcs for arcs in self.arcs.values())
 
     def set_aside(self, arc: int) -> int:
-        """Keep the hints of an arc for people only; how many there were."""
+        """Move a partition's hints aside for operator review and return their number."""
         found = list(self._store.scan(HINTS, *ring.arc_range(arc)))
         for skey, record in found:
             row = self.read(skey, record)
@@ -293,22 +303,22 @@ class Hints:
         return len(found)
 
     def discard(self) -> None:
-        """Erase all hints: they are not wanted any more."""
+        """Delete all hints."""
         self._store.delete_range(HINTS, b"", None)
         self.stats["hints_discarded"] += sum(map(len, self.owed.values()))
         for kept in (self.owed, self.arcs, self._bytes, self._oldest, self.astray):
             kept.clear()
 
     def counts(self) -> dict[str, int]:
-        """Undelivered hints per home."""
+        """The number of pending hints per target."""
         return {home: len(owed) for home, owed in sorted(self.owed.items())}
 
     def sizes(self) -> dict[str, int]:
-        """Bytes that the hints of each home take."""
+        """The size of pending hints per target, in bytes."""
         return {home: self._bytes[home] for home in sorted(self.owed)}
 
     def oldest(self) -> dict[str, int]:
-        """Per home the wall clock at which its oldest hint was taken, in ms, or earlier."""
+        """A lower bound on the wall-clock time of each target's oldest hint, in ms."""
         return {home: self._oldest[home] for home in sorted(self.owed)}
 
     def check(self) -> None:

@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 
 def quorum(n: int) -> int:
-    """The smallest number of `n` of which any two sets share a member."""
+    """The smallest majority of `n`."""
     return n // 2 + 1
 
 
 def level(asked: int, own: int, owners: int) -> int:
-    """The count that a level means among `owners` replicas, never more than there are.
+    """Convert a consistency level to a count, capped at `owners`.
 
-    `asked` is as in messages: a count, QUORUM, ALL or DEFAULT; `own` is what the ring has for that,
-    0 for a quorum.
+    `asked` is a count, QUORUM, ALL or DEFAULT. `own` is the cluster default, where 0 means a
+    majority.
     """
     count = asked or own
     if count > 0:
@@ -33,28 +33,29 @@ def level(asked: int, own: int, owners: int) -> int:
 
 
 def of_ring(config: Config, owners: int) -> tuple[int, int]:
-    """The ring's own R and W among so many owners."""
+    """The cluster's default R and W for this number of replicas."""
     return level(0, config.r, owners), level(0, config.w, owners)
 
 
 def to_know(config: Config, owners: int) -> int:
-    """How many owners say whether they know the id of a put that may have been applied.
+    """How many replicas a retry checks for its put id.
 
-    At least a quorum, also where R is 1: a retry is rare and can afford it, and one that asks
-    nobody mints beside what has replaced it.
+    This is at least a majority, even if R is 1. Retries are rare, and an unchecked one could become
+    a sibling of its replacement.
     """
     return max(config.r, quorum(owners))
 
 
 def to_copy(config: Config, owners: int) -> int:
-    """With how many owners an arc is compared before what is held of it counts as evidence: some of
-    every W are among them, and whoever is read alone has heard of it."""
+    """How many replicas a node must sync with before it counts in reads.
+
+    They overlap every write quorum, and a replica that can serve a read alone knows of the sync.
+    """
     r, w = of_ring(config, owners)
     return max(r, owners - w + 1)
 
 
 def to_decide(config: Config, owners: int) -> int:
-    """How many owners decide about their arc: any two such groups meet, and each meets every R and
-    every W."""
+    """The size of a move quorum, which overlaps every other move, read and write quorum."""
     r, w = of_ring(config, owners)
     return max(owners - r + 1, owners - w + 1, quorum(owners))

@@ -9,10 +9,10 @@ from dynamo.core.quorum.levels import level
 
 
 class WriteQuorum:
-    """What a write must reach before it is acknowledged, and whether it has.
+    """The acknowledgements that a write needs.
 
-    `lists`: the owners now and, while the arc moves, those to be. Each needs W disks that have the
-    write, and PW of them the owners' own. `w` and `pw` are the most that any list needs.
+    `lists` holds the current replica set and, during a move, the next. Each needs W disks, of which
+    PW must be replicas rather than fallbacks. `w` and `pw` are the maximums over the sets.
     """
 
     __slots__ = ("is_simple", "lists", "pw", "w")
@@ -24,9 +24,9 @@ class WriteQuorum:
         self.is_simple = len(self.lists) == 1 and not self.pw  # then W nodes are enough
 
     def met(self, homes: Mapping[str, str]) -> bool:
-        """Whether that is so. `homes`: owner -> the node that has the write, for itself or for it.
+        """Whether the quorum is met. `homes` maps each replica to the node that acknowledged.
 
-        A disk counts once in a list, also where it stands for two owners (C2).
+        A disk counts once per set, even if it acts for two replicas (C2).
         """
         for names, w, pw in self.lists:
             disks = {homes[name] for name in names if name in homes}
@@ -35,15 +35,15 @@ class WriteQuorum:
         return True
 
     def within(self, nodes: Container[str]) -> bool:
-        """Whether it would be met if all owners among these had the write."""
+        """Whether acknowledgements for these replicas would meet the quorum."""
         return all(sum([name in nodes for name in names]) >= w for names, w, _ in self.lists)
 
 
 @lru_cache(maxsize=8192)
 def of_write(own: int, lists: tuple[tuple[str, ...], ...], w: int, pw: int) -> WriteQuorum:
-    """What a write needs of these lists; `w` and `pw` as its client gave them, `own` as in `level`.
+    """The cached quorum for these replica sets and the client's `w` and `pw`.
 
-    Kept, as nearly every put of an arc asks for the same.
+    `own` is the cluster default, as in `level`.
     """
     return WriteQuorum(
         (names, level(w, own, len(names)), level(pw, own, len(names)) if pw else 0)

@@ -56,7 +56,7 @@ NEXT = {
 
 
 class Task(NamedTuple):
-    """What this node is to do about an arc: `what`, from which register, to which owners."""
+    """An action on a partition, with its base ownership record and target replicas."""
 
     what: str
     register: Register
@@ -64,7 +64,7 @@ class Task(NamedTuple):
 
 
 class Move:
-    """One arc that this node works on, and how far it got."""
+    """The progress of one partition move driven by this node."""
 
     __slots__ = (
         "arc",
@@ -98,12 +98,12 @@ class Move:
         self.clear(0, now_ms)
 
     def enter(self, stage: str) -> None:
-        """Go on to another stage, which `NEXT` allows."""
+        """Advance to a stage permitted by `NEXT`."""
         assert stage in NEXT[self.stage], f"from {self.stage} to {stage}"
         self.stage = stage
 
     def clear(self, req: int, now_ms: int) -> None:
-        """Begin another question: answers to earlier ones do not count."""
+        """Start a new request and ignore responses to earlier ones."""
         self.req = req
         self.taken_ms = now_ms
         self.attempt: Attempt | None = None
@@ -115,7 +115,7 @@ class Move:
 
 
 class Driver:
-    """The moves of one node: those under way, and those that wait for a turn or another try."""
+    """A node's active, queued and retrying moves."""
 
     __slots__ = (
         "_ballots",
@@ -135,7 +135,7 @@ class Driver:
         "stats",
         "stirred",
         "waiting",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -169,10 +169,10 @@ class Driver:
         self.waiting: dict[int, Move] = {}
 
     def queue(self, arc: int, task: Task, before: Move | None) -> None:
-        """Have a task begun in its turn; `before`: what this node was about until now.
+        """Queue a task. `before` is this node's previous work on the partition.
 
-        What was begun just now, and undone by another node, waits, longer and longer. Otherwise two
-        nodes that know of different goals of one arc undo each other's work without a pause.
+        A task just undone by another node backs off. Otherwise nodes with different goals would
+        undo each other's work continuously.
         """
         move = self.waiting[arc] = Move(arc, task, self.now_ms)
         if before is not None:
@@ -198,7 +198,7 @@ class Driver:
             self._confirm(move)
 
     def overdue(self, move: Move) -> None:
-        """A stage has waited long enough."""
+        """Handle a stage's timeout."""
         if move.stage in (PROMISE, VOTE, OVER):
             self._fail(move)
         elif NO in move.refusals.values() and not self._is_copying(move):
@@ -219,7 +219,7 @@ class Driver:
         return copy is not None and copy.walk is not None
 
     def copied(self, copy: Copy) -> None:
-        """`exchange` has brought the copy that it was allowed to."""
+        """Continue after `exchange` has completed the data transfer."""
         move = self.active.get(copy.arc)
         if move is not None and move.stage == COPY:
             move.rows, move.bytes = copy.rows, copy.bytes
@@ -269,7 +269,7 @@ class Driver:
         self._outbox.append((name, m.Register(req, arc, *register.fields)))
 
     def on_goal(self, sender: str, message: m.Goal, born_ms: int) -> None:
-        """Hear of a goal ahead of gossip, from whoever moves its arc."""
+        """Learn a goal from the node driving the move, without waiting for gossip."""
         self._cluster.take(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
     def _ask_electors(self, move: Move, register: Register, question: m.Promise | m.Vote) -> None:

@@ -45,7 +45,7 @@ VIEW_MAX = 256
 
 
 class Moves:
-    """Which arcs this node is to move, and when."""
+    """Decides which partitions this node moves, and when."""
 
     __slots__ = (
         "_cluster",
@@ -61,7 +61,7 @@ class Moves:
         "_watched",
         "driver",
         "now_ms",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -163,7 +163,7 @@ class Moves:
     # --- turns ------------------------------------------------------------------------------------
 
     def hurry(self) -> None:
-        """Somebody can be reached again: what waits for another try need not wait longer."""
+        """Retry waiting work now that a peer is reachable again."""
         for move in self.driver.waiting.values():
             move.due_ms = self.now_ms
             move.tries = 0
@@ -172,7 +172,7 @@ class Moves:
         self._due_ms = 0
 
     def run(self, now_ms: int) -> None:
-        """Take up what has changed, and do what is due."""
+        """Process ownership changes and run the due tasks."""
         if self._people != self._cluster.people:
             self._follow_people()
         while self._cluster.moved:
@@ -251,13 +251,13 @@ class Moves:
     # --- for people ---------------------------------------------------------------------------
 
     def view(self) -> list[dict[str, Any]]:
-        """What this node moves, what came of it so far, and why what waits is waiting."""
+        """Report this node's moves, their progress and the reasons for any waiting."""
         under_way = list(self.driver.active.values())
         queued = list(self.driver.waiting.values())
         return [self._line(move, len(under_way)) for move in (under_way + queued)[:VIEW_MAX]]
 
     def rate_bytes_per_s(self) -> int:
-        """What copies to this node brought in the last second."""
+        """The bytes received by partition transfers in the last second."""
         return self._exchange.copies.per_second(self.now_ms)
 
     def _line(self, move: Move, others: int) -> dict[str, Any]:

@@ -71,9 +71,19 @@ class _Walk:
     """One owner, and how far it has confirmed the rows of an arc."""
 
     __slots__ = (
-        "at", "bytes", "done_ms", "due_ms", "objs", "page", "req", "rows", "store", "todo", "told",
+        "at",
+        "bytes",
+        "done_ms",
+        "due_ms",
+        "objs",
+        "page",
+        "req",
+        "rows",
+        "store",
+        "todo",
+        "told",
         "why",
-    )  # fmt: skip
+    )
 
     def __init__(self, arc: int) -> None:
         self.begin(arc)
@@ -109,7 +119,7 @@ class _Orphan:
 
 
 class RowHandover:
-    """Offers what is left here, and takes what others offer."""
+    """Offers leftover rows to their replicas and accepts offers from other nodes."""
 
     __slots__ = (
         "_arcs",
@@ -171,7 +181,7 @@ class RowHandover:
     # --- which arcs ---------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Look for rows that do not belong here, and bring them on their way."""
+        """Find rows that this node does not own and offer them to their replicas."""
         self._now_ms = now_ms
         cluster, table = self._cluster, self._cluster.table
         seen = table.changes + cluster.people  # both only grow
@@ -359,7 +369,7 @@ class RowHandover:
     # --- answers ------------------------------------------------------------------------------
 
     def on_offered(self, sender: str, message: m.Offered, born_ms: int) -> None:
-        """An owner has what was sent, durably, and says what it wants of the page."""
+        """Handle a replica's durable acknowledgement and its list of wanted keys."""
         req = message.req
         walk = self._walk(req)
         if walk is None or self._sent[req][1] != sender:
@@ -401,7 +411,7 @@ class RowHandover:
     # --- what others offer ----------------------------------------------------------------------
 
     def on_offer(self, sender: str, message: m.Offer, born_ms: int) -> None:
-        """Take objects as an owner of their arc, and say what else is wanted."""
+        """Store the offered objects and respond with the keys still wanted."""
         req, arc, objs = message.req, message.arc, message.objs
         cluster, table = self._cluster, self._cluster.table
         if not 0 <= arc < table.partitions:
@@ -457,31 +467,34 @@ class RowHandover:
                 raise Malformed("OFFER with a misplaced key")
 
     def hurry(self) -> None:
-        """Somebody is back: look at the next turn."""
+        """Retry waiting work now that a peer is reachable again."""
         self._due_ms = 0
 
     # --- for people -----------------------------------------------------------------------------
 
     def view(self) -> list[dict[str, Any]]:
-        """What waits to be dropped here: per arc what the owner that is furthest behind waits for.
+        """Report each pending handover and the state of its slowest replica.
 
-        "to" is that owner if it takes in rows. Most have them, and are merely asked.
+        "to" names that replica only if it is receiving rows. Most already have them.
         """
         found = []
         for orphan in list(self._arcs.values())[:SHOWN_MAX]:
             name, walk = min(orphan.walks.items(), key=lambda it: (it[1].done_ms >= 0, it[1].rows))
             found.append(
                 {
-                    "what": "drop", "arc": orphan.arc, "from": [self._cluster.name],
+                    "what": "drop",
+                    "arc": orphan.arc,
+                    "from": [self._cluster.name],
                     "to": name if walk.bytes else "",
-                    "phase": orphan.register.phase, "rows": walk.rows,
+                    "phase": orphan.register.phase,
+                    "rows": walk.rows,
                     "bytes": sum(it.bytes for it in orphan.walks.values()),
                     "since_ms": self._now_ms - orphan.since_ms,
                     "why": orphan.why or walk.why,
                     "stalled": bool(walk.why) and self._now_ms - orphan.since_ms > STALLED_MS,
                     "retry_ms": max(0, walk.due_ms - self._now_ms),
                 }
-            )  # fmt: skip
+            )
         return found
 
     def next_due_ms(self) -> int:

@@ -32,7 +32,7 @@ _LINE = Struct(">4q")
 
 
 class Line(NamedTuple):
-    """Since when a row is as it is, and when it is over."""
+    """An index entry: when a row last changed and when it expires."""
 
     changed_ms: int
     ends_wall_ms: int
@@ -40,8 +40,10 @@ class Line(NamedTuple):
 
 
 class Arc:
-    """How many lines an arc has; when the first of them is over, and since when the oldest is
-    there, or earlier: what has gone since counts until all lines have been looked through."""
+    """A partition's entry count and lower bounds on its earliest expiry and oldest entry.
+
+    Removed entries affect the bounds until the next full pass.
+    """
 
     __slots__ = ("_next", "ends_wall_ms", "rows", "since_wall_ms")
 
@@ -51,23 +53,23 @@ class Arc:
         self._next = (NEVER_MS, NEVER_MS)
 
     def see(self, line: Line) -> None:
-        """A line that is new, or is looked at."""
+        """Include an entry in the bounds."""
         _, ends_ms, since_ms = line
         self.ends_wall_ms = min(self.ends_wall_ms, ends_ms)
         self.since_wall_ms = min(self.since_wall_ms, since_ms)
         self._next = (min(self._next[0], ends_ms), min(self._next[1], since_ms))
 
     def begin(self) -> None:
-        """All lines of the arc are going to be looked at."""
+        """Start a full pass over the partition's entries."""
         self._next = (NEVER_MS, NEVER_MS)
 
     def end(self) -> None:
-        """They were."""
+        """Finish a full pass and adopt its bounds."""
         self.ends_wall_ms, self.since_wall_ms = self._next
 
 
 class ExpiryIndex:
-    """The lines of one store."""
+    """The index of a store's deleted and expiring rows."""
 
     __slots__ = ("_began_ms", "_boot", "_store", "arcs", "blank")
 
@@ -81,7 +83,7 @@ class ExpiryIndex:
             self._count(skey, self._read(line))
 
     def begin(self, now_ms: int) -> None:
-        """This life of the process begins."""
+        """Record the start time of this run."""
         self._began_ms = now_ms
 
     def _read(self, line: bytes) -> Line:
@@ -96,7 +98,7 @@ class ExpiryIndex:
     # --- with each change of a row ----------------------------------------------------------------
 
     def note(self, skey: bytes, clock: dvv.Clock, dead: Any, now_ms: int) -> None:
-        """A row has changed, and is `clock` now."""
+        """Update the index for a row that now holds `clock`."""
         found = dvv.fading(clock, dead)
         if found is None:
             if self.arcs:
@@ -112,7 +114,7 @@ class ExpiryIndex:
             self._count(skey, line)
 
     def drop(self, skey: bytes) -> None:
-        """A row is gone, or has something again that stays."""
+        """Remove the entry of a row that was purged or has a permanent value again."""
         number = skey_arc(skey)
         arc = self.arcs.get(number)
         if arc is None or self._store.get(FADING, skey) is None:
@@ -123,19 +125,19 @@ class ExpiryIndex:
             del self.arcs[number]
 
     def drop_arc(self, arc: int) -> None:
-        """All rows of an arc are gone."""
+        """Remove a partition's entries."""
         if self.arcs.pop(arc, None) is not None:
             self._store.delete_range(FADING, *ring.arc_range(arc))
 
     def clear(self) -> None:
-        """All rows are gone."""
+        """Remove all entries."""
         self._store.delete_range(FADING, b"", None)
         self.arcs.clear()
 
     # --- lines that a damaged disk has lost -------------------------------------------------------
 
     def lose(self, arcs: Iterable[int]) -> None:
-        """Some lines of these arcs are gone. What is left is counted; the others are to come."""
+        """Recount partitions that lost entries and mark them for rebuilding."""
         for arc in arcs:
             self.arcs.pop(arc, None)
             for skey, line in self._store.scan(FADING, *ring.arc_range(arc)):
@@ -144,13 +146,13 @@ class ExpiryIndex:
         self._store.delete(META, NOTED)
 
     def renew(self, rows: Iterable[tuple[bytes, bytes]], dead: Any, now_ms: int) -> None:
-        """Write the lines that these rows lack."""
+        """Write any missing entries for these rows."""
         for skey, record in rows:
             if self._store.get(FADING, skey) is None and intact(skey, record):
                 self.note(skey, dvv.decode(record[CHECK_BYTES:]), dead, now_ms)
 
     def finish(self, unread: Collection[int]) -> None:
-        """All rows have been read, but for those of some arcs."""
+        """Finish rebuilding, except for partitions that have not been read yet."""
         if self.blank:
             self.blank = {arc: None for arc in self.blank if arc in unread}
             if not self.blank:
@@ -159,12 +161,12 @@ class ExpiryIndex:
     # --- looking ----------------------------------------------------------------------------------
 
     def line(self, skey: bytes) -> Line | None:
-        """What is known of a row; None if it is not over, and will not be by itself."""
+        """A row's entry, or None if it is neither deleted nor expiring."""
         line = self._store.get(FADING, skey)
         return None if line is None else self._read(line)
 
     def page(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, Line]]:
-        """Up to `limit` lines in the order of storage keys."""
+        """Up to `limit` entries in storage key order."""
         found = self._store.scan(FADING, start, end, limit)
         return [(skey, self._read(line)) for skey, line in found]
 
@@ -172,11 +174,11 @@ class ExpiryIndex:
         return sum(arc.rows for arc in self.arcs.values())
 
     def since_wall_ms(self) -> int:
-        """Since when the oldest row is there, at the earliest; 0 for no rows."""
+        """A lower bound on the oldest entry's write time, or 0 if there are none."""
         return min((arc.since_wall_ms for arc in self.arcs.values()), default=0)
 
     def check(self) -> None:
-        """Assert that lines are counted. Reads every line."""
+        """Verify the entry counts. Reads every entry."""
         rows: dict[int, int] = {}
         for skey, _ in self._store.scan(FADING):
             number = skey_arc(skey)

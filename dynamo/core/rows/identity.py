@@ -48,7 +48,7 @@ def _prefix(incarnation: bytes, arc: int, generation: int) -> bytes:
 
 
 class Identity:
-    """What `Replica` mints under, and what of its rows counts."""
+    """A replica's actors, boot number and per-partition sync flags."""
 
     __slots__ = (
         "_config",
@@ -118,10 +118,10 @@ class Identity:
         assert len(self._synced) == whole, "the number of partitions is fixed for a store's life"
 
     def renew(self) -> None:
-        """Never mint under any present actor again, and be no evidence for anything.
+        """Retire all actors and mark all partitions unsynced.
 
-        Where unsynced writes were lost, a peer may hold (a,7), and this store would mint (a,7) for
-        another value. Nor does it know what it has missed.
+        After losing writes, this store could reuse a dot that a peer holds, and it cannot know what
+        it is missing.
         """
         self.rename()
         self.trust.renewed = True
@@ -129,7 +129,7 @@ class Identity:
         self._store.put(META, b"synced", bytes(self._synced))
 
     def rename(self) -> None:
-        """New actors for all that is minted from now on, and no word about earlier put ids."""
+        """Start a new incarnation with new actors, and mark the put id history incomplete."""
         if self._incarnation:
             self._remember([(self._incarnation, self._retired), *self._former][:FORMER_MAX])
         self._incarnation = self._rng.randbytes(16)
@@ -140,7 +140,7 @@ class Identity:
         self._store.put(META, b"retired", msgspec.msgpack.encode(self._retired))
 
     def disown(self) -> None:
-        """The disk may be a copy: what was minted before is the original's."""
+        """Forget earlier incarnations: if this disk is a clone, they belong to the original."""
         self._remember([])
 
     def _remember(self, former: list[Name]) -> None:
@@ -148,12 +148,12 @@ class Identity:
         self._store.put(META, b"former", msgspec.msgpack.encode(former))
 
     def roll_back(self) -> None:
-        """The store turns out to be an old one: begin anew, and compare every arc again."""
+        """Recover from a rollback by replacing all actors and resyncing every partition."""
         self.renew()
         self._doubted.update(dict.fromkeys(range(self._config.partitions)))
 
     def set_boot(self, boot: int) -> None:
-        """Take a higher number for this life of the store (see `rollback`)."""
+        """Raise and store the boot number (see `rollback`)."""
         self.boot = boot
         self._store.put(META, b"boot", boot.to_bytes(8, "big"))
 
@@ -163,7 +163,7 @@ class Identity:
         return bytes(self._incarnation)
 
     def prefix(self, arc: int) -> bytes:
-        """The 6 bytes that mark this store's own actors on an arc, until they are retired."""
+        """The 6-byte prefix of this store's current actors for a partition."""
         known = self._prefixes.get(arc)
         if known is None:
             generation = self._retired.get(arc, 0)
@@ -171,7 +171,7 @@ class Identity:
         return known
 
     def is_own(self, arc: int, actor: bytes) -> bool:
-        """Whether an actor is one of this store's own on the arc, retired ones included."""
+        """Whether an actor, current or retired, belongs to this store for the partition."""
         return any(
             actor.startswith(_prefix(incarnation, arc, generation))
             for incarnation, retired in [(self._incarnation, self._retired), *self._former]
@@ -179,7 +179,7 @@ class Identity:
         )
 
     def retire(self, arc: int, why: str) -> None:
-        """Never mint under this arc's present actors again, and say so."""
+        """Permanently retire the partition's current actors and log the reason."""
         self.begin_generation(arc)
         self.stats["actors_retired"] += 1
         self.events.append(("actor retired", arc, why))
@@ -192,22 +192,22 @@ class Identity:
         self._prefixes.pop(arc, None)
 
     def synced(self, arc: int) -> bool:
-        """Whether this store has compared the arc since it last may have missed something."""
+        """Whether the partition has synced since it last could have missed data."""
         return bool(self._synced[arc >> 3] & 1 << (arc & 7))
 
     def counts(self, arc: int) -> bool:
-        """Whether this owner's absence of a value is evidence, so that it counts toward R."""
+        """Whether this replica's responses for the partition count toward R."""
         return self.trust.vouched and bool(self._synced[arc >> 3] & 1 << (arc & 7))
 
     def doubt(self, arc: int) -> None:
-        """What is held of an arc is no evidence from now on; `set_synced` writes that down."""
+        """Mark a partition unsynced in memory. `set_synced` persists the flag."""
         self._synced[arc >> 3] &= ~(1 << (arc & 7))
         self._doubted[arc] = None
         self.stirred = self.turn.awake = True
 
     @property
     def synced_arcs(self) -> bytes:
-        """All of `synced`: a bit per arc, the first in the lowest bit of the first byte."""
+        """The sync flags as a bitmap, with partition 0 in the lowest bit of the first byte."""
         return bytes(self._synced)
 
     def set_synced(self, arc: int, synced: bool) -> None:
@@ -235,7 +235,7 @@ class Identity:
         self._store.put(META, b"synced", bytes(self._synced))
 
     def take_doubted(self) -> list[int]:
-        """Arcs that stopped being synced since the last call."""
+        """The partitions that became unsynced since the last call."""
         self.stirred = False
         doubted = list(self._doubted)
         self._doubted.clear()

@@ -15,7 +15,7 @@ from dynamo.core.values.records import CHECK_BYTES, decode_hint, intact, seal_re
 
 
 def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
-    """What a record holds; nothing if it is damaged."""
+    """A record's clock, or an empty one if the record is corrupt."""
     body = record[CHECK_BYTES:]
     if not intact(skey, record):
         return []
@@ -30,7 +30,7 @@ def clock_of(skey: bytes, record: bytes) -> dvv.Clock:
 
 
 def keep(store: Store, skey: bytes, record: bytes) -> bool:
-    """Add a row to what is kept of its key; whether that is the first."""
+    """Merge a row into the ASIDE space and return whether its key is new there."""
     held = store.get(ASIDE, skey)
     if held is not None:
         merged = dvv.merge(clock_of(skey, held), clock_of(skey, record))
@@ -40,22 +40,21 @@ def keep(store: Store, skey: bytes, record: bytes) -> bool:
 
 
 def beyond(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:
-    """`clock` without the values that `known` knows of.
+    """`clock` without the values that `known` covers.
 
-    It learns nothing by that: merged with a row it must not cover what it has never seen.
+    The counters are unchanged, so the result cannot supersede values that it has not seen.
     """
     seen = dvv.context_of(known)
     return [(actor, n, values[: max(0, n - seen.get(actor, 0))]) for actor, n, values in clock]
 
 
 def lives(clock: dvv.Clock) -> bool:
-    """Whether there is a value that is no tombstone."""
+    """Whether any value is not a tombstone."""
     return any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(clock))
 
 
 def beneath(clock: dvv.Clock) -> dvv.Clock:
-    """`clock` without the latest of its values, as far as these are no tombstones: what has gone or
-    is deleted."""
+    """The superseded or deleted part of `clock`: each entry without its newest live values."""
     found = []
     for actor, n, values in clock:
         top = next(

@@ -82,7 +82,7 @@ class PutIds:
         self._loose: dict[bytes, int] = {}
 
     def load_ids(self, now_ms: int) -> None:
-        """Take up the put ids that an earlier run remembered, for another full term."""
+        """Load the stored put ids and restart their retention period."""
         due = now_ms + self._memory_ms
         # Found out before anybody said what time it is, or in an earlier life, at a time unknown.
         # A store that is wrongly sure to have forgotten no id applies an increment twice (T4).
@@ -116,21 +116,21 @@ class PutIds:
         self._now = now_ms
 
     def lose_ids(self, arc: int = ALL_ARCS) -> None:
-        """From now on nobody can tell of an id that is not here whether it has been."""
+        """Record that put ids were lost, so an unknown id may still have been applied."""
         if not self._lost:
             self._store.put(META, LOST, b"")
         self._lost[arc] = self._now
 
     def miss_ids(self) -> None:
-        """`lose_ids`, for who may not write at the moment: `keep_missed` does that later."""
+        """Like `lose_ids`, but in memory only. Call `keep_missed` once writing is possible."""
         self._lost[ALL_ARCS] = self._now
 
     def keep_missed(self) -> None:
-        """Write down that ids were lost."""
+        """Persist the fact that put ids were lost."""
         self._store.put(META, LOST, b"")
 
     def knows_ids(self, arc: int, since_ms: int) -> bool:
-        """Whether an id that is not here is that of no put that this node got since then."""
+        """Whether the partition's put id history is complete since `since_ms`."""
         lost = self._lost
         return not lost or since_ms > max(lost.get(ALL_ARCS, -1), lost.get(arc, -1))
 
@@ -139,11 +139,10 @@ class PutIds:
         self.remember_all((put_id,), arc, b"")
 
     def remember_all(self, put_ids: Iterable[bytes], arc: int, skey: bytes) -> None:
-        """The same for what one row superseded, which `skey` names if it is one of this store.
+        """Remember the put ids that one row superseded. `skey` identifies it if it is local.
 
-        The ids count no longer than there is that row. If the disk loses the row before anybody
-        else has it, the value that it replaced is the last one, and must not be let go of when the
-        others bring it back.
+        The ids are valid only while that row exists. If it is lost before it replicates, the value
+        it replaced is the latest again and must be kept.
         """
         dead = self.dead
         for put_id in put_ids:
@@ -154,10 +153,10 @@ class PutIds:
                     self.forget_due_ms = 0
 
     def ids_of(self, arcs: Collection[int]) -> dict[int, list[bytes]]:
-        """Of each arc the ids that an owner new to it has to know.
+        """The superseded put ids that a new replica needs, per partition.
 
-        To go through all ids takes 50 ms, and a node that has just come back asks twice a second.
-        So they are sorted by arc once, and those that come later are added.
+        A full pass takes 50 ms and a restarted node asks twice a second, so the grouping is cached
+        and updated incrementally.
         """
         dead, most = self.dead, TOLD_MAX // max(1, len(arcs))
         by_arc = self._by_arc
@@ -170,19 +169,19 @@ class PutIds:
         return {arc: [put_id for put_id in ids if put_id in dead] for arc, ids in latest.items()}
 
     def revive(self, put_id: bytes) -> None:
-        """Take back that a put was superseded: it was lost to a dot used twice."""
+        """Unmark a put that only appeared superseded because a dot was reused."""
         if self.dead.pop(put_id, None) is not None:
             self.stats["ids_revived"] += 1
             self._store.delete(IDS, put_id)
 
     def doubt_ids(self, skey: bytes) -> None:
-        """A row is lost: believe no more what it had superseded."""
+        """Forget the put ids that a lost row superseded."""
         for put_id in [put_id for put_id, value in self._store.scan(IDS) if value[2:] == skey]:
             self.revive(put_id)
         self._doubt_loose([skey_arc(skey)])
 
     def doubt_ids_between(self, start: bytes, end: bytes | None, arcs: Collection[int]) -> None:
-        """The same for rows of a range, which lies in these arcs, as far as they are lost."""
+        """Forget the put ids superseded by lost rows in a key range within `arcs`."""
         for put_id, value in list(self._store.scan(IDS)):
             skey = value[2:]
             inside = start <= skey and (end is None or skey < end)
@@ -196,10 +195,7 @@ class PutIds:
             self.revive(put_id)
 
     def restore_ids(self, start: bytes, end: bytes | None) -> None:
-        """The disk has lost ids of a range. Those whose rows are known are written anew.
-
-        What a row still holds of a dead put must stay hidden, also after a restart.
-        """
+        """Rewrite lost put ids whose rows are known, so duplicates stay hidden after a restart."""
         left = {put_id: None for put_id, _ in self._store.scan(IDS, start, end)}
 
         def is_lost(put_id: bytes) -> bool:
@@ -215,15 +211,11 @@ class PutIds:
                 self._store.put(IDS, put_id, skey_prefix(skey) + skey)
 
     def hold_ids(self) -> None:
-        """Forget no id for its age for another full term: a node is away.
-
-        It may come back with a dot of a put that was superseded meanwhile, which then has to be
-        known still.
-        """
+        """Extend retention while a node is down, because it may return with a superseded put."""
         self._hold_ids_ms = self._now + self._memory_ms
 
     def forget_ids(self) -> None:
-        """Drop what has been remembered long enough, or beyond `ids_max`; at `forget_due_ms`."""
+        """Drop put ids that have expired or exceed `ids_max`. Call at `forget_due_ms`."""
         dead, now = self.dead, self._now
         surplus = len(dead) - self._config.ids_max
         left = max(FORGOTTEN_MIN, len(dead) * FORGET_EVERY_MS // self._memory_ms, surplus)
@@ -267,7 +259,7 @@ class PutIds:
             self.forget_due_ms = 0  # the rest of them are those that rows still hold
 
     def haunt(self, put_id: bytes, skey: bytes) -> None:
-        """A row holds a dot of a dead put, which is hidden for as long as its id is known."""
+        """Retain a superseded put id for as long as a row contains it, to keep it hidden."""
         if self._ghosts.get(put_id) != skey:
             self._ghosts[put_id] = skey
             self._store.put(META, GHOST + put_id, skey)

@@ -39,12 +39,19 @@ LIFE_BYTES = 8
 
 
 class Recount:
-    """Keeps the trees of a store true, across its lives."""
+    """Keeps a store's Merkle trees accurate across restarts."""
 
     __slots__ = (
-        "_expiry_index", "_pace", "_pause_ms", "_ran_ms", "_replica", "_store", "_trees", "_urgent",
+        "_expiry_index",
+        "_pace",
+        "_pause_ms",
+        "_ran_ms",
+        "_replica",
+        "_store",
+        "_trees",
+        "_urgent",
         "stats",
-    )  # fmt: skip
+    )
 
     def __init__(self, replica: Replica, store: Store, pace: Pace) -> None:
         self._pace = pace
@@ -76,10 +83,7 @@ class Recount:
         return True
 
     def save(self) -> None:
-        """Write the trees down; no row of this store may change after that.
-
-        Under the number that this life has by now: it rises while it lasts (see `rollback`).
-        """
+        """Save the trees under the current boot number. No row may change afterwards."""
         if self._trees.unknown:
             return
         for arc, packed in self._trees.pack().items():
@@ -97,10 +101,10 @@ class Recount:
         return found
 
     def run(self, now_ms: int, is_missed: Callable[[], bool]) -> None:
-        """Read the next slice, if it is time.
+        """Rebuild the next slice if it is due.
 
-        `is_missed`: whether reads lack what can only be said with trees (see `exchange`). Then
-        waiting clients do not slow it down, since after a power cut they may wait for just this.
+        `is_missed` says whether reads depend on the rebuild, as after a power failure. If so, it
+        does not back off for waiting clients.
         """
         growing = self._trees.growing
         self._urgent = urgent = bool(growing) and is_missed()

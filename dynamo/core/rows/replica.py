@@ -39,7 +39,7 @@ Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 
 
 class Replica:
-    """Object rows of one node: read, put (mints), merge (takes in), and what guards them."""
+    """A node's object rows, with their Merkle trees, expiry index, identity and put ids."""
 
     __slots__ = (
         "_config",
@@ -103,13 +103,13 @@ class Replica:
         self.ids.begin_step(now_ms)
 
     def tells(self, arc: int, skey: bytes, held: bytes) -> bool:
-        """Whether `held` counts toward R: b"" does not where a damaged row was set aside."""
+        """Whether `held` counts toward R. The absence of a quarantined row does not."""
         return self.identity.counts(arc) and (held != b"" or skey not in self.missing)
 
     # --- rows ---------------------------------------------------------------------------------
 
     def record(self, skey: bytes) -> bytes:
-        """The stored record, b"" for none. A corrupt one is set aside and its arc doubted."""
+        """The stored record, or b"". Corruption quarantines it and marks the partition unsynced."""
         record: bytes | None = self._store.get(OBJECTS, skey)
         if record is None:
             if self.torn:
@@ -127,9 +127,9 @@ class Replica:
     def rows(
         self, start: bytes, end: bytes, limit: int, bytes_max: int = 1 << 62
     ) -> list[tuple[bytes, bytes]]:
-        """Up to `limit` intact (storage key, record) pairs in order, start <= key < end.
+        """Up to `limit` intact (storage key, record) pairs with start <= key < end.
 
-        None more once there are `bytes_max`.
+        Stops early after `bytes_max` bytes.
         """
         found, size = [], 0
         for pair in self._store.scan(OBJECTS, start, end, limit):
@@ -161,7 +161,7 @@ class Replica:
         self.identity.retire(arc, "corrupt record")
 
     def has_room(self, obj: bytes) -> bool:
-        """Whether an object may be taken in: a disk short of space takes small ones only."""
+        """Whether there is space for an object. A nearly full disk accepts only small ones."""
         return len(obj) <= SMALL_BYTES or self._store.free_ok()
 
     def _write(self, skey: bytes, old: bytes, obj: bytes) -> bytes:
@@ -178,7 +178,7 @@ class Replica:
         return obj
 
     def erase(self, skey: bytes, record: bytes) -> None:
-        """Forget a key altogether, `record` is its row: nobody has anything that it superseded."""
+        """Purge a key whose row is `record`. No older version may exist on any node."""
         prefix = self.identity.prefix(skey_arc(skey))
         clock = dvv.decode(record[CHECK_BYTES:])
         self.identity.retired_actors.add(
@@ -194,7 +194,7 @@ class Replica:
         self.expiry_index.drop(skey)
 
     def set_aside(self, arc: int) -> int:
-        """Keep all rows of an arc for people only, and begin it anew; how many there were."""
+        """Move a partition's rows aside for review, schedule a resync and return their number."""
         rows = 0
         for skey, record in self._store.scan(OBJECTS, *ring.arc_range(arc)):
             keep(self._store, skey, record)
@@ -206,10 +206,10 @@ class Replica:
         return rows
 
     def drop(self, arc: int) -> None:
-        """Erase all of an arc: others hold it now.
+        """Delete a partition that other nodes now hold.
 
-        Its actors go, too. Else, should the arc come back, its first row with an entry of before
-        looks as if rows had been lost here.
+        Its actors are retired too. Otherwise their entries would look like data loss if the
+        partition returned.
         """
         self.identity.begin_generation(arc)
         self.ids.lose_ids(arc)  # those that its rows hold
@@ -223,7 +223,7 @@ class Replica:
         self.identity.forget(arc)
 
     def discard(self) -> None:
-        """Erase all rows of all arcs."""
+        """Delete all rows in all partitions."""
         self._store.delete_range(OBJECTS, b"", None)
         self._store.delete_range(QUARANTINE, b"", None)
         self._store.delete_range(ASIDE, b"", None)
@@ -234,7 +234,7 @@ class Replica:
 
     @property
     def keys(self) -> int:
-        """Rows held; fewer than there are while trees are being added up."""
+        """The number of rows, which is an underestimate while trees are being rebuilt."""
         return self.trees.rows
 
     @property
@@ -245,13 +245,18 @@ class Replica:
     # --- the write door -------------------------------------------------------------------------
 
     def mint(
-        self, arc: int, clock: dvv.Clock, context: dvv.Context, value: dvv.Value,
-        update: dvv.Mintable | None = None, apart: bool = False,
-    ) -> tuple[dvv.Clock, bytes, int]:  # fmt: skip
-        """Write `value` under a fresh own dot; return the clock, the actor and the counter.
+        self,
+        arc: int,
+        clock: dvv.Clock,
+        context: dvv.Context,
+        value: dvv.Value,
+        update: dvv.Mintable | None = None,
+        apart: bool = False,
+    ) -> tuple[dvv.Clock, bytes, int]:
+        """Add `value` under a new local dot and return the clock, actor and counter.
 
-        With an `update`, that says what is covered, and what the value is under this dot. `apart`:
-        under an actor of which nothing else is left, so that a context can cover this value alone.
+        An `update` supplies the context and the final value. With `apart`, the actor has no other
+        surviving value, so a context can cover this one alone.
         """
         if update is not None:
             context = update.over(clock)
@@ -281,10 +286,7 @@ class Replica:
         update: dvv.Mintable | None = None,
         apart: bool = False,
     ) -> Minted:
-        """Store a client's value over the row that `record` gave; one of the two ways to change it.
-
-        `old` is that record and `clock` its clock.
-        """
+        """Store a client's value. `old` is the current record and `clock` is its clock."""
         if update is None and len(clock) == 1 and (minted := self._follow(arc, clock[0], context)):
             actor, n = minted
             gone = [lost[dvv.PUT_ID] for lost in clock[0][dvv.VALUES]]
@@ -323,10 +325,10 @@ class Replica:
     def accept(
         self, arc: int, skey: bytes, obj: bytes, dead: Iterable[bytes], actor: bytes
     ) -> tuple[bytes, int]:
-        """`merge`, for an object that was just minted under `actor`: also gives `seen`.
+        """Merge an object just written by `actor`. Return the row and the result of `seen`.
 
-        Where that is not 0 a dot was used twice, and the object is not let in: the merge would
-        take its value for superseded.
+        If a dot was reused, the object is rejected, because merging would treat its value as
+        superseded.
         """
         old = self.record(skey)
         held = old[CHECK_BYTES:]
@@ -375,10 +377,10 @@ class Replica:
         return not mine or (mine[0][dvv.ACTOR] == actor and mine[0][dvv.COUNTER] < n)
 
     def notice_amnesia(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
-        """Retire the arc's actors if `theirs` knows more of them than `mine` does; say whether.
+        """Retire the partition's actors if `theirs` is ahead for one. Return whether it was.
 
-        Then what `mine` loses by the merge may be a value under a dot that was used twice, and
-        must not be remembered as superseded: its put is going to be minted anew.
+        The merge may then drop a value with a reused dot. Its put must not be recorded as
+        superseded, because it will get a new dot.
         """
         prefix = self.identity.prefix(arc)
         for actor, n, _ in theirs:
@@ -391,11 +393,10 @@ class Replica:
         return False
 
     def notice_foresight(self, arc: int, clock: dvv.Clock, context: dvv.Context) -> None:
-        """Retire the arc's actors if a client's context knows more of them than `clock` does.
+        """Retire the partition's actors if a client's context is ahead of `clock` for one.
 
-        S stands in, mints (s1,1) to (s1,3), delivers, erases. It stands in again for a client
-        whose context says (s1,1), and mints (s2,1). With the context (s1,1) comes into the row, and
-        the next put would continue it, with (s1,2) for another value.
+        For example, a fallback node writes (s1,1) to (s1,3), delivers the hint and deletes it. A
+        context with (s1,1) later brings that actor back, and the next put would reuse (s1,2).
         """
         prefix = self.identity.prefix(arc)
         for actor, n in context.items():
@@ -409,9 +410,9 @@ class Replica:
     def settle(
         self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock
     ) -> tuple[dvv.Clock, list[bytes]]:
-        """Remember the put ids of dots that `mine` loses, and let their other dots go too (D5).
+        """Remember the put ids that the merge supersedes and drop their other dots (D5).
 
-        A retry's dot may be superseded while the first attempt's is still arriving.
+        A retry may be superseded before the first attempt arrives.
         """
         gone = self.lose(skey, mine, merged)
         if self.dead and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
@@ -421,10 +422,10 @@ class Replica:
         return merged, gone
 
     def lose(self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock) -> list[bytes]:
-        """Remember the put ids of dots that `mine` loses, and nothing else: of hints.
+        """Remember the put ids that the merge supersedes, without dropping their other dots.
 
-        A stand-in has delivered and erased what replaced a value. If it let go of that value in an
-        older row, and told a sender that has not seen the successor, reads would show neither.
+        Hints need this: the replacement may already be delivered and deleted, so dropping the old
+        value could leave a read with neither.
         """
         gone = dvv.lost_ids(mine, merged) if mine else []
         self.ids.remember_all(gone, skey_arc(skey), skey)
@@ -445,11 +446,11 @@ class Replica:
         return clock
 
     def seen(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> int:
-        """What REPLICATE_OK tells a coordinator that just minted under `actor`: usually 0.
+        """Detect a reused dot. Return the local counter for `actor` if so, and otherwise 0.
 
-        Non-zero is the counter held for its actor when that already includes the new dot, and
-        the dot's value was never seen here: the coordinator's store went back in time. Not so
-        where the value is known and superseded, or where nothing is left to compare with.
+        If that counter already covers the new dot but the value was never seen here, the
+        coordinator was rolled back. Values known to be superseded, or with nothing left to compare,
+        give 0.
         """
         prior = dvv.counter(mine, actor)
         if not prior:
@@ -464,7 +465,7 @@ class Replica:
         return prior
 
     def check(self) -> None:
-        """Assert that rows lie where they belong, and trees are their sums. Reads every row."""
+        """Verify storage keys and Merkle trees. Reads every row."""
         trees = Trees()
         for skey, record in self._store.scan(OBJECTS):
             assert skey == ring.storage_key(skey_key(skey), self._config.partitions), (

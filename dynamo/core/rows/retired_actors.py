@@ -24,7 +24,7 @@ KEY = b"buried/"
 
 
 class RetiredActors:
-    """The actors of one store that are never to mint again, key by key."""
+    """The per-key actors that this store must never use again."""
 
     __slots__ = ("_asleep", "_store", "met")
 
@@ -36,7 +36,7 @@ class RetiredActors:
             (self.met if met else self._asleep)[key[len(KEY) :]] = None
 
     def add(self, actors: Iterable[bytes]) -> None:
-        """Their row is erased."""
+        """Record the actors of a purged row."""
         for actor in actors:
             self.met.pop(actor, None)
             self._asleep[actor] = None
@@ -45,7 +45,7 @@ class RetiredActors:
             self._store.delete(META, KEY + self._asleep.popitem(last=False)[0])
 
     def meet(self, actor: bytes) -> bool:
-        """An own actor that no row explains: whether it is one of these, and nothing is wrong."""
+        """Whether a local actor that is missing from its row was retired by a purge."""
         if actor in self.met:
             return True
         if actor not in self._asleep or len(self.met) >= MET_MAX:
@@ -56,7 +56,7 @@ class RetiredActors:
         return True
 
     def forget(self, prefix: bytes) -> None:
-        """All actors with this prefix are retired: nobody needs to know more of them."""
+        """Drop the records for a prefix whose whole generation is retired."""
         for known in (self._asleep, self.met):
             for actor in [actor for actor in known if actor.startswith(prefix)]:
                 del known[actor]

@@ -64,7 +64,7 @@ def unequal(mine: bytes, theirs: bytes) -> list[int]:
 
 
 class Tree:
-    """The rows of one arc, added up."""
+    """The Merkle tree of one partition."""
 
     __slots__ = ("_parents", "groups", "root", "rows")
 
@@ -101,7 +101,7 @@ class Tree:
         return _GROUP.pack(*self._parents)
 
     def pack(self) -> bytes:
-        """All of it, for `unpack`: equal trees give equal bytes."""
+        """Serialize the tree. Equal trees give equal bytes."""
         found = [
             b"%c%b" % (number, _GROUP.pack(*group))
             for number, group in enumerate(self.groups)
@@ -119,7 +119,7 @@ class Tree:
 
 
 class Growth:
-    """A tree that is being added up: rows below `at` are in it."""
+    """A tree being rebuilt, which includes the rows below `at`."""
 
     __slots__ = ("at", "tree")
 
@@ -132,7 +132,7 @@ _EMPTY = Tree()
 
 
 class Trees:
-    """The trees of all arcs of one store, and those that are being added up."""
+    """A store's Merkle trees, including those being rebuilt."""
 
     __slots__ = ("_trees", "growing", "loaded", "short", "unknown")
 
@@ -149,36 +149,36 @@ class Trees:
     # --- what is known ------------------------------------------------------------------------
 
     def known(self, arc: int) -> bool:
-        """Whether the tree of an arc can be compared with another one."""
+        """Whether a partition's tree is complete and can be compared."""
         return arc not in self.unknown
 
     def root(self, arc: int) -> int:
-        """The root of a known arc; 0 for one without rows."""
+        """The root hash of a known tree, or 0 for an empty partition."""
         tree = self._trees.get(arc)
         return 0 if tree is None else tree.root
 
     def tree(self, arc: int) -> Tree:
-        """The tree of a known arc, to be read."""
+        """A partition's known tree. Do not modify it."""
         return self._trees.get(arc, _EMPTY)
 
     def roots(self) -> dict[int, int]:
-        """The roots of all arcs that are known to have rows, in order."""
+        """The root hashes of all known, non-empty partitions, in order."""
         return {arc: self._trees[arc].root for arc in sorted(self._trees)}
 
     def rows_of(self, arc: int) -> int:
-        """How many rows an arc has; 0 for one whose tree is not known."""
+        """A partition's row count, or 0 if its tree is unknown."""
         return self.tree(arc).rows
 
     @property
     def rows(self) -> int:
-        """How many rows are in the trees; fewer than there are while arcs are unknown."""
+        """The total row count, which is an underestimate while trees are unknown."""
         unknown = (growth.tree for arc, growth in self.growing.items() if arc in self.unknown)
         return sum(tree.rows for tree in (*self._trees.values(), *unknown))
 
     # --- what changes -------------------------------------------------------------------------
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
-        """A row came, went or changed; see above."""
+        """Apply a checksum delta and a change in row count."""
         arc = skey_arc(skey)
         if arc not in self.unknown:
             tree = self._trees.get(arc)
@@ -195,40 +195,37 @@ class Trees:
                 growth.tree.change(skey, delta, rows)
 
     def drop(self, arc: int) -> None:
-        """All rows of an arc are gone."""
+        """Remove a partition's tree."""
         for known in (self._trees, self.growing, self.short, self.unknown):
             known.pop(arc, None)
 
     def clear(self) -> None:
-        """All rows of all arcs are gone."""
+        """Remove all trees."""
         for known in (self._trees, self.growing, self.short, self.unknown):
             known.clear()
 
     def forget(self, arc: int, gone: int = 0) -> None:
-        """The tree of an arc is wrong: nothing is said until it is whole again.
-
-        `gone` of its rows are known to be missing.
-        """
+        """Invalidate a tree until it is rebuilt. `gone` rows are known to be missing."""
         should = self.unknown.get(arc, self.rows_of(arc))
         self._trees.pop(arc, None)
         self.unknown[arc] = None if should is None else should - gone
         self.recount(arc)
 
     def begin(self, arc: int) -> None:
-        """There is no tree of an arc, and nobody knows how many rows it should have."""
+        """Start building a tree whose expected row count is unknown."""
         self._trees.pop(arc, None)
         self.unknown[arc] = None
         self.recount(arc)
 
     def recount(self, arc: int) -> None:
-        """Add an arc up anew, from its first row; what was known counts until that is done."""
+        """Rebuild a tree, using the existing one until the rebuild completes."""
         self.growing[arc] = Growth(arc.to_bytes(2, "big"))
 
     def grow(self, arc: int, rows: Iterable[tuple[bytes, int]], at: bytes) -> bool | None:
-        """Take in the next rows of an arc, (storage key, what it adds): all there are below `at`.
+        """Add the next (storage key, checksum) pairs, up to the cursor `at`.
 
-        `at` b"" says that these were the last. Then the new tree takes the place of the old one,
-        and the answer is whether that was right; None before, and where none was known.
+        An empty `at` completes the rebuild and returns whether the old tree was correct. Returns
+        None before that, or if there was no old tree.
         """
         growth = self.growing[arc]
         for skey, delta in rows:
@@ -249,7 +246,7 @@ class Trees:
     # --- what a clean end leaves --------------------------------------------------------------
 
     def pack(self) -> dict[int, bytes]:
-        """Every tree, for `unpack` in another life of the store."""
+        """Serialize all trees for the next startup."""
         return {arc: tree.pack() for arc, tree in self._trees.items()}
 
     def unpack(self, packed: dict[int, bytes]) -> None:

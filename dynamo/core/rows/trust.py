@@ -11,7 +11,7 @@ from __future__ import annotations
 
 
 class Trust:
-    """The state of one life; `rollback` moves it."""
+    """The confirmation state of this run, updated by `rollback`."""
 
     __slots__ = ("alone", "cautious", "grown", "renewed", "vouched")
 
@@ -23,18 +23,18 @@ class Trust:
         self.grown = False  # something was stored since others heard of this life last
 
     def ask(self) -> None:
-        """Others are asked what they know of the lives of this node."""
+        """Start waiting for peers to confirm this node's boot number."""
         self.vouched = False
 
     def vouch(self) -> None:
-        """Enough of them have answered, or there is nobody to ask."""
+        """Record that enough peers confirmed it, or that there are none."""
         self.vouched = True
 
     def serve_alone(self) -> None:
-        """Too few answer, and availability comes first."""
+        """Start serving without confirmation, because too few peers responded."""
         self.vouched = self.alone = True
 
     @property
     def in_doubt(self) -> bool:
-        """Whether this disk may lack what was collected, and nobody has said yet (Y5)."""
+        """Whether it is still unknown if this disk missed a garbage collection (Y5)."""
         return self.cautious and not self.vouched

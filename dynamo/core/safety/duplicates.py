@@ -72,7 +72,7 @@ def _check(claim: m.Claim) -> None:
 
 
 class Duplicates:
-    """Whether this process is the node that it says, and who else says so of any name."""
+    """Tracks competing claims to this node's name and to other members' names."""
 
     __slots__ = (
         "_answer_ms",
@@ -97,12 +97,18 @@ class Duplicates:
         "rank",
         "silent",
         "yielded_to",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, config: Config, cluster: ClusterState, detector: FailureDetector, store: Store,
-        outbox: list[tuple[Any, Message]], ident: int, now_ms: int,
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        cluster: ClusterState,
+        detector: FailureDetector,
+        store: Store,
+        outbox: list[tuple[Any, Message]],
+        ident: int,
+        now_ms: int,
+    ) -> None:
         """`ident`: the random part of this life's number."""
         self._cluster = cluster
         self._detector = detector
@@ -139,12 +145,12 @@ class Duplicates:
 
     @property
     def name(self) -> str:
-        """Of the node that this process is, or was."""
+        """The node name that this process claims or has yielded."""
         return self._me.name
 
     @property
     def given_up(self) -> bool:
-        """Whether another process is this node."""
+        """Whether this process has yielded its name to another."""
         return self.yielded_to is not None
 
     def _own(self, answers: int) -> m.Claim:
@@ -154,7 +160,7 @@ class Duplicates:
         return m.Claim(self._me.name, self.rank, self._ident, answers, number, incarnation, *place)
 
     def run(self, now_ms: int) -> None:
-        """Say that this process is there, if that is due; stop asking when it is time."""
+        """Send due claims, and end the startup check when its time is up."""
         if now_ms >= self._due_ms:
             soon = now_ms < self._until_ms and not self.given_up
             self._due_ms = now_ms + (ASK_EVERY_MS if soon else self._remind_ms)
@@ -179,7 +185,7 @@ class Duplicates:
         return due_ms if self._rumour is None else min(due_ms, self._rumour[1])
 
     def admit(self, number: int, alone: bool) -> None:
-        """This process serves from now on; `alone`: nobody has told it that it may."""
+        """Start serving. `alone` means without confirmation from peers."""
         if not self.given_up and (self.rank == ASKING or (self.rank >= ALONE and not alone)):
             self.rank = ALONE + number if alone else number
             place = f"@{self._me.host}:{self._me.peer_port}".encode()
@@ -187,7 +193,7 @@ class Duplicates:
                 self._store.put(META, b"place", place)
 
     def allowed(self, outbox: list[tuple[Any, Message]]) -> list[tuple[Any, Message]]:
-        """What a process may send that is not, or not yet, part of the ring."""
+        """Filter outgoing messages to those allowed for a process that is not admitted."""
         return [x for x in outbox if type(x[0]) is bytes or isinstance(x[1], m.Claim)]
 
     def _tell(self, peers: list[str], places: Iterable[str], answers: int = 0) -> None:
@@ -198,7 +204,7 @@ class Duplicates:
     # --- what others say --------------------------------------------------------------------------
 
     def on_claim(self, sender: str, claim: m.Claim, born_ms: int) -> None:
-        """Somebody says that a process with a name is there."""
+        """Handle a direct or relayed claim to a node name."""
         _check(claim)
         if sender != claim.name and not self._cluster.belongs(sender):
             return
@@ -305,8 +311,7 @@ class Duplicates:
         self._tell(self._cluster.peers(), [claim.place], claim.ident)
 
     def is_over(self, now_ms: int) -> bool:
-        """Whether this process has given up, and the other one is gone: it is to end, and be
-        started again."""
+        """Whether this process has yielded and should now restart because the other is gone."""
         return self.given_up and now_ms - self._heard_ms > GONE_MS
 
     # --- what is known of others ------------------------------------------------------------------
@@ -316,7 +321,7 @@ class Duplicates:
         return f"@{record.host}:{record.peer_port}" if record is not None else ""
 
     def follow(self) -> None:
-        """The ring's members have changed: tell whoever was where a node was of where it is now."""
+        """Notify the previous address of each node whose address has changed."""
         known, self._known = self._known, {x: self._place_of(x) for x in self._cluster.records}
         for name, place in self._known.items():
             if name != self._me.name and known.get(name, place) != place:
@@ -324,7 +329,7 @@ class Duplicates:
                 self._spread_rumour(name, known[name])
 
     def report(self, now_ms: int) -> dict[str, list[str]]:
-        """name -> addresses at which another process than the ring's own has it."""
+        """Map each node name to the addresses of its duplicate processes."""
         found: dict[str, list[str]] = {}
         for name, places in self._heard.items():
             record = self._me if name == self._me.name else self._cluster.records.get(name)

@@ -86,31 +86,31 @@ Test = Callable[[str], bool]
 
 
 def electors(cur: Sequence[str], forced: Test) -> list[str]:
-    """The owners that decide about their arc."""
+    """The replicas that vote on a partition's moves."""
     return [name for name in cur if not forced(name)]
 
 
 def move_quorum(config: Config, cur: Sequence[str], forced: Test) -> int:
-    """How many of them: any two such groups meet, and each meets every R and every W of `cur`."""
+    """The number of votes that overlaps every move, read and write quorum of `cur`."""
     return min(len(electors(cur, forced)), to_decide(config, len(cur)))
 
 
 def need(config: Config, cur: Sequence[str], forced: Test, me: str) -> int:
-    """With how many other owners a copy is compared: some W of every write is among them."""
+    """How many other replicas a transfer must sync with to overlap every write quorum."""
     others = [name for name in electors(cur, forced) if name != me]
     # An owner is evidence itself.
     return min(len(others), to_copy(config, len(cur)) - (me in cur))
 
 
 def movers(config: Config, cur: Sequence[str], forced: Test) -> int:
-    """How many owners have to answer before the arc can move to somebody new."""
+    """How many replicas must respond before the partition can move to a new node."""
     return max(move_quorum(config, cur, forced), need(config, cur, forced, ""))
 
 
 def step(cur: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]:
-    """The owners after one replica has moved towards the goal; () where it is reached.
+    """The replica set after one move towards the goal, or () if the goal is reached.
 
-    Whoever is gone for good is replaced first: until then the arc has one copy less.
+    Permanently removed nodes are replaced first, because they leave the partition under-replicated.
     """
     losers = sorted((name for name in cur if name not in goal), key=lambda name: not gone(name))
     gainers = [name for name in goal if name not in cur]
@@ -128,7 +128,7 @@ def step(cur: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]
 
 
 def gaining(register: Register) -> str:
-    """The owner to be that is none yet, "" for none."""
+    """The node being added to the replica set, or ""."""
     return next((name for name in register.next if name not in register.cur), "")
 
 
@@ -136,7 +136,7 @@ def gaining(register: Register) -> str:
 
 
 class Held(NamedTuple):
-    """What an owner has promised for an arc, and how it voted last."""
+    """A replica's promise and last vote for a partition."""
 
     promised: int = 0
     about: int = 0
@@ -150,7 +150,7 @@ NOTHING = Held()
 def on_promise(
     held: Held, register: Register, ballot: int, ver: int, phase: int
 ) -> tuple[int, Held]:
-    """The answer to PROMISE, and what is held from then on."""
+    """The response to PROMISE and the new acceptor state."""
     if register.epoch != (ver, phase):
         return (BEHIND if register.epoch < (ver, phase) else AHEAD), held
     if phase == SWITCHED or ballot <= max(held.promised, register.ver):
@@ -159,7 +159,7 @@ def on_promise(
 
 
 def on_vote(held: Held, register: Register, ver: int, ballot: int, kill: int) -> tuple[int, Held]:
-    """The answer to VOTE, and what is held from then on."""
+    """The response to VOTE and the new acceptor state."""
     if register.ver != ver:
         return (BEHIND if register.ver < ver else AHEAD), held
     if register.phase != COPYING:
@@ -172,7 +172,7 @@ def on_vote(held: Held, register: Register, ver: int, ballot: int, kill: int) ->
 
 
 def merged(mine: Held, theirs: Held) -> Held:
-    """What an owner holds that takes over from another one: the higher promise, the later vote."""
+    """Merge two acceptor states, keeping the higher promise and the later vote."""
     vote = max(mine[1:], theirs[1:])
     return Held(max(mine.promised, theirs.promised), *vote)
 
@@ -181,7 +181,7 @@ def merged(mine: Held, theirs: Held) -> Held:
 
 
 class Attempt:
-    """One ballot to have `target` follow `base`: who promised, how it must go on, who voted."""
+    """The promises and votes of one ballot proposing `target` as the successor of `base`."""
 
     __slots__ = ("base", "kill", "promises", "refused", "target", "votes", "voting")
 
@@ -211,7 +211,7 @@ class Attempt:
         return True
 
     def result(self) -> Register:
-        """The register that exists now."""
+        """The ownership record that this attempt established."""
         if self.base.phase == COPYING and not self.kill:
             return ring.advanced(self.base)
         return self.target
@@ -225,7 +225,7 @@ _decode = msgspec.msgpack.Decoder(tuple[int, int, int, int]).decode
 
 
 class Ballots:
-    """This node's promises and votes. Whoever sends an answer sees to a synced commit (V2)."""
+    """This node's promises and votes. Callers must sync them before responding (V2)."""
 
     __slots__ = ("_cluster", "_held", "_me", "_new_ms", "_replica", "_store", "_unsure", "now_ms")
 
@@ -243,7 +243,7 @@ class Ballots:
             self._held[int(key[2:])] = Held(*_decode(value))
 
     def forget(self, now_ms: int) -> None:
-        """The store went back in time: it may have promised anything since (V7)."""
+        """Abstain after a rollback, because promises may have been lost (V7)."""
         self._new_ms = now_ms
         self._unsure = b"\1" * len(self._unsure)
 
@@ -256,19 +256,19 @@ class Ballots:
             self._store.put(RING, b"b/%d" % arc, _encode(held))
 
     def given_up(self, name: str) -> bool:
-        """Whether people count the copies of a node no more."""
+        """Whether an operator has written off a node's replicas."""
         return self._cluster.forced(name)
 
     def confirmed_under(self, arc: int) -> int:
-        """What goes with a confirmation: the ballot promised, -1 for one that must not count."""
+        """The promised ballot to send with a confirmation, or -1 if it must not count."""
         return -1 if self.abstains(arc) else self.held(arc).promised
 
     def learn(self, arc: int, held: Held) -> None:
-        """Take over what another owner has promised and voted."""
+        """Merge another replica's promise and vote."""
         self._hold(arc, merged(self.held(arc), held))
 
     def abstains(self, arc: int) -> bool:
-        """Whether this node has no say about the arc at present (V7)."""
+        """Whether this node must currently abstain for the partition (V7)."""
         if self._me not in self._cluster.table.registers[
             arc
         ].cur or not self._replica.identity.counts(arc):
@@ -276,9 +276,9 @@ class Ballots:
         return bool(self._unsure[arc]) and self.now_ms < self._new_ms + ABSTAIN_MS
 
     def promise(self, arc: int, ballot: int, ver: int, phase: int) -> tuple[int, int, int, int]:
-        """Answer PROMISE: how, the highest ballot, and version and ballot of the own vote.
+        """Handle PROMISE. Return the status, highest ballot, and last vote's version and ballot.
 
-        A vote that the version is dead is told as one for version 0.
+        A vote to abort is reported as version 0.
         """
         register = self._cluster.table.registers[arc]
         self._check(register, ballot)
@@ -291,7 +291,7 @@ class Ballots:
         return code, max(held.promised, register.ver), 0 if held.kill else held.about, voted
 
     def vote(self, arc: int, ver: int, ballot: int, kill: int) -> tuple[int, int]:
-        """Answer VOTE: how, and the highest ballot promised."""
+        """Handle VOTE. Return the status and the highest promised ballot."""
         register = self._cluster.table.registers[arc]
         self._check(register, ballot)
         code, held = on_vote(self.held(arc), register, ver, ballot, kill)
@@ -310,7 +310,7 @@ class Ballots:
 
 
 class Elector:
-    """Answers whoever moves arcs of this node; nothing leaves before it is on disk (V2)."""
+    """The Paxos acceptor. It responds only after its state is on disk (V2)."""
 
     __slots__ = ("_cluster", "_outbox", "ballots")
 
@@ -322,7 +322,7 @@ class Elector:
         self.ballots = ballots
 
     def on_register(self, sender: str, message: m.Register, born_ms: int) -> None:
-        """Adopt a register; say what is held, once that is on disk."""
+        """Adopt an ownership record and report the current one once it is on disk."""
         register = told(self._cluster, message)
         arc = message.arc
         self._cluster.adopt(arc, register)
@@ -364,7 +364,7 @@ def _arc(cluster: ClusterState, arc: int) -> int:
 
 
 def told(cluster: ClusterState, message: m.WithRegister) -> Register:
-    """The register in a message."""
+    """The ownership record in a message."""
     arc = _arc(cluster, message.arc)
     try:
         register = read_register(message.register)

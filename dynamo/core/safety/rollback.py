@@ -51,7 +51,7 @@ VOUCHERS = 3  # this many are enough in any ring: each knows what gossip has bro
 
 
 class Rollback:
-    """This life of the node among its others. `boot` is what frames carry (see `messages`)."""
+    """Checks this run against the boot numbers that peers remember. Frames carry `boot`."""
 
     __slots__ = (
         "_ballots",
@@ -148,7 +148,7 @@ class Rollback:
         return ((self._item.number >> EPOCH_BITS) + 1) << EPOCH_BITS
 
     def run(self, now_ms: int) -> None:
-        """See what others said of this node's lives; begin to serve when enough of them have."""
+        """Check for a rollback, and start serving once enough peers have responded."""
         self._duplicates.run(now_ms)
         if self._duplicates.silent:
             return
@@ -204,14 +204,14 @@ class Rollback:
         self._begin(held.number + 1)
 
     def began_empty(self, now_ms: int) -> bool:
-        """Whether this process began with an empty disk, though the node had lived before.
+        """Whether an existing node restarted with an empty disk.
 
-        People are told for an hour: by then the others have refilled it, or somebody has looked.
+        This is reported for an hour, which allows time for a refill or an investigation.
         """
         return self._empty_since_ms >= 0 and now_ms - self._empty_since_ms < TOLD_MS
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do, whatever is heard."""
+        """When `run` is next due if no message arrives."""
         due_ms = self._duplicates.next_due_ms()
         if self._duplicates.silent:
             return due_ms

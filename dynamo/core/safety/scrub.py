@@ -36,12 +36,23 @@ _SPACES = (OBJECTS, HINTS)
 
 
 class Scrub:
-    """Where the present pass stands, and when it goes on."""
+    """The position and schedule of the current scrub pass."""
 
     __slots__ = (
-        "_at", "_config", "_due_ms", "_hints", "_hurried", "_now_ms", "_passed_ms", "_replica",
-        "_space", "_store", "paused", "rows", "stats",
-    )  # fmt: skip
+        "_at",
+        "_config",
+        "_due_ms",
+        "_hints",
+        "_hurried",
+        "_now_ms",
+        "_passed_ms",
+        "_replica",
+        "_space",
+        "_store",
+        "paused",
+        "rows",
+        "stats",
+    )
 
     def __init__(
         self, config: Config, replica: Replica, hints: Hints, store: Store, now_ms: int
@@ -61,7 +72,7 @@ class Scrub:
         self.paused = False
 
     def hurry(self) -> None:
-        """Read every row as soon as may be."""
+        """Scrub all rows as fast as possible."""
         # The present pass has gone by some of them.
         self._hurried = 2 if self._at or self._space != OBJECTS else 1
         self._due_ms = min(self._due_ms, self._now_ms + SLICE_MS)
@@ -72,7 +83,7 @@ class Scrub:
         return self._hurried > 0
 
     def read_all(self) -> None:
-        """Read every row here and now, for who cannot wait: the simulator."""
+        """Scrub all rows synchronously. Used by the simulator."""
         self.hurry()
         while self._hurried:
             self._slice(SLICE_ROWS)
@@ -143,7 +154,7 @@ class Scrub:
         return None if self.paused else self._due_ms
 
     def report(self) -> dict[str, Any]:
-        """What people see of it."""
+        """Report scrub progress."""
         return {
             "rows": self.rows,
             "read": self.stats["rows_scrubbed"],

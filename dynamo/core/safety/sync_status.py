@@ -35,11 +35,19 @@ PUT_ID_BYTES = 16
 
 
 class SyncStatus:
-    """Of each arc that is not synced, whom this node has compared it with."""
+    """Tracks the peers that each unsynced partition has synced with."""
 
     __slots__ = (
-        "_ballots", "_config", "_heard", "_me", "_replica", "_table", "_taught", "open", "stats",
-    )  # fmt: skip
+        "_ballots",
+        "_config",
+        "_heard",
+        "_me",
+        "_replica",
+        "_table",
+        "_taught",
+        "open",
+        "stats",
+    )
 
     def __init__(
         self, config: Config, me: str, table: Table, replica: Replica, ballots: Ballots
@@ -59,15 +67,15 @@ class SyncStatus:
         self._heard: dict[tuple[int, str], dict[bytes, None]] = {}
 
     def counts(self, arc: int) -> bool:
-        """Whether what this node holds of an arc is evidence."""
+        """Whether this replica's responses for the partition count toward R."""
         return self._replica.identity.counts(arc) and arc not in self.open
 
     def lacks(self, arc: int, name: str) -> bool:
-        """Whether a comparison with this owner would help an arc that is not synced."""
+        """Whether an unsynced partition still needs to sync with this replica."""
         return name not in self.open.get(arc, (name,)) and name in self._table.owners(arc)
 
     def awaited(self, arcs: Iterable[int]) -> Counter[str]:
-        """Owners that arcs which are not synced have yet to be compared with, each in how many."""
+        """The number of unsynced partitions waiting for each replica."""
         return Counter(
             name
             for arc in arcs
@@ -77,12 +85,12 @@ class SyncStatus:
         )
 
     def review(self) -> None:
-        """People have given up copies: what was to be compared with them need not be."""
+        """Stop waiting for replicas that an operator has written off."""
         for arc in list(self.open):
             self._judge(arc)
 
     def doubt(self, arc: int) -> None:
-        """What is held of an arc is no evidence until it was compared anew."""
+        """Exclude a partition from read quorums until it has synced again."""
         self.open[arc] = {}
         self._taught[arc] = {}
         for name in self._table.owners(arc) if self._heard else ():
@@ -90,10 +98,10 @@ class SyncStatus:
         self._judge(arc)
 
     def compared(self, arc: int, peer: str, witness: bool) -> None:
-        """This node holds all that `peer` held of an arc; `witness`: which was evidence itself.
+        """Record a completed sync with `peer`. `witness` says whether that peer was synced.
 
-        Not if that began before the doubt: its answer does not bring the promises of this node's
-        former life (V7).
+        A sync started before the partition became unsynced does not count, because it does not
+        restore lost promises (V7).
         """
         met = self.open.get(arc)
         if met is not None and peer in self._taught[arc]:
@@ -113,7 +121,7 @@ class SyncStatus:
             self.stats["arcs_synced"] += 1
 
     def follow(self, arc: int, before: Register, register: Register) -> None:
-        """Whether what this node holds of the arc is evidence, now that its owners changed."""
+        """Update a partition's sync status after an ownership change."""
         synced = self._replica.identity.synced(arc)
         if self._me in register.readers:
             if arc in self.open:
@@ -131,15 +139,15 @@ class SyncStatus:
     # --- ids of superseded puts ---------------------------------------------------------------
 
     def unheard(self, arc: int, name: str) -> bool:
-        """Whether this peer still has to say what it knows as superseded.
+        """Whether this peer's superseded put ids are still needed.
 
-        Once is enough: what is superseded from then on comes with the write that does it, as to any
-        owner. To look through 50,000 ids for each question would cost a peer a seventh of its time.
+        They are fetched once, since later ones arrive with writes. Scanning 50,000 ids per request
+        would take a seventh of the peer's time.
         """
         return (arc, name) not in self._heard and self.lacks(arc, name)
 
     def hear(self, sender: str, dead: list[Any], copied: dict[int, Any]) -> None:
-        """Put aside what a peer knows as superseded, of arcs that are not synced or `copied`."""
+        """Buffer a peer's superseded put ids for partitions that are unsynced or in `copied`."""
         wanted = {**copied, **self.open}
         self._heard = {at: ids for at, ids in self._heard.items() if at[0] in wanted}
         for row in dead:
@@ -152,25 +160,25 @@ class SyncStatus:
                 self._heard[arc, sender] = dict.fromkeys(put_ids[:TOLD_MAX])
 
     def heard(self, arc: int, sender: str) -> Collection[bytes]:
-        """What a peer knows as superseded, and this node does not believe yet."""
+        """A peer's buffered put ids, which have not been applied yet."""
         return self._heard.get((arc, sender), ())
 
     def remember(self, arc: int, sender: str) -> None:
-        """All that a peer holds of the arc is here: what it knows as superseded is."""
+        """Apply a peer's buffered put ids, now that all its rows have arrived."""
         for put_id in self._heard.pop((arc, sender), ()):
             self._replica.ids.remember(put_id, arc)
 
     # --- promises -------------------------------------------------------------------------------
 
     def ballot(self, arc: int) -> list[int]:
-        """What an owner that is not synced has to know of this one."""
+        """This node's epoch and Paxos state, for an unsynced replica."""
         return [arc, *self._table.registers[arc].epoch, *self._ballots.held(arc)]
 
     def learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
-        """Take over a peer's promises about arcs that are not synced here.
+        """Merge a peer's promises for unsynced partitions.
 
-        Gives the arcs of which it holds another register: one of the two is to be taught, and then
-        they compare again.
+        Returns the partitions whose epochs differ. They must sync again once the ownership records
+        agree.
         """
         other: dict[int, None] = {}
         for row in ballots:

@@ -43,7 +43,7 @@ Found = list[tuple[bytes, list[dvv.Value]]]
 
 
 class Aside:
-    """Counts it, tells it page by page, and does with it what people want."""
+    """Counts, lists, restores and purges the data kept for operator review."""
 
     __slots__ = (
         "_at",
@@ -57,12 +57,17 @@ class Aside:
         "_store",
         "_waits",
         "kept",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, duplicates: Duplicates, replica: Replica, hints: Hints, marks: Marks,
-        cluster: ClusterState, store: Store,
-    ) -> None:  # fmt: skip
+        self,
+        duplicates: Duplicates,
+        replica: Replica,
+        hints: Hints,
+        marks: Marks,
+        cluster: ClusterState,
+        store: Store,
+    ) -> None:
         self._duplicates = duplicates
         self._replica = replica
         self._hints = hints
@@ -78,12 +83,12 @@ class Aside:
     # --- set aside --------------------------------------------------------------------------------
 
     def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
-        """Take a row out of the way, and keep this of it."""
+        """Remove a row from service and keep the given clock for review."""
         self.kept += keep(self._store, skey, seal_record(skey, dvv.encode(clock)))
         self._replica.erase(skey, record)
 
     def run(self, now_ms: int) -> None:
-        """Count what is there, and let go of what the ring has."""
+        """Count the kept rows and drop those that the cluster already has."""
         if self._marks.stirred:
             self._marks.stirred = False
             self._begin(now_ms)
@@ -120,19 +125,18 @@ class Aside:
         return beyond(clock_of(skey, record), dvv.decode(self._replica.obj(skey)))
 
     def next_due_ms(self) -> int | None:
-        """When `run` has something to look at; None once all is known."""
+        """When `run` is next due, or None once all rows are checked."""
         return self._due_ms
 
     # --- for people -------------------------------------------------------------------------------
 
     @property
     def keys(self) -> int:
-        """How many were taken alone, among the first PAGE_ROWS hints: enough to say that it
-        matters."""
+        """How many of the first PAGE_ROWS hints hold writes that exist only here."""
         return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.given_up else 0
 
     def page(self, after: str) -> dict[str, Any]:
-        """Keys with what was written to them here; `after`: what the page before calls "next"."""
+        """One page of keys and values. `after` is the previous page's "next" cursor."""
         try:
             start = bytes.fromhex(after)
         except ValueError:
@@ -171,7 +175,7 @@ class Aside:
         ]
 
     def change(self, body: dict[str, Any]) -> dict[str, Any]:
-        """Offer the next of it to the ring, or forget it; raises Refusal where that cannot be."""
+        """Restore or purge the next batch. Raises Refusal if that is not possible."""
         me, what = self._cluster.name, body.get("do")
         if self._duplicates.given_up:
             raise Refusal(

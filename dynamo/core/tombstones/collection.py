@@ -114,8 +114,15 @@ class _Page:
     """Rows of one arc that may go if all owners say so, and then do."""
 
     __slots__ = (
-        "arc", "due_ms", "erase", "proof", "req", "rows", "tries", "waiting",
-    )  # fmt: skip
+        "arc",
+        "due_ms",
+        "erase",
+        "proof",
+        "req",
+        "rows",
+        "tries",
+        "waiting",
+    )
 
     def __init__(
         self, req: int, arc: int, proof: Proof, rows: dict[bytes, bytes], waiting: list[str]
@@ -131,7 +138,7 @@ class _Page:
 
 
 class TombstoneGC:
-    """Finds out what may go, as the first owner of an arc; answers for this node otherwise."""
+    """Leads garbage collection as a partition's first replica, and responds to other leaders."""
 
     __slots__ = (
         "_answered",
@@ -205,7 +212,7 @@ class TombstoneGC:
     # --- schedule -----------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Ask what is due, and bring the next page on its way."""
+        """Send the due sweeps and the next page of rows to purge."""
         if not self._expiry_index.arcs and self._sweep is None and self._page is None:
             return
         if now_ms < self._due_ms:
@@ -308,7 +315,7 @@ class TombstoneGC:
         self.stats["sweeps"] += 1
 
     def on_swept(self, sender: str, message: m.Swept, born_ms: int) -> None:
-        """Somebody has looked."""
+        """Record a member's response to a sweep."""
         sweep = self._sweep
         if sweep is None or sweep.number != message.req or sender not in sweep.waiting:
             return
@@ -323,7 +330,7 @@ class TombstoneGC:
         self._due_ms = 0
 
     def on_sweep(self, sender: str, message: m.Sweep, born_ms: int) -> None:
-        """Say of which arcs anything lies here that it should not."""
+        """Report the partitions for which this node blocks garbage collection."""
         for row in message.arcs:
             if type(row) is not list or list(map(type, row)) != [int] * 4 or row[3] >= MARK_MAX:
                 raise Malformed("SWEEP asks for [arc, ver, phase, mark]")
@@ -430,7 +437,7 @@ class TombstoneGC:
             self._outbox += [(name, question) for name in page.waiting]
 
     def on_buried(self, sender: str, message: m.Buried, born_ms: int) -> None:
-        """An owner says which rows may go, or are gone."""
+        """Handle a replica's list of rows that can be, or have been, purged."""
         page = self._page
         if page is None or page.req != message.req or sender not in page.waiting:
             return
@@ -447,7 +454,7 @@ class TombstoneGC:
         self._due_ms = 0
 
     def on_bury(self, sender: str, message: m.Bury, born_ms: int) -> None:
-        """As an owner: say which rows may go, or erase them."""
+        """Confirm which rows can be purged, or purge them."""
         arc = message.arc
         for row in message.rows:
             if type(row) is not list or list(map(type, row)) != [bytes, bytes]:
@@ -501,7 +508,7 @@ class TombstoneGC:
     # --- for people -----------------------------------------------------------------------------
 
     def view(self) -> dict[str, Any]:
-        """Deleted and expired keys of the arcs that this node clears, and who keeps them."""
+        """Report the deleted and expired keys that this node collects, and what blocks them."""
         led = [known for arc, known in self._expiry_index.arcs.items() if self._leads(arc)]
         return {
             "keys": sum(known.rows for known in led),
@@ -512,7 +519,7 @@ class TombstoneGC:
         }
 
     def key(self, skey: bytes) -> dict[str, Any] | None:
-        """Since when a key is over, and what this node waits for; None if it is not over."""
+        """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
         line = self._expiry_index.line(skey)
         if line is None or line.ends_wall_ms > self._turn.wall_ms:
             return None

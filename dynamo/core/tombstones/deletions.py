@@ -45,7 +45,7 @@ NOT_DELETED, DELETED, NOT_TOLD = range(3)
 
 
 def collected(cluster: ClusterState, arc: int) -> int:
-    """Up to which mark deleted rows of an arc are gone, 0 if none ever were."""
+    """The mark of a partition's latest garbage collection, or 0 if there was none."""
     mark = cluster.collected.get(str(arc))
     return 0 if mark is None else mark.number
 
@@ -119,7 +119,7 @@ class Deletions:
     # --- who was removed, and of which arcs this node can tell ------------------------------------
 
     def follow(self) -> None:
-        """Note who was removed since the last look, and which arcs this node has lost."""
+        """Track newly removed nodes and partitions that this node has stopped owning."""
         cluster = self._cluster
         seen = cluster.people + cluster.table.changes, self._replica.identity.synced_arcs
         if seen == self._seen:
@@ -176,13 +176,13 @@ class Deletions:
             self._store.delete_range(ERASED, start, start + b"\xff" * 9)
 
     def lose(self) -> None:
-        """The disk has lost some of it: nobody can be told anything any more."""
+        """Invalidate the deletion history after part of it was lost."""
         for name, watch in self._watches.items():
             self._lose(name, watch, watch.arcs)
         self._let_go()
 
     def forget(self, arc: int) -> None:
-        """Something of an arc was erased without this node."""
+        """Invalidate a partition's history because this node missed a purge."""
         if self._arcs >> arc & 1:
             for name, watch in self._watches.items():
                 self._lose(name, watch, 1 << arc)
@@ -191,7 +191,7 @@ class Deletions:
     # --- what is deleted --------------------------------------------------------------------------
 
     def note(self, skey: bytes, obj: bytes) -> None:
-        """A row that is over is being erased."""
+        """Record a row that is being purged."""
         arc = skey_arc(skey)
         if not self._arcs >> arc & 1:
             return
@@ -257,7 +257,7 @@ class Deletions:
             yield [skey, deleted, dvv.encode(known), dvv.encode(gone)]
 
     def kept(self) -> dict[str, dict[str, Any]]:
-        """Removed nodes that run and have set keys aside: how many, and where to ask for them."""
+        """The key counts and addresses of running removed nodes that hold keys for review."""
         since_ms = self._turn.now_ms - 3 * REPORT_MS
         found = {}
         for name, (keys, said_ms) in sorted(self._kept.items()):

@@ -50,7 +50,7 @@ _decode = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 
 
 class Marks:
-    """The latest sweep of each arc that this store has answered."""
+    """The latest sweep that this store took part in, per partition."""
 
     __slots__ = (
         "_above",
@@ -67,7 +67,7 @@ class Marks:
         "_store",
         "missed",
         "stirred",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -103,19 +103,19 @@ class Marks:
         replica.trust.cautious = bool(self._asked or (self._base and replica.trust.renewed))
 
     def asked(self, arc: int) -> int:
-        """What the mark of a sweep has to be above."""
+        """The value that a new sweep's mark must exceed."""
         return max(self._base, self._asked.get(arc, 0), self._above.get(arc, 0))
 
     def lift(self, arc: int, mark: int) -> None:
-        """Somebody has answered a sweep of this mark, and later ones must be above it."""
+        """Make later sweeps exceed a mark that another node has seen."""
         self._above[arc] = max(mark, self._above.get(arc, 0))
 
     def took_part(self, arc: int) -> int:
-        """The mark of the latest sweep that this disk was there for, 0 for none."""
+        """The mark of the latest sweep that this disk took part in, or 0."""
         return max((self._before or {}).get(arc, 0), self._asked.get(arc, 0))
 
     def answer(self, arc: int, mark: int) -> None:
-        """Write down that a sweep is answered."""
+        """Persist a sweep's mark before responding to it."""
         self._asked[arc] = mark
         self._store.put(META, KEY + arc.to_bytes(2, "big"), mark.to_bytes(8, "big"))
 
@@ -132,8 +132,7 @@ class Marks:
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
 
     def run(self) -> None:
-        """Look at what was collected, as soon as the others have told it, and when this node learns
-        that it is out of the ring; set aside what this disk missed."""
+        """Withdraw partitions that missed a collection, after startup checks or removal."""
         cluster, replica = self._cluster, self._replica
         self._deletions.follow()
         if not self._base and cluster.confirmed and cluster.belongs(cluster.name):
@@ -186,12 +185,12 @@ class Marks:
         return bool(others) and not self._replica.trust.alone
 
     def hear(self, arc: int, mark: int) -> None:
-        """An owner says up to which mark an arc is collected: gossip tells a removed node late."""
+        """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
         if self._gone and mark > max(self.took_part(arc), self.missed.get(arc, 0)):
             self.missed[arc] = mark
 
     def sorted_out(self, arc: int) -> None:
-        """All that is left here of an arc may go to its owners."""
+        """Mark a partition's remaining rows as safe to hand over."""
         self.answer(arc, self.missed.pop(arc))
         self._cluster.turn.sync = True
 

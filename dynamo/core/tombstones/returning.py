@@ -80,7 +80,7 @@ class _Page:
 
 
 class Returning:
-    """Looks through the arcs of which a removed node has missed a collection."""
+    """Checks the partitions in which a removed node missed a garbage collection."""
 
     __slots__ = (
         "_aside",
@@ -133,7 +133,7 @@ class Returning:
     # --- schedule ---------------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Ask the owners what is due, and draw conclusions when all have answered."""
+        """Query the replicas and classify the rows once all have responded."""
         if not self._cluster.gone(self._cluster.name):
             return
         if now_ms < self._due_ms and self._aside.kept == self._reported:
@@ -231,7 +231,7 @@ class Returning:
             self._outbox += [(name, question) for name in page.waiting]
 
     def on_deleted(self, sender: str, message: m.DeletedAre, born_ms: int) -> None:
-        """An owner says what was deleted."""
+        """Handle a replica's list of deleted keys."""
         if not 0 <= message.arc < self._config.partitions or message.mark >= MARK_MAX:
             raise Malformed("DELETED_ARE of an arc or a mark that cannot be")
         self._marks.hear(message.arc, message.mark)

@@ -39,7 +39,7 @@ def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
 
 
 def seal_context(secret: bytes, key: bytes, context: Context) -> bytes:
-    """The same for a context that is no whole clock's."""
+    """Seal an arbitrary version vector as a context."""
     return seal(secret, key, [(actor, n, []) for actor, n in sorted(context.items())])
 
 
@@ -56,7 +56,7 @@ def unseal(secret: bytes, key: bytes, token: bytes) -> Context:
 
 
 def peek(token: bytes) -> Context:
-    """The same for its owner, who has no secret to check it with. Never for a node (D4)."""
+    """Decode a context without verifying it. For clients only, never nodes (D4)."""
     if not token:
         return {}
     if token[0] != VERSION or len(token) < _START:

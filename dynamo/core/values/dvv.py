@@ -63,10 +63,10 @@ class Mintable(Protocol):
     """A value that depends on the row that it is written over, and on its own dot."""
 
     def over(self, clock: Clock) -> Context:
-        """Take in what a row holds; return what the value covers."""
+        """Read the stored clock and return the context that the new value supersedes."""
 
     def made(self, value: Value, actor: bytes, n: int) -> Value:
-        """The value under the dot (actor, n), made of what the client brought."""
+        """Build the final value for dot (actor, n) from the client's value."""
 
 
 TOMBSTONE = 1
@@ -103,10 +103,9 @@ def decode(obj: bytes) -> Clock:
 
 
 def merge(mine: Clock, theirs: Clock) -> Clock:
-    """What is known when both are known; values that either side knows as superseded are gone.
+    """Merge two clocks, dropping values that either has superseded.
 
-    Where one dot carries two different values (D1 broken: a store forgot) the first argument's
-    is kept, so the side that is asked keeps its own.
+    If a dot was reused for two values, in violation of D1, the first argument's value is kept.
     """
     if not mine:
         return theirs
@@ -139,7 +138,7 @@ def _sync(newer: Entry, older: Entry) -> Entry:
 
 
 def discard(clock: Clock, context: Context) -> Clock:
-    """`clock` without the values that `context` covers, knowing all that `context` knows."""
+    """Merge `context` into `clock`, dropping the values that it covers."""
     if not context:
         return clock
     return merge(clock, [(actor, n, []) for actor, n in sorted(context.items())])
@@ -164,10 +163,9 @@ def put(clock: Clock, context: Context, actor: bytes, value: Value) -> tuple[Clo
 def shed(clock: Clock, dead: Iterable[bytes]) -> Clock:
     """`clock` without trailing values whose put id is in `dead` (D5).
 
-    A put may be minted twice: at A, which dies before it tells anyone, and at B for the client's
-    retry. If B's value is superseded meanwhile, A comes back with a dot that nothing covers, of a
-    value that is gone everywhere else. Only a list's tail can be shed: a gap could not be told from
-    another clock with the same counters.
+    A put gets two dots if A stores it and crashes, and B handles the retry. When B's value is
+    superseded, no context covers A's. Only trailing values can be dropped, because the format
+    cannot represent gaps.
     """
     changed = False
     result: Clock = []
@@ -200,12 +198,12 @@ def is_covered(clock: Clock, context: Context) -> bool:
 
 
 def overwritten(clock: Clock, context: Context) -> Context:
-    """What somebody replaces who was shown `context`, and has not read the values under it.
+    """The context to apply for a client that received `context` without reading its values.
 
-    Siblings stay for somebody who reads them, but for those that were put UNREAD themselves; where
-    at most one is no such value there is nothing to decide, and all of it goes. Whoever has less
-    than the context knows cannot tell that: the siblings may be what is missing. A context covers a
-    dot and all below it, so an UNREAD one that lies above others stays, too: mints keep them apart.
+    Siblings are kept, except those marked UNREAD. If at most one ordinary value exists, everything
+    is replaced, unless `clock` is behind `context` and may be missing siblings. A context covers
+    all of an actor's earlier dots, so an UNREAD value above an ordinary one also stays; writes use
+    separate actors to avoid that.
     """
     if all(counter(clock, actor) >= n for actor, n in context.items()):
         plain = [value for value in values_of(clock) if not value[FLAGS] & (UNREAD | TOMBSTONE)]
@@ -222,7 +220,7 @@ def overwritten(clock: Clock, context: Context) -> Context:
 
 
 def dot_of(clock: Clock, put_id: bytes) -> Context:
-    """What covers the value of a put and no other; {} if it is gone, or lies above others."""
+    """A context covering only this put, or {} if it is absent or its actor has older values."""
     for actor, n, values in clock:
         if values and values[-1][PUT_ID] == put_id:
             return {actor: n - len(values) + 1}
@@ -257,7 +255,7 @@ def has_id(clock: Clock, put_id: bytes) -> bool:
 
 
 def has_merges(clock: Clock) -> bool:
-    """Whether one of the values is a state of `convergent`."""
+    """Whether any value is a CRDT state."""
     for _, _, values in clock:
         for value in values:
             if value[FLAGS] & MERGES:
@@ -277,10 +275,9 @@ def lost_ids(before: Clock, after: Clock) -> list[bytes]:
 
 
 def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
-    """What a reader may see: no tombstone, nothing expired, no put twice; newest stamp first.
+    """The visible values, newest first, without tombstones, expired values or duplicates.
 
-    `dead` are put ids known as superseded (D5), hidden even where they cannot be shed, but only
-    beside a value that is not: whatever superseded them must be here to take their place.
+    Values whose put id is in `dead` are hidden (D5), but only if another value can replace them.
     """
     values = values_of(clock)
     if len(values) == 1:  # as nearly always
@@ -309,22 +306,22 @@ def are_identical(values: list[Value]) -> bool:
 
 
 def standing(values: list[Value], dead: Iterable[bytes]) -> list[Value]:
-    """Those of the values that count: what is known as superseded does not, beside others."""
+    """The values not known to be superseded, or all of them if that would leave none."""
     if not dead:
         return values
     return [v for v in values if v[PUT_ID] not in dead or v[FLAGS] & MERGES] or values
 
 
 def by_age(value: Value) -> tuple[int, bytes]:
-    """Sorts the newest stamp first; of equal ones it matters only that all agree."""
+    """A deterministic sort key that puts the newest timestamp first."""
     return -value[STAMP_MS], value[PUT_ID]
 
 
 def fading(clock: Clock, dead: Iterable[bytes] = ()) -> tuple[int, int] | None:
-    """When all of a clock is over, and when the last of it was written, in ms of wall clocks.
+    """The wall-clock times of a clock's last expiry and last write, in ms.
 
-    None if that needs another write: it has a value that is neither deleted nor bound to expire.
-    `dead` as in `live`: what it hides counts for nothing, beside something else.
+    Returns None if a value is neither deleted nor expiring. Values hidden by `dead` are ignored, as
+    in `live`.
     """
     ends_ms, stamps = 0, []
     for _, _, values in clock:

@@ -39,7 +39,7 @@ def shown(clock: dvv.Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[dv
 
 
 class Latest:
-    """A put that becomes the last write of the row that it is minted over."""
+    """A put that gets a higher timestamp than every value in its row."""
 
     __slots__ = ("_after_ms", "_context", "_first")
 
@@ -50,7 +50,7 @@ class Latest:
         self._after_ms = 0
 
     def over(self, clock: dvv.Clock) -> dvv.Context:
-        """Take in what a row holds; return what the value covers."""
+        """Read the stored clock and return the context that the new value supersedes."""
         self._after_ms = max((value[dvv.STAMP_MS] + 1 for value in dvv.values_of(clock)), default=0)
         return both(self._context, dvv.context_of(clock)) if self._first else self._context
 

@@ -25,22 +25,22 @@ def seal_record(skey: bytes, body: bytes) -> bytes:
 
 
 def intact(skey: bytes, record: bytes) -> bool:
-    """Whether a record still is what was stored under this key."""
+    """Whether a record's checksum matches its body and key."""
     return digest(record[CHECK_BYTES:], seed(skey))[:CHECK_BYTES] == record[:CHECK_BYTES]
 
 
 def counted(record: bytes) -> int:
-    """What a stored record adds to the tree of its arc; 0 for one that is not to be compared."""
+    """A record's contribution to its Merkle tree, or 0 if it is excluded."""
     return int.from_bytes(record[:CHECK_BYTES], "big")
 
 
 def changed(old: bytes, new: bytes) -> int:
-    """`counted` of both: what one record in the place of another does to the tree."""
+    """The Merkle tree delta for replacing one record with another."""
     return int.from_bytes(old[:CHECK_BYTES], "big") ^ int.from_bytes(new[:CHECK_BYTES], "big")
 
 
 class HintRow(NamedTuple):
-    """Whom a hint is owed to, since when, its object, and the put ids that this superseded."""
+    """A hint's targets, creation time, object and superseded put ids."""
 
     homes: list[str]
     since_ms: int  # by the wall clock
