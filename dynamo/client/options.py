@@ -1,12 +1,12 @@
-"""Options of a client: a closed, typed set, from URL, environment, keywords and calls.
+"""Parses and validates client options from URLs, the environment, keywords and calls.
 
     dynamo://host:port,host:port/bucket?r=2&w=quorum&timeout=500ms
 
-Precedence: call argument > keyword > URL > DYNAMO_URL > default. The key file may also be named by
-DYNAMO_KEY, which counts where neither keyword nor URL names one; key="" is none.
+Precedence: call argument > keyword > URL > DYNAMO_URL > default. DYNAMO_KEY names the access key
+file if neither a keyword nor the URL does; key="" disables authentication.
 
-Durations are float seconds in Python and carry a unit in a URL. A name that does not exist is an
-error that suggests one.
+Durations are seconds or a timedelta in Python, and need a unit in a URL. An unknown option raises
+an error that suggests the closest name.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from difflib import get_close_matches
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from dynamo.client.causality.archive import BYTES_DEFAULT
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 
+CONTEXT_BYTES_DEFAULT = 128 << 20
 DEFAULT_PORT = 7001
 DEFAULT_URL = f"dynamo://127.0.0.1:{DEFAULT_PORT}"
 
@@ -36,9 +36,9 @@ _TTL_MS_MAX = 1 << 53
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Everything decided before a call. The first block may also change per view or call."""
+    """A client's settings. Those in PER_VIEW can be changed with `with_options`."""
 
-    # Answers that must come: 0 leaves it to the ring; see core.messages for -1 and -2.
+    # Consistency levels: a count of replicas, DEFAULT (the ring's setting), QUORUM or ALL.
     r: int = DEFAULT
     w: int = DEFAULT
     pr: int = DEFAULT
@@ -62,12 +62,12 @@ class Options:
     key: str = ""
     # How long `connect` waits for a first answer; 0: it does not.
     wait_ms: int = 0
-    # Operations under way at once, and bytes of their values. Past either a call fails with
-    # Overloaded, at once: a queue without end would only turn load into timeouts.
+    # Operations in flight, and bytes of their values. Past either a call fails with
+    # Overloaded, at once: an unbounded queue would only turn load into timeouts.
     max_in_flight: int = 10_000
     max_queued_bytes: int = 64 << 20
     # Memory budget for the contexts of reads beyond the most recent 10,000 keys.
-    max_context_bytes: int = BYTES_DEFAULT
+    max_context_bytes: int = CONTEXT_BYTES_DEFAULT
     # "warn" or "raise" when a write needs an evicted context. It can be set per view.
     on_context_lost: str = "warn"
 
@@ -76,7 +76,7 @@ class Options:
 
 
 def level(name: str, value: Any) -> int:
-    """r, w, pr or pw as the wire has it."""
+    """Convert a consistency level (r, w, pr or pw) to its wire value."""
     if type(value) is int and value >= 1:
         return int(value)
     if isinstance(value, str):
@@ -101,7 +101,7 @@ def seconds_ms(name: str, value: Any) -> int:
         raise ConfigurationError(f"{name} must be seconds above 0, such as 0.5, not {value!r}")
     ms = math.ceil(float(value) * 1000)
     if ms > _TTL_MS_MAX:
-        raise ConfigurationError(f"{name}={value!r} seconds is longer than anything lasts")
+        raise ConfigurationError(f"{name}={value!r} seconds exceeds the maximum duration")
     return ms
 
 
@@ -144,7 +144,7 @@ def bucket_name(name: str, value: Any) -> str:
     try:
         size = len(value.encode())
     except UnicodeEncodeError:
-        raise ConfigurationError(f"{name} {value!r} cannot be said in UTF-8") from None
+        raise ConfigurationError(f"{name} {value!r} cannot be encoded as UTF-8") from None
     if not 1 <= size <= BUCKET_BYTES_MAX:
         raise ConfigurationError(
             f"{name} must have 1 to {BUCKET_BYTES_MAX} bytes; {value[:20]!r} has {size}"
@@ -178,7 +178,7 @@ def _duration_text(name: str, text: str) -> int:
         value = -1.0
     if unit not in _UNITS_MS or not math.isfinite(value) or value <= 0:
         raise ConfigurationError(
-            f"{name}={text!r} is no duration: give a number above 0 and a unit, such as 500ms or 2s"
+            f"{name}={text!r} is not a duration: use a number above 0 and a unit, such as 500ms"
         )
     return seconds_ms(name, value * _UNITS_MS[unit] / 1000)
 
@@ -246,12 +246,12 @@ def take_codec(given: dict[str, Any]) -> Any:
 
 
 def for_view(options: Options, given: Mapping[str, Any]) -> Options:
-    """`options` changed by `with_options`: what belongs to the connection is refused."""
+    """Apply the arguments of `with_options`. Connection-level options are rejected."""
     for name in given:
         if name not in PER_VIEW:
             if name in _OPTIONS:
                 raise ConfigurationError(
-                    f"{name} is decided when connecting, not by with_options. "
+                    f"{name} can only be set when connecting, not by with_options. "
                     f"Options here are: {', '.join(PER_VIEW)}"
                 )
             raise _unknown(name, list(PER_VIEW))
@@ -262,24 +262,24 @@ def for_view(options: Options, given: Mapping[str, Any]) -> Options:
 
 
 def parse_url(url: str) -> Options:
-    """The options that a URL carries. Raises ConfigurationError that says what is wrong."""
+    """Parse the options in a URL. Raises ConfigurationError if it is invalid."""
     if not isinstance(url, str):
-        raise ConfigurationError(f"a URL is a str, not {type(url).__name__}")
+        raise ConfigurationError(f"the URL must be a str, not {type(url).__name__}")
     try:
         parts = urlsplit(url)
     except ValueError as error:
-        raise ConfigurationError(f"{url!r} is no URL: {error}") from None
+        raise ConfigurationError(f"{url!r} is not a valid URL: {error}") from None
     if parts.scheme == "dynamos":
         raise ConfigurationError(
-            f"{url!r}: write dynamo:// and name a key file, ?key=FILE or DYNAMO_KEY; with a key "
-            "everything is encrypted"
+            f"{url!r}: use dynamo:// with an access key (?key=FILE or DYNAMO_KEY), which "
+            "encrypts all traffic"
         )
     if parts.scheme != "dynamo":
         raise ConfigurationError(
-            f"{url!r} is no dynamo URL: write dynamo://host:port,host:port/bucket?r=2&timeout=1s"
+            f"{url!r} is not a dynamo URL: write dynamo://host:port,host:port/bucket?r=2&timeout=1s"
         )
     if parts.fragment or "@" in parts.netloc:
-        raise ConfigurationError(f"{url!r}: a dynamo URL has no user, password or #fragment")
+        raise ConfigurationError(f"{url!r}: a dynamo URL cannot have a user, password or #fragment")
     fields: dict[str, Any] = {"seeds": _seeds(url, parts.netloc)}
     bucket = unquote(parts.path.removeprefix("/"))
     if bucket:
@@ -290,33 +290,33 @@ def parse_url(url: str) -> Options:
 
 def _query(query: str) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    known = [name for name, entry in _OPTIONS.items() if entry[2] is not None]
+    known = [name for name, (_, _, from_text) in _OPTIONS.items() if from_text is not None]
     for name, text in parse_qsl(query, keep_blank_values=True):
-        read = _OPTIONS[name][2] if name in _OPTIONS else None
+        field, _, read = _OPTIONS.get(name, ("", None, None))
         if read is None:
             raise _unknown(name, known)
-        if _OPTIONS[name][0] in fields:
+        if field in fields:
             raise ConfigurationError(f"option {name!r} is given twice in the URL")
-        fields[_OPTIONS[name][0]] = read(name, text)
+        fields[field] = read(name, text)
     return fields
 
 
 def _seeds(url: str, netloc: str) -> tuple[str, ...]:
     seeds = tuple(dict.fromkeys(address(p.strip()) for p in netloc.split(",") if p.strip()))
     if not seeds:
-        raise ConfigurationError(f"{url!r} names no node: write dynamo://host:port")
+        raise ConfigurationError(f"{url!r} has no node address: use dynamo://host:port")
     return seeds
 
 
 def address(text: str) -> str:
-    """host:port with the default port filled in. IPv6 hosts stand in brackets."""
+    """Return host:port, adding the default port if needed. IPv6 hosts need brackets."""
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         host, port = text, str(DEFAULT_PORT)
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
         raise ConfigurationError(f"{text!r}: write an IPv6 address in brackets, [::1]:7001")
     if not host or not port.isdecimal() or not 1 <= int(port) <= 65535:
-        raise ConfigurationError(f"{text!r} is no host:port with a port of 1 to 65535")
+        raise ConfigurationError(f"{text!r} is not host:port with a port from 1 to 65535")
     return f"{host}:{int(port)}"
 
 

@@ -126,7 +126,7 @@ def test_the_help_of_all_commands_fits_80_columns(capsys: pytest.CaptureFixture[
         (["put", "k", "v", "--context", "abc"], "context token"),
         (["put", "k", "v", "--context", "abc", "--blind"], "cannot be used with"),
         (["resolve", "k"], "either --pick N or --value VALUE"),
-        (["get", "k", "--url", "http://x"], "no dynamo URL"),
+        (["get", "k", "--url", "http://x"], "not a dynamo URL"),
         (["get", "k", "--url", "dynamo://x?timeuot=1s"], "did you mean 'timeout'?"),
         (["completion", "tcsh"], "'bash', 'zsh', 'fish'"),
         (["config", "show", "-c", "absent.toml"], "no configuration file absent.toml"),

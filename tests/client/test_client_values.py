@@ -460,7 +460,7 @@ def test_a_batch_keeps_a_bounded_number_of_operations_and_bytes_under_way() -> N
 
 @pytest.mark.parametrize("key", [1, None, 1.5, ("a",), ["a"], bytearray(b"a")])
 def test_keys_of_other_types_are_refused_and_never_coerced(key: Any) -> None:
-    with pytest.raises(TypeError, match="keys are str or bytes") as caught:
+    with pytest.raises(TypeError, match="keys must be str or bytes") as caught:
         Hand().put(1, key=key)
     assert isinstance(caught.value, dynamo.DynamoError)
 

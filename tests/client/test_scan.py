@@ -826,7 +826,7 @@ def test_a_deadline_holds_for_each_share_of_a_scan():
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
-        ({"prefix": 5}, dynamo.WrongType, "keys are str or bytes"),
+        ({"prefix": 5}, dynamo.WrongType, "keys must be str or bytes"),
         ({"after": b"x"}, dynamo.WrongType, "after= is a cursor"),
         ({"after": "nonsense"}, ConfigurationError, "is no cursor"),
         ({"r": 0}, ConfigurationError, "r must be"),

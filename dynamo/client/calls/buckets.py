@@ -1,7 +1,7 @@
-"""Properties of a bucket, read and set by a client: flows for both drivers.
+"""Flows that read and set bucket properties.
 
-What they mean is the nodes' business (see `core.buckets`), and so is what is allowed. Whoever sets
-them wants to rely on them in the next line; so that call ends when all nodes that answer know them.
+The nodes interpret and validate the properties (see `core.cluster.buckets`). Setting them waits
+until every reachable node has them, so the next call can rely on the change.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ from dynamo.client.options import seconds_ms
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 
-ROUND_MS = 100  # for one node to answer; one that is away hears of it when it is back
+ROUND_MS = 100  # timeout per node; a node that is down gets the change when it returns
 PAUSE_MS = 10
 
 
 class Properties(NamedTuple):
-    """How a bucket is served where calls do not say it; None: as the ring has it.
+    """A bucket's settings, which apply unless a call overrides them. None is the default.
 
-    `conflicts`: "siblings" or "newest"; `type`: "counter", "set", "register", "flag" or "map", the
-    only one that is taken; `r`, `w`: as in calls; `ttl` in seconds.
+    `conflicts` is "siblings" or "newest" (last write wins). `type` restricts the bucket to one
+    CRDT: "counter", "set", "register", "flag" or "map". `r` and `w` are consistency levels. `ttl`
+    is in seconds.
     """
 
     conflicts: str = "siblings"
@@ -37,18 +38,18 @@ class Properties(NamedTuple):
 
 
 def read(view: View[Any]) -> Flow[Properties]:
-    """What one node knows of the bucket."""
+    """Read the bucket's properties from one node."""
     op = Op(m.Status, b"", view._until(None), ("buckets",), tries=view._options.tries)
     yield op
     return _properties(_held(view, answered(op).body))
 
 
 def change(view: View[Any], wanted: dict[str, Any]) -> Flow[Properties]:
-    """Set properties, None for the default. Raises ConfigurationError for what cannot be."""
+    """Set properties; None restores a default. Raises ConfigurationError if one is invalid."""
     for name in wanted:
         if name not in Properties._fields:
             raise ConfigurationError(
-                f"{name!r} is no property of a bucket: there are {', '.join(Properties._fields)}"
+                f"{name!r} is not a bucket property; choose from {', '.join(Properties._fields)}"
             )
     if "ttl" in wanted:
         ttl = wanted["ttl"]
@@ -67,7 +68,7 @@ def change(view: View[Any], wanted: dict[str, Any]) -> Flow[Properties]:
 
 
 def _known(view: View[Any], made: Properties, now_ms: int, until: int) -> Flow[None]:
-    """Wait until every member that answers has heard of it."""
+    """Wait until every reachable member has the new properties."""
     ring = Op(m.Ring, b"", until, (0,))
     yield ring
     for name, *_ in ring.answer.members if ring.answer is not None else ():
@@ -83,7 +84,7 @@ def _known(view: View[Any], made: Properties, now_ms: int, until: int) -> Flow[N
 
 
 def _held(view: View[Any], answer: bytes) -> dict[str, Any]:
-    """The bucket in an answer of a node; {} if it has no properties."""
+    """Find the bucket in a node's response. Returns {} if it has no properties."""
     name = view._prefix[1:].hex()
     found = msgspec.json.decode(answer).get("buckets", ())
     return next((held for held in found if held["bucket"] == name), {})

@@ -1,10 +1,10 @@
-"""CRDT operations in the client: the public methods, and the flows that run them.
+"""CRDT operations: the methods that users call, and the flows that execute them.
 
-Each type has one class of operations. A handle sends each change immediately (`typed`), while a map
-block collects its changes into one write.
+Each type has one class of operations. A handle (see `typed`) sends each change immediately, while a
+map's `with` block collects its changes into one write.
 
-Increments and adds need no read. A remove reads first and names the additions it found, so a
-concurrent add survives.
+Increments and additions need no read. A removal reads first and names the additions that it saw, so
+a concurrent addition survives.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class CounterChanges(Changes[R]):
         return self._put([[self._path, cv.INCREMENT, by]])
 
     def decrement(self, by: int = 1) -> R:
-        """Take `by` away."""
+        """Subtract `by`."""
         return self.increment(-by)
 
 
@@ -199,7 +199,7 @@ def update(
     if not changes:
         return
     full, until, context = view._full(key), view._until(None), b""
-    if any(change[1] == cv.REMOVE for change in changes):
+    if any(verb == cv.REMOVE for _, verb, *_ in changes):
         stored, context = yield from _read(view, key, full, until, kind)
         removes = _Removes(packed.decode(stored), len(changes))
         changes = [named for change in changes for named in removes.named(change)]
@@ -229,7 +229,7 @@ def value(view: Operations[Any], key: Key, kind: int) -> Flow[Any]:
 def _shown(key: Key, state: cv.State) -> Any:
     try:
         return cv.value(state, lambda held: PLAIN.decode(key, held))
-    except TypeError:  # whoever wrote it was no Python program
+    except TypeError:  # written by a client in another language
         raise CodecError(
             f"the set under {key!r} has an element that is not hashable in Python",
             key=key,

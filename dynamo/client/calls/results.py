@@ -1,4 +1,4 @@
-"""What calls return: Entry, Written, Results. Plain objects, filled once."""
+"""The result types of client calls: Entry, Written and Results."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def expiry_of(values: list[Any]) -> float | None:
 
 
 class Entry(Generic[T]):
-    """Everything a read found.
+    """The full result of a read.
 
-    `siblings` are all values, newest first, and `stamps` the seconds since 1970 at which they were
-    taken. Who passes `context` on to `put` replaces exactly them. `trace` says how it was read.
-    `expires_at` is the Unix time at which the last value expires, or None if there is no expiry.
+    `siblings` lists all values, newest first, and `stamps` their Unix timestamps. Pass `context` to
+    `put` to replace exactly these values. `trace` describes how the read was served. `expires_at`
+    is the Unix time at which the last value expires, or None if there is no expiry.
     """
 
     __slots__ = (
@@ -80,7 +80,7 @@ class Entry(Generic[T]):
 
     @property
     def exists(self) -> bool:
-        """Whether there is any value."""
+        """Whether the key has a value."""
         return bool(self.siblings)
 
     @property
@@ -90,7 +90,7 @@ class Entry(Generic[T]):
 
     @property
     def value(self) -> T | None:
-        """The one value, None if there is none. Raises ConflictError if there are several."""
+        """The value, or None if there is none. Raises ConflictError if there is a conflict."""
         if self.conflict:
             raise self._detached() if self._conflict is None else self._conflict()
         return self.siblings[0] if self.siblings else None
@@ -118,9 +118,9 @@ class Entry(Generic[T]):
 class Written:
     """An acknowledged put or delete.
 
-    `context` is None while other values stand beside the one written: `siblings` then holds all
-    of them. `acked_by` are the nodes that stored it; `stand_ins` maps those of them that act for
-    an absent owner to that owner. `trace` is None without `explain=True`.
+    If concurrent values remain, `siblings` lists all values and `context` is None. `acked_by` lists
+    the nodes that stored the write. `stand_ins` maps each fallback node among them to the
+    unreachable replica for which it holds a hint. `trace` is None without `explain=True`.
     """
 
     __slots__ = ("acked_by", "context", "siblings", "stand_ins", "trace")
@@ -144,9 +144,9 @@ class Written:
 
 
 class _Unseen:
-    """Part of results with failures: tells of them if it goes away before anybody has looked.
+    """Logs a batch's failures if its results are discarded without being inspected.
 
-    Results without have no finalizer. Python swallows a Ctrl-C that comes inside of one.
+    Only results with failures get this finalizer, because Python ignores Ctrl-C inside one.
     """
 
     __slots__ = ("tell",)
@@ -155,7 +155,7 @@ class _Unseen:
         self.tell: Tell | None = tell
 
     def seen(self) -> Tell | None:
-        """Tell nobody. Returns what would have been called, for a copy."""
+        """Disable the log message, and return its callback for use by a copy."""
         tell, self.tell = self.tell, None
         return tell
 
@@ -166,10 +166,10 @@ class _Unseen:
 
 
 class Results:
-    """Many keys at once, each with its own outcome; nothing is all-or-nothing.
+    """The outcome of a batch for each key. A batch is not atomic.
 
-    `found` maps keys to values, or to what `put` and `delete` return; `missing` are keys without a
-    value; `failed` maps keys to errors.
+    `found` maps keys to their values, or to the results of `put` and `delete`. `missing` lists the
+    keys without a value. `failed` maps keys to exceptions.
     """
 
     __slots__ = ("_failed", "_unseen", "found", "missing")
@@ -201,10 +201,9 @@ class Results:
         return f"{len(self._failed):,} of {total:,} keys failed, the first with: {first}"
 
     def _handed_out(self, unseen: Callable[[str], Tell]) -> Results:
-        """As what a call returns: failures that nobody looks at from now on are told.
+        """Return the results for the caller, set up to log failures that are never inspected.
 
-        Another object, for this one goes late: errors hold the frames that they came through, and
-        those hold what was being filled.
+        This is a new object because the errors' tracebacks keep the original alive.
         """
         if not self._failed:
             return self

@@ -1,6 +1,6 @@
-"""One bucket of one client, seen with certain options: keys, codecs, merge functions, deadlines.
+"""A view is one bucket of a client, with its options, codec and merge function.
 
-Cheap to make: `with_options`, `with_session` and `bucket` give another view of the same client.
+Views are cheap: `with_options`, `with_session` and `bucket` each return one that shares the client.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Key = str | bytes
 
 
 class View(Generic[T]):
-    """One bucket of one client with its options, and what both make of a caller's arguments."""
+    """One bucket of a client with its options. It validates and converts call arguments."""
 
     __slots__ = ("_coder", "_core", "_merge", "_options", "_prefix", "_session", "name")
 
@@ -52,11 +52,11 @@ class View(Generic[T]):
         return f"<{type(self).__name__} {self.name!r}>"
 
     def metrics(self) -> dict[str, Any]:
-        """What this client has counted since it was made, in all its buckets; asks nobody.
+        """Return this client's metrics since its creation, for all buckets. Sends no request.
 
-        Plain data, times in seconds: `requests` by kind and outcome, "ok" or the name of an error;
-        `latency` by kind; how often a call had to do more than ask once; `nodes` as they look from
-        here. docs/client.md has each name, and `dynamo.Collector` gives them to Prometheus.
+        The result is plain data, with times in seconds: `requests` by kind and outcome ("ok" or an
+        error name), `latency` by kind, counters such as retries, and the client's view of the
+        `nodes`. docs/client.md lists every name. `dynamo.Collector` exports them to Prometheus.
         """
         metrics: dict[str, Any] = self._core.figures.metrics(self._core.engine)
         return metrics
@@ -66,7 +66,7 @@ class View(Generic[T]):
         return self._derived(changed, self._coder, self._merge, self.name)
 
     def _with_session(self, session: Session) -> Any:
-        from dynamo.client.calls.guarantees import Session  # whoever has one has loaded this
+        from dynamo.client.calls.guarantees import Session  # imported lazily
 
         if not isinstance(session, Session):
             raise WrongType(f"with_session takes a dynamo.Session, not {type(session).__name__}")
@@ -87,23 +87,23 @@ class View(Generic[T]):
         return self._derived(self._options, coder, checked_merge(chosen), name)
 
     def _view(self) -> Callable[..., Any]:
-        raise AssertionError("each driver has its own")
+        raise AssertionError("implemented by each driver")
 
     def _carry_out(self, flow: Any) -> Any:
         """`run` of the driver, for ConflictError.resolve."""
-        raise AssertionError("each driver has its own")
+        raise AssertionError("implemented by each driver")
 
     # --- whose reads count --------------------------------------------------------------------
 
     def _memory(self) -> Memory:
-        """What whoever calls has seen."""
+        """Return the current caller's context cache."""
         if self._session is not None:
             return self._session
         memory: Memory = self._core.callers.memory()
         return memory
 
     def _now(self) -> int:
-        """The clock that operations go by."""
+        """Return the time on the clock that operations use, in milliseconds."""
         return now_ms()
 
     def _wall_ms(self) -> int:
@@ -119,13 +119,13 @@ class View(Generic[T]):
             try:
                 raw = key.encode()
             except UnicodeEncodeError:
-                raise KeyInvalid(f"the key {key!r} cannot be said in UTF-8", key=key) from None
+                raise KeyInvalid(f"the key {key!r} cannot be encoded as UTF-8", key=key) from None
         elif isinstance(key, bytes):
             raw = bytes(key)
         else:
-            raise WrongType(f"keys are str or bytes, not {type(key).__name__}: {key!r:.40}")
+            raise WrongType(f"keys must be str or bytes, not {type(key).__name__}: {key!r:.40}")
         if not raw:
-            raise KeyInvalid("a key has at least one byte; this one is empty", key=key)
+            raise KeyInvalid("the key must not be empty", key=key)
         return self._prefix + raw
 
     def _until(self, timeout: Seconds | None) -> int:
@@ -159,7 +159,7 @@ class View(Generic[T]):
 
 
 def checked_merge(merge: Any) -> Merge | None:
-    """A merge function as given by a user, or None."""
+    """Validate a user's merge function, which may be None."""
     if merge is not None and not callable(merge):
         raise ConfigurationError(f"merge must be a function of a list of values, not {merge!r}")
     chosen: Merge | None = merge
