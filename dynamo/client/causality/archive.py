@@ -18,7 +18,8 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Any
 
-BYTES_DEFAULT = 128 << 20
+from dynamo.client.options import CONTEXT_BYTES_DEFAULT
+
 PAGE_BYTES = 4096  # on average, when the budget is used up
 PAGE_OVERHEAD = 128  # the bytes object and its dictionary entry
 FILTER_SHARE = 8  # the Bloom filter gets one eighth of the budget
@@ -37,7 +38,7 @@ class Archive:
         self._pages: dict[int, bytes] = {}
         self._evicted = bytearray()  # the Bloom filter, allocated by the first eviction
         self._used = 0
-        self.set_budget(BYTES_DEFAULT)
+        self.set_budget(CONTEXT_BYTES_DEFAULT)
 
     def set_budget(self, budget: int) -> None:
         """Set the size limit in bytes. The first record fixes the layout, and so the limit."""
