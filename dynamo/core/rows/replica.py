@@ -295,7 +295,7 @@ class Replica:
         else:
             new, actor, n = self.mint(arc, clock, context, value, update, apart)
             new, gone = self.settle(skey, clock, new)
-        if value[dvv.FLAGS] or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
+        if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
             self.expiry_index.note(skey, new, self.dead, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, gone
 
@@ -343,7 +343,7 @@ class Replica:
                     [value[dvv.PUT_ID] for value in mine[0][dvv.VALUES]], arc, skey
                 )
             value = theirs[0][dvv.VALUES][0]
-            if value[dvv.FLAGS] or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
+            if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
                 self.expiry_index.note(skey, theirs, self.dead, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
         if actor and mine:

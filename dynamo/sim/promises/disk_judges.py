@@ -247,7 +247,8 @@ class Rows(Judge):
                 if not _set_aside(first, skey) and not (
                     self._handed_over(host, skey, mine) or self._collected(host, skey, mine)
                 ):
-                    number = "I1" if any(not v[dvv.FLAGS] for v in dvv.values_of(mine)) else "I3"
+                    flags = [value[dvv.FLAGS] & ~dvv.PLAIN for value in dvv.values_of(mine)]
+                    number = "I3" if all(flags) else "I1"
                     self.oracle.accuse(
                         number, skey_key(skey), f"{host.name} drops its row of the key"
                     )
