@@ -1,10 +1,10 @@
-"""`with dynamo.deadline(seconds):` one limit for everything inside, retries included.
+"""`with dynamo.deadline(seconds):` sets one time limit for all calls inside, including retries.
 
-Blocks nest and only shrink: an inner one cannot allow more than is left of the outer. The limit
-follows the context, so tasks started inside an asyncio block inherit it.
+Blocks can be nested, and an inner block can only shorten the limit. The limit is a context
+variable, so asyncio tasks started inside the block inherit it.
 
-Rings and clients made for tests have clocks of their own. A block limits calls on those as well,
-each by its own clock: what a simulated ring takes ten seconds for has taken none of ours.
+Simulated rings and fake clients have virtual clocks. A block limits their calls too, each measured
+on its own clock.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ _until_ms: ContextVar[int | None] = ContextVar("dynamo_deadline", default=None)
 
 
 class Clock:
-    """A virtual clock, for `until_ms` of clients that live by it. It counts from 0."""
+    """A virtual clock for simulated and fake clients. It starts at 0."""
 
     def __init__(self) -> None:
         _clocks.add(self)
 
     @property
     def now_ms(self) -> int:
-        """The milliseconds that have passed on it."""
-        raise AssertionError("each clock has its own")
+        """The elapsed virtual time in milliseconds."""
+        raise AssertionError("subclasses must implement now_ms")
 
     def until_ms(self, timeout_ms: int) -> int:
-        """When an operation that begins now must have ended."""
+        """The deadline, on this clock, of an operation that starts now."""
         end_ms = self.now_ms + timeout_ms
         limits = _virtual.get()
         if limits is None:
@@ -43,7 +43,7 @@ class Clock:
 
 
 class _Limits(NamedTuple):
-    """Where blocks end on virtual clocks: on those that existed, and `longest_ms` after 0."""
+    """A block's deadline on each existing virtual clock; `longest_ms` on later clocks."""
 
     longest_ms: int
     of: Mapping[Clock, int]
@@ -60,8 +60,8 @@ def _limits(ms: int) -> _Limits:
     return _Limits(longest_ms, {clock: clock.until_ms(ms) for clock in list(_clocks)})
 
 
-# Goes on while the machine is suspended. With a clock that stands still there, what a laptop sends
-# after its lid is opened looks hours old to every node, and is dropped unread.
+# This clock advances while the machine is suspended. Otherwise, after a laptop resumes, its
+# requests would look hours old to the nodes and be dropped.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", -1))  # -1: Windows
 
 
@@ -71,14 +71,14 @@ def now_ms() -> int:
 
 
 def until_ms(timeout_ms: int) -> int:
-    """When an operation that begins now must have ended."""
+    """The deadline of an operation that starts now."""
     end_ms = now_ms() + timeout_ms
     block_ms = _until_ms.get()
     return end_ms if block_ms is None or end_ms < block_ms else block_ms
 
 
 class deadline:  # noqa: N801 - used as a statement
-    """Limit every call in the block to end within so many seconds from now."""
+    """Make every call in the block finish within `seconds` of entering it."""
 
     __slots__ = ("_ms", "_tokens")
 

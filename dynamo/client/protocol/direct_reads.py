@@ -1,9 +1,9 @@
-"""Reads of R copies that the client coordinates itself, as it does nearly all.
+"""Client-coordinated quorum reads, which serve nearly all reads with R > 1.
 
-It asks R owners at once, each for its own copy, and only the first for context and values. That
-takes one round trip, and two if an owner asks the others. Copies with equal checks are the answer.
-Where they differ, or an owner cannot speak for its copy, a node coordinates the read. Nodes of
-earlier releases coordinate each that they are asked for.
+The client asks R replicas at once, the first for the context and values and the others for a
+checksum. That takes one round trip instead of a coordinator's two. If the checksums match, the read
+is complete. If they differ, or a replica cannot vouch for its data, a node coordinates the read.
+Nodes that predate direct reads coordinate every read they receive.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class DirectReads:
-    """Asks the owners for the engine, and puts their answers together."""
+    """Sends direct reads for the engine and combines the responses."""
 
     __slots__ = ("_engine", "_unequal")
 
@@ -29,7 +29,7 @@ class DirectReads:
         self._unequal = Budget(*UNEQUAL)
 
     def ask(self, now_ms: int, op: Op) -> bool:
-        """Ask as many owners as a read needs; False if a node is to coordinate it."""
+        """Send the read to R replicas. Return False if a node must coordinate it instead."""
         engine, unequal = self._engine, self._unequal
         ring = engine.ring
         assert ring is not None, "parked until there is one"
@@ -53,7 +53,7 @@ class DirectReads:
         return True
 
     def answered(self, now_ms: int, item: Try, answer: m.GetOk) -> None:
-        """An owner has told what it holds, or has read the others, too."""
+        """Handle a replica's local result, or the result of a read that it coordinated."""
         op = item.op
         assert op is not None, "an operation asked"
         if not answer.part:
@@ -79,7 +79,7 @@ class DirectReads:
             self._have_read(now_ms, op)
 
     def _have_read(self, now_ms: int, op: Op) -> None:
-        """Have a node read what this client could not."""
+        """Fall back to a read coordinated by a node."""
         for item in op.open:
             item.node.waiting.pop(item.req, None)
         op.open.clear()
