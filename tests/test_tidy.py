@@ -66,6 +66,7 @@ ROOMS = {
 }
 FOUNDATIONS = {
     "dynamo.core.version",
+    "dynamo.client.traces",
     *(f"dynamo.client.{name}" for name in ("deadlines", "errors", "merge", "options", "origin")),
 }
 
