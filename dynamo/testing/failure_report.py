@@ -13,7 +13,7 @@ from dynamo.client.calls.changes import said
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.protocol import outcomes
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import TAIL_PAYLOAD, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key, split_key
 from dynamo.sim.runs.story import tell
@@ -88,13 +88,13 @@ def _begun(name: str, op: Op) -> str:
     if op.flags & m.DELETE:
         return f"{name}: delete ..."
     if op.flags & m.UPDATE:
-        return f"{name}: {'; '.join(said(op.tail[4]))} ..."
+        return f"{name}: {'; '.join(said(op.tail[TAIL_PAYLOAD]))} ..."
     how = {m.BLIND: " blindly", m.AUTO: "", m.CAUSAL: " over what it read"}[op.mode]
     if op.flags & m.IF_SAME:
         how = " over what it read"
     elif op.flags & m.UNREAD:
         how = " keeping unread siblings"
-    return f"{name}: put {value_of(op.tail[4])!r}{how} ..."
+    return f"{name}: put {value_of(op.tail[TAIL_PAYLOAD])!r}{how} ..."
 
 
 def _ended(name: str, op: Op) -> str:
@@ -103,7 +103,7 @@ def _ended(name: str, op: Op) -> str:
         error = op.error
         maybe = ", maybe applied" if op.maybe_applied else ""
         return f"{name}: {what} -> {type(error).__name__}{maybe}"
-    found = [value_of(value[1]) for value in joined(op.answer.values)]
+    found = [value_of(value[m.VALUE_PAYLOAD]) for value in joined(op.answer.values)]
     if isinstance(op.answer, m.GetOk):
         shown = " and ".join(map(repr, found)) if found else "nothing"
         return f"{name}: get -> {shown}"

@@ -17,7 +17,7 @@ from dynamo.client.calls.changes import said
 from dynamo.client.deadlines import Clock
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.figures import Figures
-from dynamo.client.protocol.op import CLIENT, PAUSE, Op
+from dynamo.client.protocol.op import CLIENT, PAUSE, TAIL_PAYLOAD, Op
 from dynamo.client.protocol.routing import Node, Ring
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
@@ -198,7 +198,7 @@ class FakeDriver:
             return
         bucket, _ = split_key(op.key)
         name, key = bucket.decode(), outcomes.shown_key(op.key)
-        payload = op.tail[4] if op.kind is m.Put else b""
+        payload = op.tail[TAIL_PAYLOAD] if op.kind is m.Put else b""
         if payload and op.flags & m.UPDATE:
             value: Any = said(payload)
         else:

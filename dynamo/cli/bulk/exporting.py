@@ -22,6 +22,8 @@ from dynamo.cli.common.exits import Refused
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.errors import DynamoError
+from dynamo.core.base import messages as m
+from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster.ring import storage_key
 from dynamo.storage.synced import sync
 
@@ -132,7 +134,7 @@ class Target:
             skey = storage_key(record_of(last, b"").full, self._subject.partitions)
         except BadLine:
             raise self._damaged() from None
-        return skey[0] << 8 | skey[1], skey
+        return skey_arc(skey), skey
 
     def _damaged(self) -> Refused:
         return Refused(f"{self.partial} contains an invalid line. Start over with --restart")
@@ -175,11 +177,11 @@ def pour(
         for each in found:
             context, values = each.answer.context, each.answer.values
             counts.siblings += len(values)
-            ends_ms = [value[2] if len(value) > 2 else 0 for value in values]
+            ends_ms = [value[m.VALUE_EXPIRES_MS] if len(value) > 2 else 0 for value in values]
             lines.append(
                 line_of(
                     each.full,
-                    [value[1] for value in values],
+                    [value[m.VALUE_PAYLOAD] for value in values],
                     context,
                     ends_ms,
                     bool(each.answer.identical),

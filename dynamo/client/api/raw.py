@@ -62,7 +62,7 @@ class Raw:
         op.size += weight_bytes
         yield op
         answer: m.GetOk = answered(op)
-        payloads = [value[1] for value in answer.values]
+        payloads = [value[m.VALUE_PAYLOAD] for value in answer.values]
         return answer.context, Identical(payloads) if answer.identical else payloads
 
     def put(

@@ -218,7 +218,7 @@ class Operations(View[T]):
         return Entry(
             key,
             siblings,
-            [value[0] / 1000 for value in values],
+            [value[m.VALUE_STAMP_MS] / 1000 for value in values],
             Context(context),
             summary(op, answer.acked),
             lambda: self._conflict(key, siblings, context, False, left_ms(values)),

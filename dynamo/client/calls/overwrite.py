@@ -26,7 +26,7 @@ from typing import Any
 
 from dynamo.client.calls.answers import siblings_of
 from dynamo.client.calls.batch import Flow
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_MS, Op
 from dynamo.core.base import messages as m
 
 # Of siblings and their context, what to write in their place; None where they stay. The last
@@ -60,12 +60,12 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
         context, values = op.answer.context, siblings_of(op.answer)
         is_known = context == op.context
         mode = m.CAUSAL if is_known or is_last(op, began_ms) else m.AUTO
-        payload: bytes | None = op.tail[4]
+        payload: bytes | None = op.tail[TAIL_PAYLOAD]
         if merged or len(values) > 1:
             payload = absorb(values, context, op.maybe_applied)
             merged = payload is not None and not flags & m.DELETE
             if payload is None and op.answer.identical:
-                payload = op.tail[4]  # they count as one value, which this put replaces
+                payload = op.tail[TAIL_PAYLOAD]  # they count as one value, which this put replaces
         if payload is None:
             # Only nodes that know UNREAD know what of a row this may replace.
             op = again(op, context, mode, flags | m.UNREAD)
@@ -84,7 +84,7 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
 
 def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
     """The next round of the same put."""
-    following = _next(op, context, mode, (*op.tail[:2], flags, *op.tail[3:]))
+    following = _next(op, context, mode, (*op.tail[:TAIL_FLAGS], flags, *op.tail[TAIL_TTL_MS:]))
     following.put_id = op.put_id
     if op.maybe_applied:
         following.sent = op.sent  # so that whoever gets it asks for its id before it is stored

@@ -453,7 +453,7 @@ class Walk:
             found = Found(skey_key(skey), results.found[skey], began)
             if found.answer.values:
                 self._ready.append(found)
-                size += sum(len(value[1]) for value in found.answer.values)
+                size += sum(len(value[m.VALUE_PAYLOAD]) for value in found.answer.values)
         self._value_bytes = max(size // count, 1)
 
     def _get_one(self, skey: bytes) -> Flow[Op]:

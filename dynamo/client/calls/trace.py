@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import CLIENT, Op
+from dynamo.client.protocol.op import CLIENT, TAIL_FLAGS, TAIL_TTL_MS, Op
 from dynamo.client.traces import Step as Step
 from dynamo.client.traces import Trace as Trace
 from dynamo.core.base import messages as m
@@ -59,7 +59,7 @@ class _Tale:
         self._ops.append(op)
         op.notes = self._notes
         if op.kind in (m.Put, m.Get):
-            op.tail = (*op.tail[:2], op.flags | m.EXPLAIN, *op.tail[3:])
+            op.tail = (*op.tail[:TAIL_FLAGS], op.flags | m.EXPLAIN, *op.tail[TAIL_TTL_MS:])
 
     def end(self, op: Op) -> None:
         """Log an operation's outcome, and remove the coordinator's report from its response."""

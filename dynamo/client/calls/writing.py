@@ -26,7 +26,7 @@ from dynamo.client.causality.memory import Memory, moment
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds
-from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.op import PAUSE, TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_MS, Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Place
 from dynamo.core.base import messages as m
@@ -197,7 +197,7 @@ def _sent(view: Writer, full: bytes, op: Op) -> Flow[Any]:
 def _settled(view: Writer, full: bytes, op: Op) -> Any:
     """The answer to a put; without one it is remembered as in doubt."""
     if op.error is not None and op.maybe_applied:
-        view._core.callers.common.doubt(full, op.tail[4])
+        view._core.callers.common.doubt(full, op.tail[TAIL_PAYLOAD])
     return answered(op)
 
 
@@ -211,7 +211,7 @@ def _leaving(op: Op) -> Op:
 def _causal(view: Writer, op: Op, context: bytes, payload: bytes) -> Op:
     """One more put of the same call, over what `context` covers."""
     return Op(
-        m.Put, op.key, op.deadline_ms, (*op.tail[:4], payload), context=context,
+        m.Put, op.key, op.deadline_ms, (*op.tail[:TAIL_PAYLOAD], payload), context=context,
         tries=view._options.tries,
     )  # fmt: skip
 
@@ -363,13 +363,13 @@ def _decide(
                 yield _leaving(op)
                 return None
             payload, flags = chosen
-            ttl_ms = tail[3]
+            ttl_ms = tail[TAIL_TTL_MS]
             if payload and not ttl_ms and (ttl_ms := left_ms(values)):
                 flags |= m.KEEP_TTL
             began, rounds = moment(), rounds + 1
             op = Op(
                 m.Put, full, until,
-                (*tail[:2], tail[2] | flags | m.IF_SAME, ttl_ms, payload),
+                (*tail[:TAIL_FLAGS], tail[TAIL_FLAGS] | flags | m.IF_SAME, ttl_ms, payload),
                 mode=mode, context=context, tries=view._options.tries,
             )  # fmt: skip
             op.place = place

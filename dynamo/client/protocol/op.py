@@ -46,6 +46,12 @@ ANSWERS = {
 }
 
 
+# The fields of `Op.tail` after the two consistency levels. A get has only the flags.
+TAIL_FLAGS: Final = 2
+TAIL_TTL_MS: Final = 3
+TAIL_PAYLOAD: Final = 4
+
+
 class Op:
     """One logical request, and what became of it.
 

@@ -24,7 +24,7 @@ from math import fsum
 from typing import NamedTuple
 
 from dynamo.client.calls.overwrite import overwrite
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_TTL_MS, Op
 from dynamo.client.protocol.queues import Place
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -437,7 +437,7 @@ class Client(Caller):
     ) -> Generator[list[Op], None, Put]:
         """Write over what is `known`; None by a client that has seen nothing of the key."""
         op, write, strict = self.prepare(key, known, mode, delete, body, levels)
-        op.tail = (*op.tail[:2], op.flags | flags, *op.tail[3:])
+        op.tail = (*op.tail[:TAIL_FLAGS], op.flags | flags, *op.tail[TAIL_TTL_MS:])
         yield [op]
         return self.on_written(op, write, strict)
 

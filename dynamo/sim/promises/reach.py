@@ -23,7 +23,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dynamo.client import errors
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import TAIL_TTL_MS, Op
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -128,7 +128,7 @@ class Reach(Judge):
         arc = arc_of(op.key, config.partitions)
         owners = world.table.owners(arc)
         there = [name for name in owners if name in near]
-        asked, strictly, flags = op.tail[:3]
+        asked, strictly, flags = op.tail[:TAIL_TTL_MS]
         if op.kind == m.Get:
             ready = [name for name in there if self._counts(name, arc)]
             r = self._level(asked, config.r, len(owners))
