@@ -81,5 +81,5 @@ def verdict(found: Survey, changes: Sequence[str] = (), closed: Sequence[str] = 
         def closed(self) -> list[str]:
             return list(closed)
 
-    result = assess(findings.Facts(found, Given({}, {}, [])))
+    result = assess(findings.Facts(found, Given({}, None, [])))
     return Verdict(result.level, result.sentence, [each.what for each in result.findings])

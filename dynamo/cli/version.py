@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import platform
-from typing import Any
 
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import FIRST_ROUND_S, Survey, runs
+from dynamo.core.base import reports
 
 
 @command(
@@ -69,7 +69,7 @@ def _ring(shell: Shell) -> Survey | None:
         shell.timeout = FIRST_ROUND_S
     try:
         ring = shell.ring()
-        answers: dict[str, Any] = shell.admin.status(ring.nodes, "status", shell.ask_s)
+        answers = shell.admin.status(ring.nodes, reports.STATUS, shell.ask_s)
     except ConnectionFailed:
         return None
     except Denied as error:

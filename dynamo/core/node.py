@@ -49,6 +49,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
@@ -604,7 +605,7 @@ class Node:
         elif op := self.operations.pending.get(message.req):
             op.on_replicate_ok(sender, message)
 
-    def _identity(self) -> dict[str, Any]:
+    def _identity(self) -> reports.Identity:
         """What people should know of who this process is, and of who else says so."""
         other = self.duplicates.yielded_to
         return {

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dynamo.client.errors import DynamoError
+from dynamo.core.base import reports
 from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
@@ -72,8 +73,8 @@ class Changing:
             time.sleep(FIRST_PAUSE_S)
         raise ChangeFailed(f"no node is serving requests (tried {', '.join(self._nodes)})")
 
-    def _members(self) -> dict[str, dict[str, Any]]:
-        answers = self._admin.status(self._nodes, "members", ROUND_S)
+    def _members(self) -> dict[str, reports.Members]:
+        answers = self._admin.status(self._nodes, reports.MEMBERS, ROUND_S)
         return {name: answer for name, answer in answers.items() if "members" in answer}
 
     def _tell(self, name: str, verb: str, body: Change) -> dict[str, Any]:
@@ -94,9 +95,12 @@ class Changing:
         serving = {name: x for name, x in self._members().items() if not x["closed"]}
         if not serving:
             return ["no node is serving requests"]
-        told = self._admin.status({name: self._nodes[name] for name in serving}, "tasks", ROUND_S)
+        told = self._admin.status(
+            {name: self._nodes[name] for name in serving}, reports.TASKS, ROUND_S
+        )
         for name in serving:
-            found = [x for x in told.get(name, {}).get("tasks", ()) if x["task"] == task]
+            tasks = reply["tasks"] if (reply := told.get(name)) else []
+            found = [x for x in tasks if x["task"] == task]
             if not found:
                 open_parts.append(f"{name} has not received the task yet")
                 continue
@@ -121,5 +125,5 @@ def _is(names: list[str]) -> str:
 
 def hashes(admin: Admin, nodes: Mapping[str, Address]) -> dict[str, str]:
     """Each responding node's hash of the ring state. The hashes are equal when the nodes agree."""
-    answers = admin.status(nodes, "members", ROUND_S)
+    answers = admin.status(nodes, reports.MEMBERS, ROUND_S)
     return {name: answer["hash"] for name, answer in answers.items() if "hash" in answer}

@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast, overload
 
 import msgspec
 import zmq
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.frames import decode_frame, encode_frame
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.server.config import Address
@@ -53,14 +54,28 @@ class Admin:
         """`key` is the access key, for nodes that require authentication."""
         self._key = key
 
+    @overload
+    def status(
+        self,
+        nodes: Mapping[str, Address],
+        what: reports.Query[reports.Reply],
+        timeout: float,
+        enough: int = 0,
+    ) -> dict[str, reports.Reply]: ...
+
+    @overload
     def status(
         self, nodes: Mapping[str, Address], what: str, timeout: float, enough: int = 0
-    ) -> dict[str, dict[str, Any]]:
+    ) -> dict[str, Any]: ...
+
+    def status(
+        self, nodes: Mapping[str, Address], what: str, timeout: float, enough: int = 0
+    ) -> dict[str, Any]:
         """Return the STATUS of each node that responds within `timeout` seconds. Raises Denied.
 
         See `dynamo.core.admin.inspection` for the queries, and `ask` for `enough`.
         """
-        return self._json(self.ask(nodes, m.Status(REQ, _ms(timeout), what), timeout, enough))
+        return self._json(self.ask(nodes, m.Status(REQ, _ms(timeout), str(what)), timeout, enough))
 
     def faults(
         self, blocked: Mapping[str, list[str]], nodes: Mapping[str, Address], timeout: float
@@ -91,7 +106,7 @@ class Admin:
         A rejection has an "error" field, and may suggest a command in "try". None means that there
         was no response within `timeout` seconds, so the change may have been applied.
         """
-        message = m.Change(REQ, _ms(timeout), verb, msgspec.json.encode(body))
+        message = m.Change(REQ, _ms(timeout), str(verb), msgspec.json.encode(body))
         answer = self.ask({"": address}, message, timeout).get("")
         if answer is None:
             return None
@@ -102,14 +117,17 @@ class Admin:
             return False, {"error": why, "try": ""}
         return bool(answer.done), msgspec.json.decode(answer.body, type=dict[str, Any])
 
-    def backup(self, address: Address, into: str, timeout: float) -> tuple[dict[str, Any], str]:
-        """Ask one node to back itself up to a directory, and return its report or the error."""
+    def backup(self, address: Address, into: str, timeout: float) -> tuple[reports.Backup, str]:
+        """Ask one node to back itself up to a directory. On failure, return {} and the error."""
+        empty = cast(reports.Backup, {})
         answer = self.ask({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
         if answer is None:
-            return {}, f"no response within {timeout:g} s; the backup may still complete"
+            return empty, f"no response within {timeout:g} s; the backup may still complete"
         if not isinstance(answer, m.StatusIs):
-            return {}, _why_not(answer)
-        return msgspec.json.decode(answer.body, type=dict[str, Any]), ""
+            return empty, _why_not(answer)
+        return msgspec.json.decode(
+            answer.body,
+        ), ""
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
         """Return the RING_IS of the first node that responds, if any does."""

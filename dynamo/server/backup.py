@@ -36,6 +36,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.server.config import ConfigError, Settings
 from dynamo.storage import Store, StoreError
@@ -64,10 +65,12 @@ def secret_of(file: Path) -> Path:
 # --- made by the node -----------------------------------------------------------------------------
 
 
-Finish = Callable[[], dict[str, Any]]
+Finish = Callable[[], reports.Backup]
 
 
-def begin(store: Store, settings: Settings, file: Path, into: str, about: dict[str, Any]) -> Finish:
+def begin(
+    store: Store, settings: Settings, file: Path, into: str, about: reports.BackupContents
+) -> Finish:
     """Checkpoint the node for `into`/NAME, and return a function that finishes the backup.
 
     That function can run in any thread, and returns the contents of `backup.json`, including the
@@ -97,8 +100,13 @@ def _cannot_write(path: Path, error: Exception) -> BackupError:
 
 
 def _finish(
-    near: Path, folder: Path, settings: Settings, file: Path, about: dict[str, Any], began: float
-) -> dict[str, Any]:
+    near: Path,
+    folder: Path,
+    settings: Settings,
+    file: Path,
+    about: reports.BackupContents,
+    began: float,
+) -> reports.Backup:
     """Bring a checkpoint to where it was wanted, and all else that belongs to it.
 
     The node touches that place nowhere else: it may be a disk that does not answer.
@@ -114,7 +122,7 @@ def _finish(
         configuration, secret = _read_settings(file)
         (draft / FILE).write_bytes(configuration)
         _write_secret(secret, draft / SECRET)
-        note = {
+        note: reports.BackupNote = {
             "node": settings.name,
             "cluster": settings.label,
             "wall_ms": time.time_ns() // 1_000_000,
@@ -129,7 +137,7 @@ def _finish(
         raise _cannot_write(draft, error) from None
     finally:
         shutil.rmtree(near, ignore_errors=True)
-    return note | {"path": str(target)}
+    return {**note, "path": str(target)}
 
 
 def _bring(near: Path, target: Path) -> None:
@@ -185,7 +193,7 @@ class Saver:
         self._thread = Thread(target=save, daemon=True)
         self._thread.start()
 
-    def _answer(self, client: Any, req: int, what: dict[str, Any] | BackupError) -> None:
+    def _answer(self, client: Any, req: int, what: reports.Backup | BackupError) -> None:
         if isinstance(what, BackupError):
             self.answers.append((client, m.Failed(req, INVALID, str(what), 0, 0, [], [], 0, 0)))
         else:
@@ -213,10 +221,10 @@ def _write_secret(secret: bytes, target: Path) -> None:
 # --- taken by whoever restores --------------------------------------------------------------------
 
 
-def read_note(backup: Path) -> dict[str, Any]:
+def read_note(backup: Path) -> reports.BackupNote:
     """Read `backup.json`. Raises BackupError if the directory is not a complete backup."""
     try:
-        note: dict[str, Any] = json.loads((backup / NOTE).read_text())
+        note: reports.BackupNote = json.loads((backup / NOTE).read_text())
         return note
     except FileNotFoundError:
         pass
@@ -230,7 +238,7 @@ def read_note(backup: Path) -> dict[str, Any]:
     raise BackupError(f"{backup} is not a complete backup: it has no {NOTE}")
 
 
-def check(backup: Path, note: dict[str, Any], settings: Settings) -> None:
+def check(backup: Path, note: reports.BackupNote, settings: Settings) -> None:
     """Raise BackupError unless the backup can be restored to the node in `settings`."""
     if note["node"] != settings.name:
         raise BackupError(

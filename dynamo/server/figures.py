@@ -23,6 +23,7 @@ from typing import Any
 from zlib import crc32
 
 from dynamo import sources
+from dynamo.core.base import reports
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
 from dynamo.server.config import Settings
@@ -104,12 +105,12 @@ class Figures:
         node.inspection.build = build()
         self._began_s = time.time()
         self._taken_s = -FRESH_S
-        self._report: dict[str, Any] = {}
+        self._report: reports.Metrics | None = None
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> reports.Metrics:
         """Return readiness, the reason if not ready, and all metrics, up to a second old."""
         now_s = time.monotonic()
-        if now_s - self._taken_s >= FRESH_S:
+        if self._report is None or now_s - self._taken_s >= FRESH_S:
             self._taken_s = now_s
             status = self._node.inspection.status()
             why = self._why_not(status)
@@ -122,7 +123,7 @@ class Figures:
             }
         return self._report
 
-    def _why_not(self, status: dict[str, Any]) -> str:
+    def _why_not(self, status: reports.Status) -> str:
         closed = self._node.cluster.closed
         if closed is not None:
             _, reason = closed
@@ -131,7 +132,7 @@ class Figures:
             return f"{self._settings.name} is still syncing with the other replicas"
         return ""
 
-    def _families(self, status: dict[str, Any], ready: bool) -> Iterable[Family]:
+    def _families(self, status: reports.Status, ready: bool) -> Iterable[Family]:
         settings = self._settings
         about = {"node": settings.name, "cluster": settings.cluster.name}
         about |= {"version": VERSION, "durability": settings.durability}
@@ -161,7 +162,7 @@ class Figures:
         yield from _disk(settings.data_dir)
         yield from _process(self._began_s)
 
-    def _requests(self, status: dict[str, Any]) -> Iterable[Family]:
+    def _requests(self, status: reports.Status) -> Iterable[Family]:
         timing = self._timing
         answers = [
             [{"kind": kind, "outcome": outcome}, count]
@@ -177,7 +178,7 @@ class Figures:
         yield "dynamo_turn_duration_seconds", "histogram", text, [_spans({}, timing.turns)]
         yield _gauge("requests_pending", "Requests in flight", status["pending"])
 
-    def _replicas(self, status: dict[str, Any]) -> Iterable[Family]:
+    def _replicas(self, status: reports.Status) -> Iterable[Family]:
         exchange = self._node.exchange
         sums = exchange.peer_progress.sums(self._node.turn.now_ms)
         yield _gauge("keys", "Keys stored on this node, including tombstones", status["keys"])
@@ -190,10 +191,13 @@ class Figures:
         text = "Corrupt keys in quarantine that have not been repaired from another replica"
         yield _gauge("damaged_keys", text, status["corrupt"])
         text = "Keys lost from disk, by state: healing from replicas, or gone permanently"
-        lost = [[{"state": state}, gaps["keys"]] for state, gaps in status["gaps"].items()]
+        lost = [
+            [{"state": "healing"}, status["gaps"]["healing"]["keys"]],
+            [{"state": "gone"}, status["gaps"]["gone"]["keys"]],
+        ]
         yield _gauge("lost_keys", text, lost)
 
-    def _ring(self, status: dict[str, Any]) -> Iterable[Family]:
+    def _ring(self, status: reports.Status) -> Iterable[Family]:
         states = list(status["peers"].values())
         peers = [[{"state": state}, states.count(state)] for state in STATES]
         yield _gauge("peers", "Other nodes, by their state in this node's failure detector", peers)
@@ -205,21 +209,25 @@ class Figures:
         )
         moving = self._node.inspection.transfers()["transfers"]
         waiting = sum(item["stalled"] for item in moving)
-        states = [[{"state": "moving"}, len(moving) - waiting], [{"state": "waiting"}, waiting]]
+        counts = [[{"state": "moving"}, len(moving) - waiting], [{"state": "waiting"}, waiting]]
         yield _gauge(
             "transfers",
             "Partition transfers driven by this node, by state: moving or waiting",
-            states,
+            counts,
         )
 
 
-def _links(status: dict[str, Any]) -> Iterable[Family]:
+def _links(status: reports.Status) -> Iterable[Family]:
     """Of each node that is up, or of the worst one where there are many."""
-    up = {name: told for name, told in status["links"].items() if status["peers"][name] == "up"}
-    trips = {name: trip_ms / 1000 for name, (trip_ms, *_) in up.items() if trip_ms >= 0}
+    up = {
+        name: reports.LinkStats(*told)
+        for name, told in status["links"].items()
+        if status["peers"][name] == "up"
+    }
+    trips = {name: link.ms / 1000 for name, link in up.items() if link.ms >= 0}
     text = "Typical round-trip time of recent probes to a peer"
     yield _gauge("probe_round_trip_seconds", text, _worst("peer", trips))
-    lost = {name: round(missed / sent, 3) for name, (_, _, sent, missed, *_) in up.items() if sent}
+    lost = {name: round(link.lost / link.probes, 3) for name, link in up.items() if link.probes}
     text = "Fraction of recent probes to a peer that got a late response or none"
     yield _gauge("probes_lost_ratio", text, _worst("peer", lost))
     text = "Event loop lag in seconds, 75th percentile"
@@ -233,7 +241,7 @@ def _worst(label: str, values: dict[str, float]) -> list[list[Any]]:
     return [[{label: name}, value] for name, value in sorted(values.items())]
 
 
-def _hints(status: dict[str, Any]) -> Iterable[Family]:
+def _hints(status: reports.Status) -> Iterable[Family]:
     yield _gauge("hints", "Pending hints, by target replica", _named("home", status["hints"]))
     yield _gauge(
         "hint_bytes",
@@ -249,7 +257,7 @@ def _named(label: str, counts: dict[str, int]) -> list[list[Any]]:
     return [*samples, [{label: OTHERS}, sum(count for _, count in ordered[NAMED_MAX:])]]
 
 
-def _tombstones(deleted: dict[str, Any]) -> Iterable[Family]:
+def _tombstones(deleted: reports.Tombstones) -> Iterable[Family]:
     keys = deleted["keys"]
     age_s = max(0.0, time.time() - deleted["since_wall_ms"] / 1000) if keys else 0
     yield _gauge(

@@ -36,6 +36,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
+from dynamo.core.base import reports
 from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports
 from dynamo.server.config import ConfigError, Settings, load
@@ -136,7 +137,10 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
         watch[scrapes.descriptor] = lambda: scrapes.answer(figures.report())
 
     def begin_backup(into: str) -> backup.Finish:
-        about = {"keys": node.replica.keys, "ring_version": node.table.version}
+        about: reports.BackupContents = {
+            "keys": node.replica.keys,
+            "ring_version": node.table.version,
+        }
         return backup.begin(store, settings, path, into, about)
 
     server = Server(settings, node, watch, begin_backup, timing)

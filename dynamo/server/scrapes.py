@@ -20,10 +20,10 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
+from dynamo.core.base import reports
 from dynamo.server.config import Address
 from dynamo.server.exposition import missing
 from dynamo.server.firstkeys import is_loopback
@@ -78,7 +78,7 @@ class Scrapes:
                     ) from None
                 time.sleep(0.05)
 
-    def answer(self, report: dict[str, Any]) -> None:
+    def answer(self, report: reports.Metrics) -> None:
         """Send a report to the HTTP process. Call this between two steps."""
         with suppress(OSError):  # it does not read, and will ask again
             self._mine.recv(16)

@@ -11,6 +11,7 @@ from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, change, confirm, contact
 from dynamo.cli.common.shared import DURATION, UNITS_S, Level, Shell, command, group
 from dynamo.client.calls.clearing import RATE
+from dynamo.core.base import reports
 
 Properties = Mapping[str, Any]
 
@@ -104,7 +105,7 @@ def set_(
         raise click.UsageError(f"--{both[0]} cannot be used with --default {both[0]}")
     at = contact(shell)
     body = {"bucket": _raw(name).hex(), "set": dict.fromkeys(back) | wanted}
-    _tell(shell, change(shell, at, "bucket", body))
+    _tell(shell, change(shell, at, reports.CHANGE_BUCKET, body))
 
 
 def _raw(name: str | bytes) -> bytes:
@@ -137,10 +138,10 @@ def list_(shell: Shell) -> None:
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
 
 
-def _all(shell: Shell) -> list[dict[str, Any]]:
+def _all(shell: Shell) -> list[reports.Bucket]:
     at = contact(shell)
-    found = shell.admin.status({at.name: at.address}, "buckets", shell.ask_s).get(at.name, {})
-    return list(found.get("buckets", []))
+    found = shell.admin.status({at.name: at.address}, reports.BUCKETS, shell.ask_s).get(at.name)
+    return found["buckets"] if found else []
 
 
 def _tell(shell: Shell, held: Properties) -> None:

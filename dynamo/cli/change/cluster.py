@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -25,6 +25,7 @@ from dynamo.cli.common.changing import (
 )
 from dynamo.cli.common.shared import HelpFirst, Shell, command, group
 from dynamo.cli.nodes.config import init as init_of_config
+from dynamo.core.base import reports
 
 WEIGHT = click.IntRange(1, 1 << 20)
 NODE = click.argument("node", metavar="NODE")
@@ -185,12 +186,13 @@ def _preview(shell: Shell, at: Contact, node: str, force: bool, discard: bool, y
 
 def _stage(shell: Shell, at: Contact, body: Mapping[str, Any], dry_run: bool) -> None:
     """Stage one change, or say that it would be, and show all that is staged."""
-    wanted = {name: value for name, value in body.items() if value not in (False, None)}
+    given = {name: value for name, value in body.items() if value not in (False, None)}
+    wanted = cast(reports.StagedChange, given)
     if dry_run:
         _check_name(at, body["node"])
         shell.tell({"would_stage": wanted}, f"Would stage: {words(wanted)}.", "")
         return
-    staged = change(shell, at, "stage", wanted)["staged"]
+    staged = change(shell, at, reports.STAGE, wanted)["staged"]
     if shell.json:
         shell.emit({"staged": staged})
         return
@@ -226,7 +228,7 @@ def plan(shell: Shell) -> None:
 
     at = contact(shell)
     try:
-        made = change(shell, at, "plan", {})
+        made = change(shell, at, reports.PLAN, {})
     except exits.Refused as refusal:
         if at.staged:
             raise
@@ -267,7 +269,7 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
     if plan and len(plan) < PLAN_DIGITS_MIN:
         raise click.UsageError(f"{plan!r} is too short: give at least {PLAN_DIGITS_MIN} digits")
     at = contact(shell)
-    made = change(shell, at, "plan", {})
+    made = change(shell, at, reports.PLAN, {})
     if not made["plan"].startswith(plan):
         raise exits.Refused(
             f"the ring or the staged changes have changed since plan {plan}: nothing was committed",
@@ -281,11 +283,10 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
         shell.tell(told, "Nothing was changed: this was a dry run.", "")
         return None
     _confirm_plan(shell, made, plan, yes)
-    told = change(shell, at, "commit", {"plan": made["plan"]})
-    return _committed(shell, told, wait)
+    return _committed(shell, change(shell, at, reports.COMMIT, {"plan": made["plan"]}), wait)
 
 
-def _confirm_plan(shell: Shell, made: Mapping[str, Any], given: str, yes: bool) -> None:
+def _confirm_plan(shell: Shell, made: reports.Plan, given: str, yes: bool) -> None:
     """Confirm a lossy plan by node names, and a plan given without an id by "yes"."""
     if made.get("loss"):
         gone = [change["node"] for change in made["staged"] if change.get("force")]
@@ -295,7 +296,7 @@ def _confirm_plan(shell: Shell, made: Mapping[str, Any], given: str, yes: bool) 
         confirm(shell, "yes", yes, "The plan above will be applied")
 
 
-def _committed(shell: Shell, told: Mapping[str, Any], wait: bool) -> int | None:
+def _committed(shell: Shell, told: reports.Committed, wait: bool) -> int | None:
     from dynamo.cli.change.tasks import follow
 
     task = told["task"]
@@ -331,7 +332,7 @@ def clear(shell: Shell, node: str, dry_run: bool) -> None:
     if dry_run:
         shell.tell({"would_forget": going}, f"Would clear: {gone}.", "")
         return
-    left = change(shell, at, "clear", {"node": node} if node else {}).get("staged", [])
+    left = change(shell, at, reports.CLEAR, {"node": node} if node else {}).get("staged", [])
     shell.tell({"forgotten": going, "staged": left}, f"Cleared: {gone}.", "")
 
 

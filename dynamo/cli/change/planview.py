@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import print_staged
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import STATE_STYLES
+from dynamo.core.base import reports
 
-KINDS = (
-    ("risks", "risk", "yellow"),
-    ("warnings", "warn", "yellow"),
-    ("violations", "broken", "bold red"),
-)
 FATES = {
     "join": "joins",
     "leave": "leaves",
@@ -24,7 +20,7 @@ FATES = {
 }
 
 
-def draw(shell: Shell, plan: Mapping[str, Any]) -> None:
+def draw(shell: Shell, plan: reports.Plan) -> None:
     """Print a plan."""
     print_staged(shell, plan["staged"])
     shell.print()
@@ -34,13 +30,11 @@ def draw(shell: Shell, plan: Mapping[str, Any]) -> None:
     shell.print(show.notes(_notes(plan)))
 
 
-def _notes(plan: Mapping[str, Any]) -> Iterator[tuple[tuple[str, str], str]]:
+def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     """Yield the styled label and text of each risk, warning and violation."""
-    found = [
-        ((mark, style), str(sentence))
-        for kind, mark, style in KINDS
-        for sentence in plan.get(kind, ())
-    ]
+    found = [(("risk", "yellow"), text) for text in plan["risks"]]
+    found += [(("warn", "yellow"), text) for text in plan["warnings"]]
+    found += [(("broken", "bold red"), text) for text in plan["violations"]]
     yield from found
     if plan.get("loss"):
         yield ("LOSS", "bold red"), str(plan["loss"])
@@ -48,7 +42,7 @@ def _notes(plan: Mapping[str, Any]) -> Iterator[tuple[tuple[str, str], str]]:
         yield ("ok", "green"), "No single node failure during the change would break a quorum."
 
 
-def _node_table(plan: Mapping[str, Any]) -> Any:
+def _node_table(plan: reports.Plan) -> Any:
     nodes = plan["nodes"]
     zones = any(node["zone"] for node in nodes)
     weights = any(node["weight"] != 1 for node in nodes)
@@ -63,15 +57,15 @@ def _node_table(plan: Mapping[str, Any]) -> Any:
         state = (shown, STATE_STYLES.get(node["state"], ""))
         cells.append(show.text(state, (f", {fate}" if fate else "", "bold")))
         cells += [
-            _change(node[f"{what}_now"], node[f"{what}_after"], plan["partitions"])
-            for what in ("primary", "replicas")
+            _change(node["primary_now"], node["primary_after"], plan["partitions"]),
+            _change(node["replicas_now"], node["replicas_after"], plan["partitions"]),
         ]
         rows.append(cells)
     columns = ["NODE", *(["ZONE"] if zones else []), *([">WEIGHT"] if weights else []), "STATE"]
     return show.table([*columns, ">PRIMARY now → after", ">REPLICA now → after"], rows)
 
 
-def _fates(staged: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+def _fates(staged: Iterable[reports.StagedChange]) -> dict[str, str]:
     fates = {}
     for change in staged:
         fates[change["node"]] = FATES.get(change["verb"], change["verb"])
@@ -87,7 +81,7 @@ def _change(now: int, after: int, partitions: int) -> Any:
     return show.text((before, "dim" if now == after else ""), (" → ", "dim"), (behind, style))
 
 
-def _moves(plan: Mapping[str, Any]) -> str:
+def _moves(plan: reports.Plan) -> str:
     moves, arcs = plan["moves"], plan["arcs"]
     if not arcs:
         return "No replica moves: membership changes, but partition ownership does not."

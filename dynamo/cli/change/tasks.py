@@ -11,6 +11,7 @@ import click
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import DRY_RUN, Contact, change, contact
 from dynamo.cli.common.shared import Shell, command
+from dynamo.core.base import reports
 
 POLL_S = 0.25
 # How long to tolerate no response while following a task, since nodes may be restarting.
@@ -19,7 +20,7 @@ BUSY_S = 10.0
 RUNNING = "running"
 STYLES = {RUNNING: "bold cyan", "done": "green", "aborted": "yellow", "superseded": "yellow"}
 
-Task = dict[str, Any]
+Task = reports.Task
 
 
 @command(
@@ -82,8 +83,8 @@ def listed(shell: Shell, at: Contact) -> list[Task]:
     """Return the contact's tasks, adding the blockers that other nodes report."""
     up = {name for name, member in at.members.items() if member["state"] == "up"}
     nodes = {name: address for name, address in shell.nodes().items() if name in up}
-    answers = shell.admin.status(nodes | {at.name: at.address}, "tasks", shell.ask_s)
-    known = list(answers.get(at.name, {}).get("tasks", ()))
+    answers = shell.admin.status(nodes | {at.name: at.address}, reports.TASKS, shell.ask_s)
+    known = list(own["tasks"]) if (own := answers.get(at.name)) else []
     told = [task for answer in answers.values() for task in answer.get("tasks", ())]
     for task in known:
         here = [x.get("waiting_here", ()) for x in told if x["task"] == task["task"]]
@@ -193,7 +194,7 @@ def _turn(shell: Shell, at: Contact, task: Task, verb: str, dry_run: bool, wait:
         else:
             shell.print(show.text(f"Would {verb} {name}: {changes}. {_effect(task, verb)}"))
         return str(name)
-    told = change(shell, at, verb, {"task": name})
+    told = change(shell, at, reports.ABORT if verb == "abort" else reports.RESUME, {"task": name})
     then = str(told.get("undo") or told["task"])
     if shell.json:
         if not wait:

@@ -7,8 +7,9 @@ from typing import Any
 
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import STATE_STYLES, Answers, Survey, ask_those, survey
+from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.watch.membership import Membership, membership
+from dynamo.core.base import reports
 
 PHASES = ("stable", "copying", "switched", "done")
 # Rows of the table of transfers; each node takes in a few arcs at once, and --json has all.
@@ -28,7 +29,7 @@ PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 def transfers(shell: Shell) -> None:
     """Show partition transfers, their progress, and what blocks them."""
     found = survey(shell)
-    answers = ask_those(shell, found, "transfers")
+    answers = ask_those(shell, found, reports.TRANSFERS)
     known = membership(shell, found)
     if shell.json:
         left = len(known.moving)
@@ -50,7 +51,7 @@ def transfers(shell: Shell) -> None:
         shell.say(f"\nNext: dynamo tasks {known.running[0]['task']} --wait")
 
 
-def _transfer_rows(answers: Answers) -> Iterator[tuple[Any, ...]]:
+def _transfer_rows(answers: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
     """Copies first: they are what takes the time."""
     items = [item for answer in answers.values() for item in answer.get("transfers", ())]
     for item in sorted(items, key=lambda item: (item["what"], item["arc"])):
@@ -66,14 +67,14 @@ def _transfer_rows(answers: Answers) -> Iterator[tuple[Any, ...]]:
         )
 
 
-def _phase(item: dict[str, Any]) -> str:
+def _phase(item: reports.Transfer) -> str:
     """Name a transfer's phase. A proposed move shows "–", as its phase is the previous move's."""
     if item["what"] == "propose":
         return "–"
     return PHASES[item["phase"]] if 0 <= item["phase"] < len(PHASES) else str(item["phase"])
 
 
-def _waits(answers: Answers) -> list[tuple[tuple[str, str], str]]:
+def _waits(answers: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
     """List each blocker once, with its first partitions and the next retry."""
     arcs: dict[tuple[str, str], list[int]] = {}
     again_ms: dict[tuple[str, str], int] = {}
@@ -95,7 +96,7 @@ def _waits(answers: Answers) -> list[tuple[tuple[str, str], str]]:
     return found
 
 
-def _rates(answers: Answers) -> Iterator[str]:
+def _rates(answers: dict[str, reports.Transfers]) -> Iterator[str]:
     for name, answer in answers.items():
         rate, limit = answer.get("rate_bytes_per_s", 0), answer.get("limit_bytes_per_s", 0)
         if not rate:
@@ -130,7 +131,7 @@ def gossip(shell: Shell) -> None:
     VIEW is a hash of a node's ring state. Nodes with the same hash agree.
     """
     found = survey(shell)
-    answers = ask_those(shell, found, "gossip")
+    answers = ask_those(shell, found, reports.GOSSIP)
     known = membership(shell, found)
     if shell.json:
         views = known.sides()
@@ -147,7 +148,7 @@ def gossip(shell: Shell) -> None:
 
 
 def _gossip_rows(
-    found: Survey, answers: Answers, sides: list[list[str]]
+    found: Survey, answers: dict[str, reports.Gossip], sides: list[list[str]]
 ) -> Iterator[tuple[Any, ...]]:
     largest = sides[0] if sides else []
     for name in found.ring.nodes:
@@ -169,7 +170,7 @@ def _gossip_rows(
         )
 
 
-def _talks(peers: dict[str, dict[str, Any]]) -> Any:
+def _talks(peers: dict[str, reports.GossipPeer]) -> Any:
     """List exchanges, latest first. Peers whose state differed are yellow."""
     most = PEERS_MAX if show.columns() >= WIDE else PEERS_MIN
     latest = sorted(peers.items(), key=lambda peer: (peer[1]["ago_ms"], show.rank(peer[0])))[:most]
@@ -181,7 +182,7 @@ def _talks(peers: dict[str, dict[str, Any]]) -> Any:
 
 
 def _gossip_summary(
-    found: Survey, answers: Answers, sides: list[list[str]]
+    found: Survey, answers: dict[str, reports.Gossip], sides: list[list[str]]
 ) -> list[str | tuple[str, str]]:
     count = sum(map(len, sides))
     if len(sides) > 1:

@@ -11,13 +11,14 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import click
 
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import FIRST_ROUND_S
+from dynamo.core.base import reports
 
 if TYPE_CHECKING:
     from dynamo.server.config import Address
@@ -36,23 +37,23 @@ class Contact(NamedTuple):
 
     name: str
     address: Address
-    view: dict[str, Any]
+    view: reports.Members | None = None  # None if the node was chosen by name
 
     @property
-    def members(self) -> dict[str, dict[str, Any]]:
-        return {member["node"]: member for member in self.view["members"]}
+    def members(self) -> dict[str, reports.Member]:
+        return {member["node"]: member for member in self.view["members"]} if self.view else {}
 
     @property
     def reached(self) -> int:
         """The number of members that the node considers up, including itself."""
         return sum(
             member["state"] == "up" and member["status"] in ("in", "leaving")
-            for member in self.view["members"]
+            for member in self.members.values()
         )
 
     @property
-    def staged(self) -> list[dict[str, Any]]:
-        return list(self.view["staged"])
+    def staged(self) -> list[reports.StagedChange]:
+        return list(self.view["staged"]) if self.view else []
 
 
 def contact(shell: Shell) -> Contact:
@@ -61,9 +62,9 @@ def contact(shell: Shell) -> Contact:
     Tries twice, the second time with a longer timeout.
     """
     nodes = shell.nodes()
-    answers: dict[str, dict[str, Any]] = {}
+    answers: dict[str, reports.Members] = {}
     for patience in (min(FIRST_ROUND_S, shell.ask_s), shell.ask_s):
-        answers = shell.admin.status(nodes, "members", patience)
+        answers = shell.admin.status(nodes, reports.MEMBERS, patience)
         serving = [
             Contact(name, address, answers[name])
             for name, address in nodes.items()
@@ -99,7 +100,9 @@ def await_heard(shell: Shell, name: str) -> Contact:
     return at  # if the node is still unknown, the contact reports the error
 
 
-def change(shell: Shell, at: Contact, verb: str, body: Mapping[str, Any]) -> dict[str, Any]:
+def change(
+    shell: Shell, at: Contact, verb: reports.Query[reports.Reply], body: Mapping[str, Any]
+) -> reports.Reply:
     """Request a change and return the reply. Raises Refused with the node's error message."""
     seconds = shell.timeout or CHANGE_S
     answer = shell.admin.change(at.address, verb, body, seconds)
@@ -114,7 +117,7 @@ def change(shell: Shell, at: Contact, verb: str, body: Mapping[str, Any]) -> dic
     done, told = answer
     if not done:
         raise exits.Refused(str(told.get("error", "refused")), then=str(told.get("try", "")))
-    return told
+    return cast(reports.Reply, told)
 
 
 def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
@@ -136,7 +139,7 @@ def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
 # --- formatting -----------------------------------------------------------------------------------
 
 
-def words(staged: Mapping[str, Any]) -> str:
+def words(staged: reports.StagedChange) -> str:
     """Describe a staged change, such as "join n4" or "replace n2 by n6"."""
     verb, node = staged["verb"], staged["node"]
     weight = staged.get("weight") or 1
@@ -154,7 +157,7 @@ def words(staged: Mapping[str, Any]) -> str:
     return text
 
 
-def print_staged(shell: Shell, staged: Iterable[Mapping[str, Any]]) -> None:
+def print_staged(shell: Shell, staged: Iterable[reports.StagedChange]) -> None:
     """Print the staged changes, one per line."""
     changes = [words(x) for x in sorted(staged, key=lambda x: show.rank(x["node"]))]
     if not changes:

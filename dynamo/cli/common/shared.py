@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 import click
 
 from dynamo.cli.common import show
+from dynamo.core.base import reports
 
 if TYPE_CHECKING:
     from dynamo.cli.common.progress import Progress
@@ -229,7 +230,7 @@ class Shell:
         """All members, as any node of the URL knows them."""
         return self.ring().nodes
 
-    def ask(self, what: str) -> dict[str, dict[str, Any]]:
+    def ask(self, what: reports.Query[reports.Reply]) -> dict[str, reports.Reply]:
         """STATUS of all members at once; those that did not answer in time are left out."""
         return self.admin.status(self.nodes(), what, self.ask_s)
 

@@ -10,10 +10,11 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Ring, Shell
+from dynamo.core.base import reports
 from dynamo.core.version import FIRST_VERSION
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ UNMOUNTED = (
     "other nodes will restore its data"
 )
 
-Answers = dict[str, dict[str, Any]]
+Answers = dict[str, reports.Status]
 
 
 class Twin(NamedTuple):
@@ -159,7 +160,7 @@ class Survey(NamedTuple):
                 name,
                 str(self.ring.nodes.get(name, "?")),
                 address,
-                self.others.get(address, {}).get("taken_alone"),
+                self.others[address].get("taken_alone") if address in self.others else None,
             )
             for name, address in sorted({*said})
         ]
@@ -263,7 +264,7 @@ def survey(shell: Shell) -> Survey:
 def _with_answers(shell: Shell, found: Survey, nodes: dict[str, Address], wait_s: float) -> Survey:
     """Add the status and clock offsets of these nodes to a survey."""
     asked_s, began_s = time.time(), time.monotonic()
-    answers = shell.admin.status(nodes, "status", wait_s)
+    answers = shell.admin.status(nodes, reports.STATUS, wait_s)
     clocks = {n: x["wall_ms"] / 1000 - asked_s for n, x in answers.items() if x.get("wall_ms")}
     return found._replace(
         answers=found.answers | answers,
@@ -292,18 +293,20 @@ def _beside(shell: Shell, found: Survey) -> Survey:
         clocks = {name: ahead_s for name, ahead_s in found.clocks.items() if name not in real}
         found = found._replace(clocks=clocks)
         told = {name: answer for name, answer in answers.items() if name not in real}
-        told |= shell.admin.status(real, "status", wait_s)
+        told |= shell.admin.status(real, reports.STATUS, wait_s)
         answers = {name: told[name] for name in ring.nodes if name in told}
     known = {*others, *map(str, ring.nodes.values())}
     asked = [*shell.seeds(), *(twin.address for twin in Survey(ring, answers).twins())]
     unknown = {text: at(text) for text in asked if text not in known}
     if unknown:
-        more = shell.admin.status(unknown, "status", wait_s)
+        more = shell.admin.status(unknown, reports.STATUS, wait_s)
         others |= {text: answer for text, answer in more.items() if answer.get("duplicate_of")}
     return found._replace(ring=ring, answers=answers, others=others)
 
 
-def ask_those(shell: Shell, found: Survey, what: str) -> Answers:
+def ask_those(
+    shell: Shell, found: Survey, what: reports.Query[reports.Reply]
+) -> dict[str, reports.Reply]:
     """Send another query to the members that responded to the survey."""
     nodes = {name: found.ring.nodes[name] for name in found.answers}
     answers = shell.admin.status(nodes, what, shell.ask_s)
@@ -334,13 +337,13 @@ def kept_aside(name: str, keys: int) -> str:
     return f"{name} has set aside {show.plural(keys, 'key')} that may have been deleted"
 
 
-def gone_keys(answer: dict[str, Any]) -> dict[str, Any] | None:
+def gone_keys(answer: reports.Status) -> reports.Loss | None:
     """Return a node's permanent data loss, unless an operator has accepted it."""
-    gone: dict[str, Any] | None = (answer.get("gaps") or {}).get("gone")
+    gone = gaps["gone"] if (gaps := answer.get("gaps")) else None
     return gone if gone and gone["arcs"] else None
 
 
-def keys_lost(gap: dict[str, Any]) -> str:
+def keys_lost(gap: reports.Loss) -> str:
     """Describe a loss, such as "12 keys in partitions 3, 5 and 9"."""
     keys = show.plural(gap["keys"], "key") if gap["keys"] else "some keys"
     if gap["keys"] and not gap["counted"]:

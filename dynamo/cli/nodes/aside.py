@@ -11,7 +11,7 @@ import sys
 from base64 import b64decode
 from collections.abc import Iterator
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -19,6 +19,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import Survey, survey
+from dynamo.core.base import reports
 from dynamo.core.cluster.ring import storage_key
 from dynamo.server.config import Address
 
@@ -67,7 +68,7 @@ def _holders(shell: Shell, found: Survey) -> list[Holder]:
     holders = {
         address: Holder(name, _at(address), True) for name, (_, address) in found.set_aside.items()
     }
-    for address, answer in shell.admin.status(shell.seeds(), "status", shell.ask_s).items():
+    for address, answer in shell.admin.status(shell.seeds(), reports.STATUS, shell.ask_s).items():
         if answer.get("set_aside") and not answer.get("duplicate_of"):
             holders.setdefault(address, Holder(answer["node"], _at(address), True))
     for address, answer in found.others.items():
@@ -106,11 +107,13 @@ def _print(shell: Shell, holders: list[Holder], partitions: int) -> int:
     return exits.OK
 
 
-def _rows(shell: Shell, holder: Holder, partitions: int) -> Iterator[tuple[bytes, dict[str, Any]]]:
+def _rows(
+    shell: Shell, holder: Holder, partitions: int
+) -> Iterator[tuple[bytes, reports.AsideRow]]:
     """Storage key and row, in the order of the ring."""
     name, after, more = holder.name, "", True
     while more:
-        asked = shell.admin.status({name: holder.address}, f"aside {after}", shell.ask_s)
+        asked = shell.admin.status({name: holder.address}, reports.ASIDE.about(after), shell.ask_s)
         answer = asked.get(name)
         if answer is None or "rows" not in answer:
             raise exits.Refused(f"{name} did not respond within {shell.ask_s:g} s: try again")
@@ -135,7 +138,9 @@ def _decide(shell: Shell, holders: list[Holder], what: str) -> int:
             continue
         more = True
         while more:
-            told = change(shell, Contact(holder.name, holder.address, {}), "aside", {"do": what})
+            told = change(
+                shell, Contact(holder.name, holder.address), reports.CHANGE_ASIDE, {"do": what}
+            )
             done[holder.name] = done.get(holder.name, 0) + told["keys"]
             more = told["more"]
     if shell.json:

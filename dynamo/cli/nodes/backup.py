@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,6 +12,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import survey
 from dynamo.cli.nodes.node import CONFIG
+from dynamo.core.base import reports
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
 # The default timeout per node.
 NODE_S = 600.0
 
-Note = dict[str, Any]
 
 OWN_RING = (
     "The node now belongs to a separate ring, which cannot connect to the original ring.",
@@ -51,7 +51,7 @@ def backup(shell: Shell, directory: Path, node: str | None) -> int:
         raise exits.Refused(f"there is no member {node!r}; members: {show.listed(nodes)}")
     wanted = [node] if node is not None else list(nodes)
     into = directory.absolute()
-    notes: list[Note] = []
+    notes: list[reports.Backup] = []
     missing: dict[str, str] = {}
     with shell.progress(len(wanted), "nodes") as progress:
         for name in wanted:
@@ -67,7 +67,7 @@ def backup(shell: Shell, directory: Path, node: str | None) -> int:
     return exits.UNHEALTHY if missing else exits.OK
 
 
-def _tell(shell: Shell, into: Path, notes: list[Note], missing: dict[str, str]) -> None:
+def _tell(shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[str, str]) -> None:
     if shell.json:
         shell.emit({"directory": str(into), "nodes": notes, "missing": missing})
         return

@@ -8,6 +8,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import Survey, survey
+from dynamo.core.base import reports
 
 WAIT_S, POLL_S, SAY_EVERY_S = 60.0, 0.1, 3.0
 
@@ -27,8 +28,8 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
         what = "accept requests again" if off else f"refuse requests and deliver {_hints(owed)}"
         shell.tell({"node": node, "would_drain": not off}, f"{node} would {what}.", "")
         return exits.OK
-    at = Contact(node, found.ring.nodes[node], {})
-    change(shell, at, "drain", {"node": node, **({"off": True} if off else {})})
+    at = Contact(node, found.ring.nodes[node])
+    change(shell, at, reports.DRAIN, {"node": node, **({"off": True} if off else {})})
     if off:
         shell.tell({"node": node, "draining": False}, f"{node} is accepting requests again.", "")
         return exits.OK
@@ -57,7 +58,7 @@ def _await(shell: Shell, found: Survey, node: str) -> dict[str, int]:
     began = said = time.monotonic()
     address = {node: found.ring.nodes[node]}
     while True:
-        answer = shell.admin.status(address, "status", shell.ask_s).get(node)
+        answer = shell.admin.status(address, reports.STATUS, shell.ask_s).get(node)
         now = time.monotonic()
         if answer is not None:
             hints: dict[str, int] = answer["hints"]

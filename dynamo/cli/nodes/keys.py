@@ -11,6 +11,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import change, contact
 from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.drivers.wires import read_key
+from dynamo.core.base import reports
 from dynamo.storage.secretfile import ClientKey
 
 NAME = click.argument("name", metavar="NAME")
@@ -87,7 +88,7 @@ def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> No
     pair = new_pair()
     write_key(path, name, pair, server)
     try:
-        told = change(shell, at, "key", {"name": name, "public": pair.public, **body})
+        told = change(shell, at, reports.CHANGE_KEY, {"name": name, "public": pair.public, **body})
     except exits.Refused:
         path.unlink()
         raise
@@ -120,7 +121,7 @@ def admit(shell: Shell, file: Path) -> None:
 
     name, pair = read_node_key(file)
     body = {"name": name, "public": pair.public, "do": "new", "allow": [["node", "", ""]]}
-    told = change(shell, contact(shell), "key", body)
+    told = change(shell, contact(shell), reports.CHANGE_KEY, body)
     if shell.json:
         shell.emit(told)
     else:
@@ -134,8 +135,8 @@ def admit(shell: Shell, file: Path) -> None:
 def list_(shell: Shell) -> None:
     """List access keys and their permissions, including revoked keys."""
     at = contact(shell)
-    found = shell.admin.status({at.name: at.address}, "keys", shell.ask_s).get(at.name, {})
-    held = found.get("keys", [])
+    found = shell.admin.status({at.name: at.address}, reports.ACCESS_KEYS, shell.ask_s).get(at.name)
+    held = found["keys"] if found else []
     if shell.json:
         shell.emit({"keys": held})
         return
@@ -146,7 +147,7 @@ def list_(shell: Shell) -> None:
     shell.print(show.table(("NAME", "KEY", "PERMISSIONS"), rows))
 
 
-def _standing(key: dict[str, Any]) -> Any:
+def _standing(key: reports.AccessKey) -> Any:
     if not key["publics"]:
         return show.text(("revoked", "red"))
     if len(key["publics"]) > 1:
@@ -199,7 +200,9 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
     this command to revoke that access too.
     """
     at = contact(shell)
-    told = change(shell, at, "key", {"name": name, "do": "revoke old" if old else "revoke"})
+    told = change(
+        shell, at, reports.CHANGE_KEY, {"name": name, "do": "revoke old" if old else "revoke"}
+    )
     if shell.json:
         shell.emit(told)
     else:

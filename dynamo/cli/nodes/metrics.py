@@ -6,6 +6,7 @@ import click
 
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.core.base import reports
 
 
 @command(
@@ -27,7 +28,7 @@ def metrics(shell: Shell, node: str | None) -> None:
         if node not in members:
             raise exits.Refused(f"there is no member {node!r}; members: {show.listed(members)}")
         nodes = {node: members[node]}
-    answers = shell.admin.status(nodes, "metrics", shell.ask_s, enough=1)
+    answers = shell.admin.status(nodes, reports.METRICS, shell.ask_s, enough=1)
     if not answers:
         raise shell.unreachable(nodes)
     report = next(iter(answers.values()))

@@ -16,6 +16,7 @@ from dynamo.cli.values import keyview
 from dynamo.cli.values.keyview import Hint, Holding, KeyView, Tombstone, Value
 from dynamo.cli.values.reading import words
 from dynamo.cli.watch.ring import full_key, place
+from dynamo.core.base import reports
 
 VALUE_CHARS = 60
 CLOCK_DOTS_MAX = 4
@@ -39,7 +40,7 @@ def explain(shell: Shell, key: str | bytes, bucket: str | None) -> int:
     full = full_key(shell, key, bucket)
     found = survey(shell)
     where = place(found.ring, full)
-    answers = ask_those(shell, found, f"key {full.hex()}")
+    answers = ask_those(shell, found, reports.KEY.about(full.hex()))
     if not answers:
         raise exits.Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"

@@ -14,14 +14,14 @@ from base64 import b64decode
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import combinations, permutations
-from typing import Any
 
 from dynamo.cli.common import show
+from dynamo.core.base import reports
 
 NAMED_MAX = 4  # siblings that are described individually
 
 Dot = tuple[str, int]  # (actor, n)
-Answers = dict[str, dict[str, Any]]
+Answers = dict[str, reports.Key]
 
 
 @dataclass
@@ -105,7 +105,7 @@ class KeyView:
     minters: dict[str, str]
     tombstone: Tombstone | None = None
     equal_ms: int | None = None  # time since all replicas of the partition were found in sync
-    bucket: dict[str, Any] | None = None  # bucket properties, as one node reported them
+    bucket: reports.Bucket | None = None  # bucket properties, as one node reported them
 
     @property
     def siblings(self) -> list[Value]:
@@ -169,7 +169,9 @@ def _equal_ms(answers: Answers, owners: list[str]) -> int | None:
     """The longest time since any pair of replicas was found in sync; None if unknown."""
     oldest = None
     for pair in combinations(owners, 2):
-        said = [answers.get(x, {}).get("equal_ms", {}).get(y) for x, y in permutations(pair)]
+        said = [
+            answers[x].get("equal_ms", {}).get(y) for x, y in permutations(pair) if x in answers
+        ]
         known = [ms for ms in said if ms is not None]
         if not known:
             return None
@@ -187,24 +189,24 @@ def _tombstone(answers: Answers) -> Tombstone | None:
 # --- objects ------------------------------------------------------------------------------------
 
 
-def _objects(answer: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _objects(answer: reports.Key) -> Iterator[reports.StoredObject]:
     if answer["row"]:
         yield answer["row"]
     if answer["hint"] and answer["hint"]["obj"]:
         yield answer["hint"]["obj"]
 
 
-def _clock(obj: dict[str, Any]) -> dict[str, int]:
+def _clock(obj: reports.StoredObject) -> dict[str, int]:
     return {entry["actor"]: entry["n"] for entry in obj["entries"]}
 
 
-def _live(obj: dict[str, Any]) -> dict[Dot, dict[str, Any]]:
+def _live(obj: reports.StoredObject) -> dict[Dot, reports.Value]:
     return {
         (entry["actor"], value["n"]): value for entry in obj["entries"] for value in entry["values"]
     }
 
 
-def _current(objects: list[dict[str, Any]]) -> list[Value]:
+def _current(objects: list[reports.StoredObject]) -> list[Value]:
     """The values that survive the merge of all objects, newest first."""
     known = [(_clock(obj), _live(obj)) for obj in objects]
     everything = {dot: value for _, live in known for dot, value in live.items()}
@@ -227,7 +229,7 @@ def _current(objects: list[dict[str, Any]]) -> list[Value]:
     return sorted(found.values(), key=lambda value: (-value.stamp_ms, value.put_id))
 
 
-def _value(dot: Dot, value: dict[str, Any]) -> Value:
+def _value(dot: Dot, value: reports.Value) -> Value:
     return Value(
         value["put_id"],
         [dot],
@@ -274,7 +276,7 @@ def _holding(
     name: str,
     owners: list[str],
     states: dict[str, str],
-    answer: dict[str, Any] | None,
+    answer: reports.Key | None,
     values: list[Value],
 ) -> Holding:
     role = f"owner {owners.index(name) + 1}" if name in owners else ""
@@ -286,7 +288,7 @@ def _holding(
     hint = answer["hint"]
     if hint and name not in owners:
         holding.role = f"for {show.listed(hint['homes'])}"
-    obj = answer["row"] if name in owners else hint and hint["obj"]
+    obj = answer["row"] if name in owners else hint["obj"] if hint else None
     if obj:
         holding.digest, holding.clock = obj["digest"], _clock(obj)
     live = _live(obj) if obj else {}

@@ -81,7 +81,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
         )
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
-        zones.setdefault(str(facts.known.members.get(name, {}).get("zone", "")), []).append(name)
+        zones.setdefault(facts.known.zone(name), []).append(name)
     nowhere = zones.pop("", [])
     if zones and nowhere:
         yield Finding(
@@ -165,7 +165,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
 def _behind(answers: Answers) -> Iterator[Finding]:
     behind = {name: x["behind"] for name, x in answers.items() if x.get("behind", {}).get("arcs")}
     if behind:
-        left, of = (sum(x[part] for x in behind.values()) for part in ("arcs", "of"))
+        left, of = sum(x["arcs"] for x in behind.values()), sum(x["of"] for x in behind.values())
         yield Finding(
             f"{show.listed(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
             "are not yet confirmed in sync with other replicas",
@@ -226,7 +226,7 @@ def losses(facts: Facts) -> Iterator[Finding]:
                 f"reads of these keys find nothing: {ACCEPT}",
                 DEGRADED,
             )
-        if (healing := (answer.get("gaps") or {}).get("healing")) and healing["arcs"]:
+        if (gaps := answer.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(healing)}, and other replicas are "
                 "restoring them",

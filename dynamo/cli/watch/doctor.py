@@ -9,6 +9,7 @@ from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.watch.checks import CHECKS, findings
 from dynamo.cli.watch.findings import Facts, Finding
 from dynamo.cli.watch.verdict import ask, further
+from dynamo.core.base import reports
 
 
 @command(
@@ -44,10 +45,10 @@ def _ask(shell: Shell) -> Facts:
     facts = ask(shell)
     found = facts.found
     return facts._replace(
-        metrics=further(shell, found, "metrics"),
-        repair=facts.repair or further(shell, found, "repair"),
-        hints=further(shell, found, "hints"),
-        transfers=further(shell, found, "transfers"),
+        metrics=further(shell, found, reports.METRICS),
+        repair=facts.repair or further(shell, found, reports.REPAIR),
+        hints=further(shell, found, reports.HINTS),
+        transfers=further(shell, found, reports.TRANSFERS),
     )
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from dynamo.cli.common import show
-from dynamo.cli.common.survey import Answers, Survey
+from dynamo.cli.common.survey import Survey
 from dynamo.cli.watch.membership import Membership
+from dynamo.core.base import reports
 
 HEALTHY, CHANGING, RECOVERING = "healthy", "changing", "recovering"
 DEGRADED, CRITICAL = "degraded", "critical"
@@ -46,14 +47,15 @@ class Facts(NamedTuple):
 
     found: Survey
     known: Membership
-    metrics: Answers = {}  # noqa: RUF012
-    repair: Answers = {}  # noqa: RUF012
-    hints: Answers = {}  # noqa: RUF012
-    transfers: Answers = {}  # noqa: RUF012
+    metrics: dict[str, reports.Metrics] = {}  # noqa: RUF012
+    repair: dict[str, reports.Repair] = {}  # noqa: RUF012
+    hints: dict[str, reports.Hints] = {}  # noqa: RUF012
+    transfers: dict[str, reports.Transfers] = {}  # noqa: RUF012
 
     def figure(self, node: str, name: str) -> float | None:
         """Return an unlabeled metric, or None if the node does not report it."""
-        for family, _, _, samples in self.metrics.get(node, {}).get("metrics", ()):
+        report = self.metrics.get(node)
+        for family, _, _, samples in report["metrics"] if report else ():
             if family == name and samples:
                 return float(samples[0][1])
         return None

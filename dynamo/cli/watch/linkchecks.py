@@ -16,10 +16,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import islice
 from statistics import fmean, median_low
-from typing import NamedTuple
 
 from dynamo.cli.common.survey import Survey
 from dynamo.cli.watch.findings import DEGRADED, Facts, Finding
+from dynamo.core.base import reports
 
 TIMES = 5
 # Clients notice it, and a healthy disk or a garbage collection takes less.
@@ -37,15 +37,10 @@ ASKERS_MAX, THIRDS_MAX, LINKS_MAX = 50, 20, 1_000
 OPEN_TO_ALL = "all keys are readable and writable, but requests that need {} take longer"
 
 
-class Way(NamedTuple):
+class Way(reports.LinkStats):
     """Statistics of the probes from one node to another."""
 
-    ms: int
-    least_ms: int
-    probes: int
-    lost: int
-    unanswered: int
-    lately_ms: int  # the minimum among recent probes
+    __slots__ = ()
 
     @property
     def known(self) -> bool:
@@ -58,7 +53,7 @@ class Way(NamedTuple):
 
 def way(found: Survey, one: str, other: str) -> Way | None:
     """Return probe statistics, or None if `one` did not respond or is too old to report them."""
-    told = found.answers.get(one, {}).get("links", {}).get(other)
+    told = found.answers[one].get("links", {}).get(other) if one in found.answers else None
     return Way(*told[:6]) if told else None
 
 
@@ -70,7 +65,7 @@ def _between(found: Survey, one: str, other: str) -> list[Way]:
 
 def _judged(found: Survey, one: str, other: str) -> Way | None:
     told = way(found, one, other)
-    heard = found.answers.get(one, {"peers": {}})["peers"].get(other, "down") != "down"
+    heard = one in found.answers and found.answers[one]["peers"].get(other, "down") != "down"
     return told if told is not None and told.known and heard and other in found.answers else None
 
 
@@ -187,7 +182,12 @@ def _doubtful(found: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
     seen = set()
     for one in names:
         for other, told in found.answers[one].get("links", {}).items():
-            ill = told[5] >= SLOW_MS or told[3] >= LOST_MIN or told[4] >= UNANSWERED_MIN
+            link = Way(*told[:6])
+            ill = (
+                link.lately_ms >= SLOW_MS
+                or link.lost >= LOST_MIN
+                or link.unanswered >= UNANSWERED_MIN
+            )
             if ill and other in place:
                 pair = (one, other) if place[one] < place[other] else (other, one)
                 if pair not in seen:

@@ -50,7 +50,7 @@ def links(shell: Shell, nodes: tuple[str, ...]) -> None:
     if unknown := [name for name in nodes if name not in found.ring.nodes]:
         there = show.listed(found.ring.nodes)
         raise exits.Refused(f"there is no member {unknown[0]!r}; members: {there}")
-    facts = Facts(found, Membership({}, {}, []))
+    facts = Facts(found, Membership({}, None, []))
     wrong = [*cuts(facts), *speed(facts)]
     if shell.json:
         shell.emit(_as_json(found, wrong))
@@ -90,7 +90,7 @@ def _cell(found: Survey, one: str, other: str) -> Cell:
     """Format the link from one node to another."""
     if one == other:
         return "-", "dim"
-    state = found.answers.get(one, {"peers": {}})["peers"].get(other)
+    state = found.answers[one]["peers"].get(other) if one in found.answers else None
     if state is None:
         return "?", "dim"
     if state == "down":

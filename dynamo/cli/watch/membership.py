@@ -10,7 +10,8 @@ from typing import Any
 
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Answers, Survey
+from dynamo.cli.common.survey import Survey
+from dynamo.core.base import reports
 
 COPYING, SWITCHED = 1, 2  # phases of an arc on its way (see `dynamo.core.cluster.ring`)
 GONE = ("left", "removed")
@@ -19,19 +20,26 @@ GONE = ("left", "removed")
 class Membership:
     """Every responding node's membership view, with one node's ownership table and tasks."""
 
-    def __init__(self, views: Answers, table: dict[str, Any], tasks: list[dict[str, Any]]) -> None:
+    def __init__(
+        self,
+        views: dict[str, reports.Members],
+        table: reports.Table | None,
+        tasks: list[reports.Task],
+    ) -> None:
         self.views = {name: view for name, view in views.items() if "members" in view}
         self.table = table
+        self._goals = table["goals"] if table else []
+        self._registers = table["registers"] if table else []
         self.running = [task for task in tasks if task["state"] == "running"]
 
     @cached_property
-    def members(self) -> dict[str, dict[str, Any]]:
+    def members(self) -> dict[str, reports.Member]:
         """Every node the ring knows, of whatever status, as the first view has it."""
         first = next(iter(self.views.values()), None)
         return {member["node"]: member for member in first["members"]} if first else {}
 
     @property
-    def staged(self) -> list[dict[str, Any]]:
+    def staged(self) -> list[reports.StagedChange]:
         first = next(iter(self.views.values()), None)
         staged = first["staged"] if first else []
         return sorted(staged, key=lambda change: show.rank(change["node"]))
@@ -52,9 +60,9 @@ class Membership:
     @cached_property
     def moving(self) -> list[int]:
         """Partitions that are not yet on their target replicas."""
-        goals = self.table.get("goals") or []
+        goals = self._goals
         arcs = []
-        for arc, (_, phase, cur, _) in enumerate(self.table.get("registers") or []):
+        for arc, (_, phase, cur, _) in enumerate(self._registers):
             goal = goals[arc] if arc < len(goals) else ()
             if phase in (COPYING, SWITCHED) or (goal and set(goal) != set(cur)):
                 arcs.append(arc)
@@ -63,13 +71,17 @@ class Membership:
     def balance_of(self, name: str) -> tuple[int, int]:
         """Count the partitions that a node has yet to receive and to hand off."""
         gains = loses = 0
-        goals = self.table.get("goals") or []
+        goals = self._goals
         for arc in self.moving:
-            _, _, cur, coming = self.table["registers"][arc]
+            _, _, cur, coming = self._registers[arc]
             goal = (goals[arc] if arc < len(goals) else ()) or coming
             gains += name in goal and name not in cur
             loses += name in cur and name not in goal
         return gains, loses
+
+    def zone(self, name: str) -> str:
+        """Return a node's zone, or "" if it has none or is unknown."""
+        return self.members[name]["zone"] if name in self.members else ""
 
     def wish(self, name: str) -> str:
         """Return a node's membership transition, such as "joining", or "" if there is none."""
@@ -99,7 +111,7 @@ class Membership:
         if not self.moving:
             return ""
         count = len(self.moving)
-        text = f"{show.plural(count, 'partition')} of {len(self.table['registers']):,} "
+        text = f"{show.plural(count, 'partition')} of {len(self._registers):,} "
         text += "has yet to move" if count == 1 else "have yet to move"
         what = [f"{'; '.join(task['changes'])}, {task['task']}" for task in self.running]
         return text + (f" ({' · '.join(what)})" if what else "")
@@ -131,19 +143,16 @@ class Membership:
 def membership(shell: Shell, found: Survey) -> Membership:
     """Fetch membership from all responding nodes, and ownership and tasks from the first."""
     nodes = {name: found.ring.nodes[name] for name in found.answers}
-    views = shell.admin.status(nodes, "members", shell.ask_s) if nodes else {}
+    views = shell.admin.status(nodes, reports.MEMBERS, shell.ask_s) if nodes else {}
     ordered = {name: views[name] for name in nodes if "members" in views.get(name, {})}
     first = next((name for name, view in ordered.items() if not view.get("closed")), None)
     if first is None:
-        return Membership(ordered, {}, [])
+        return Membership(ordered, None, [])
     ordered = {first: ordered[first], **ordered}
-    table, tasks = (_ask(shell, nodes, first, what) for what in ("table", "tasks"))
-    return Membership(ordered, table, tasks.get("tasks", []))
-
-
-def _ask(shell: Shell, nodes: dict[str, Any], name: str, what: str) -> dict[str, Any]:
-    answers = shell.admin.status({name: nodes[name]}, what, shell.ask_s)
-    return answers.get(name, {})
+    source = {first: nodes[first]}
+    table = shell.admin.status(source, reports.TABLE, shell.ask_s).get(first)
+    tasks = shell.admin.status(source, reports.TASKS, shell.ask_s).get(first)
+    return Membership(ordered, table, tasks["tasks"] if tasks else [])
 
 
 def as_json(known: Membership) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from dynamo.cli.common.survey import (
     keys_lost,
     survey,
 )
+from dynamo.core.base import reports
 
 if TYPE_CHECKING:
     from dynamo.cli.common.progress import Progress
@@ -162,7 +163,7 @@ def _chosen(found: Survey, arcs: range | None, node: str | None) -> list[int]:
 
 def _roots(shell: Shell, found: Survey, arcs: list[int]) -> Roots:
     """Fetch the Merkle roots of these partitions from their replicas."""
-    answers = ask_those(shell, found, "roots")
+    answers = ask_those(shell, found, reports.ROOTS)
 
     def said(name: str, arc: int) -> str | None:
         answer = answers.get(name)
@@ -211,7 +212,7 @@ def _repair(shell: Shell, found: Survey, arcs: list[int], bucket: str | None, re
     before = _brought(found.answers)
     if read:  # scrub first, so that anti-entropy repairs what it finds
         _read_all(shell, found)
-    ask_those(shell, found, "exchange")
+    ask_those(shell, found, reports.EXCHANGE)
     left: list[int] = []
     if bucket is not None:
         shell.client(timeout=None).wait_converged(shell.timeout or WAIT_S, bucket=bucket)
@@ -219,7 +220,7 @@ def _repair(shell: Shell, found: Survey, arcs: list[int], bucket: str | None, re
         with shell.progress(len(arcs), "partitions") as progress:
             left = _await_equal(shell, found, arcs, progress)
     after = _await_ready(shell)
-    lost, gone = lost_keys(ask_those(shell, after, "repair")), _all_gone(after)
+    lost, gone = lost_keys(ask_those(shell, after, reports.REPAIR)), _all_gone(after)
     told = {
         "arcs": len(arcs),
         "differing": [arc for arc in left if not _misses(found, arc)],
@@ -299,7 +300,7 @@ def _await_equal(shell: Shell, found: Survey, arcs: list[int], progress: Progres
         nonlocal left, nudged
         if time.monotonic() - nudged >= NUDGE_S:
             nudged = time.monotonic()
-            ask_those(shell, found, "exchange")
+            ask_those(shell, found, reports.EXCHANGE)
         now = _unequal(_roots(shell, found, left))
         progress.advance(len(left) - len(now))
         left = now
@@ -317,7 +318,7 @@ def _read_all(shell: Shell, found: Survey) -> None:
     with shell.progress(None, f"rows read, of about {total:,}") as progress:
 
         def look() -> bool:
-            answers = ask_those(shell, found, "repair")
+            answers = ask_those(shell, found, reports.REPAIR)
             done = sum(answer["scrub"]["read"] for answer in answers.values())
             progress.advance(max(0, done - before - progress.done))
             return not any(answer["scrub"]["hurried"] for answer in answers.values())
@@ -333,9 +334,9 @@ def _read_all(shell: Shell, found: Survey) -> None:
 # --- reporting ------------------------------------------------------------------------------------
 
 
-def lost_keys(reports: Answers) -> list[bytes]:
+def lost_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
     """Return the quarantined full keys that no replica has been able to repair."""
-    found = {bytes.fromhex(key) for report in reports.values() for key in report.get("lost", ())}
+    found = {bytes.fromhex(key) for report in replies.values() for key in report.get("lost", ())}
     return sorted(found)
 
 
@@ -364,13 +365,13 @@ def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
     shell.print(show.text(("CORRUPT", "bold red"), text))
 
 
-def _all_gone(found: Survey) -> dict[str, dict[str, Any]]:
+def _all_gone(found: Survey) -> dict[str, reports.Loss]:
     """Node -> keys that are gone with its disk."""
     gone = {name: gone_keys(answer) for name, answer in found.answers.items()}
     return {name: gap for name, gap in gone.items() if gap is not None}
 
 
-def _tell_gone(shell: Shell, gone: dict[str, dict[str, Any]]) -> None:
+def _tell_gone(shell: Shell, gone: dict[str, reports.Loss]) -> None:
     for name, gap in gone.items():
         text = f": {keys_lost(gap)}, which the disk of {name} has lost. No other node has them"
         shell.print(show.text(("LOST", "bold red"), f"{text}: {ACCEPT}."))
@@ -422,19 +423,19 @@ def _turn(shell: Shell, found: Survey, verb: str) -> int:
 
 
 def _status(shell: Shell, found: Survey) -> int:
-    reports = ask_those(shell, found, "repair")
-    lost, gone = lost_keys(reports), _all_gone(found)
+    replies = ask_those(shell, found, reports.REPAIR)
+    lost, gone = lost_keys(replies), _all_gone(found)
     if shell.json:
         shell.emit(
             {
-                "nodes": list(reports.values()),
+                "nodes": list(replies.values()),
                 "silent": found.silent,
                 "lost": [_key_json(full) for full in lost],
                 "gone": gone,
             }
         )
         return exits.UNHEALTHY if lost or gone else exits.OK
-    rows = [_row(name, reports.get(name), found) for name in found.ring.nodes]
+    rows = [_row(name, replies.get(name), found) for name in found.ring.nodes]
     shell.print(show.table(COLUMNS, rows, spare=("BYTES", "PUSHED", "PULLED", "LAST PASS")))
     shell.print()
     if not lost and not gone:
@@ -444,7 +445,7 @@ def _status(shell: Shell, found: Survey) -> int:
     return exits.UNHEALTHY if lost or gone else exits.OK
 
 
-def _row(name: str, report: dict[str, Any] | None, found: Survey) -> tuple[Any, ...]:
+def _row(name: str, report: reports.Repair | None, found: Survey) -> tuple[Any, ...]:
     if report is None:
         return (name, show.text(("no response", "red")), *("–" for _ in COLUMNS[2:]))
     scrub, keys = report["scrub"], found.answers[name]["keys"]

@@ -71,7 +71,7 @@ def picture(found: Survey, known: Membership) -> Picture:
         should = fair.get(name)
         nodes[name] = Share(
             name,
-            str(known.members.get(name, {}).get("zone", "")),
+            known.zone(name),
             found.state(name),
             known.wish(name),
             SIGNS[at % len(SIGNS)],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Mapping
 from typing import Any
 
 from dynamo.cli.common import show
@@ -13,7 +14,6 @@ from dynamo.cli.common.survey import (
     BEGAN_EMPTY,
     STATE_STYLES,
     UNMOUNTED,
-    Answers,
     Survey,
     ask_those,
     runs,
@@ -24,6 +24,7 @@ from dynamo.cli.watch.membership import Membership
 from dynamo.cli.watch.membership import as_json as membership_json
 from dynamo.cli.watch.nodechecks import settings
 from dynamo.cli.watch.verdict import STYLES, Verdict, ask, verdict
+from dynamo.core.base import reports
 
 
 @command(
@@ -75,7 +76,7 @@ def as_json(found: Survey, known: Membership, judged: Verdict) -> dict[str, Any]
     deleted, since_ms, kept_by = found.deleted()
     nodes = []
     for name, address in ring.nodes.items():
-        answer = found.answers.get(name, {})
+        answer: Mapping[str, object] = found.answers.get(name, {})
         node: dict[str, Any] = {
             "name": name,
             "address": str(address),
@@ -209,7 +210,7 @@ def _wish_of(known: Membership, name: str) -> list[tuple[str, str]]:
     return parts
 
 
-def _outsider(member: dict[str, Any]) -> tuple[Any, ...]:
+def _outsider(member: reports.Member) -> tuple[Any, ...]:
     """Return the table row of a node that has not joined the ring."""
     state = member["state"]
     shown = show.text(
@@ -219,12 +220,12 @@ def _outsider(member: dict[str, Any]) -> tuple[Any, ...]:
     return (member["node"], member["address"], shown, *("–" for _ in range(5)))
 
 
-def _keys(answer: dict[str, Any]) -> str:
+def _keys(answer: reports.Status) -> str:
     """Format the key count, with "+" while counting is in progress."""
     return f"{answer['keys']:,}{'+' if answer.get('counting') else ''}"
 
 
-def _held(answer: dict[str, Any]) -> str:
+def _held(answer: reports.Status) -> str:
     held = [f"{count:,} → {home}" for home, count in answer["hints"].items() if count]
     return ", ".join(held) or "–"
 
@@ -261,7 +262,7 @@ def hints(shell: Shell) -> None:
     returns, and removed once the replica has it on disk.
     """
     found = survey(shell)
-    answers = ask_those(shell, found, "hints")
+    answers = ask_those(shell, found, reports.HINTS)
     total = sum(hint["count"] for answer in answers.values() for hint in answer["hints"])
     if shell.json:
         shell.emit({"hints": total, "nodes": list(answers.values()), "silent": found.silent})
@@ -274,7 +275,7 @@ def hints(shell: Shell) -> None:
         shell.print(show.table(columns, rows))
 
 
-def _hint_rows(found: Survey, answers: Answers) -> Any:
+def _hint_rows(found: Survey, answers: dict[str, reports.Hints]) -> Any:
     for name, answer in answers.items():
         for hint in answer["hints"]:
             # The holder's own view: that is what its delivery waits for.
@@ -290,7 +291,7 @@ def _hint_rows(found: Survey, answers: Answers) -> Any:
             )
 
 
-def _hint_summary(found: Survey, answers: Answers, total: int) -> str:
+def _hint_summary(found: Survey, answers: dict[str, reports.Hints], total: int) -> str:
     waiting: Counter[str] = Counter()
     for hint in (hint for answer in answers.values() for hint in answer["hints"]):
         waiting[hint["home"]] += hint["count"]
@@ -302,14 +303,11 @@ def _hint_summary(found: Survey, answers: Answers, total: int) -> str:
         each = show.listed(f"{waiting[home]:,} for {home}" for home in homes)
         text = f"{show.plural(total, 'hint')} pending ({show.size(size)})"
         text += f" for {homes[0]}." if len(homes) == 1 else f": {each}."
-    sums = {
-        word: sum(answer.get(word, 0) for answer in answers.values())
-        for word in ("created", "delivered", "refused")
-    }
-    text += (
-        f" Since the nodes started: {sums['created']:,} created, {sums['delivered']:,} delivered"
-    )
-    text += f", {sums['refused']:,} refused." if sums["refused"] else "."
+    created = sum(answer.get("created", 0) for answer in answers.values())
+    delivered = sum(answer.get("delivered", 0) for answer in answers.values())
+    refused = sum(answer.get("refused", 0) for answer in answers.values())
+    text += f" Since the nodes started: {created:,} created, {delivered:,} delivered"
+    text += f", {refused:,} refused." if refused else "."
     if rerouted := sum(answer.get("rerouted", 0) for answer in answers.values()):
         text += f" {rerouted:,} rerouted after ownership changes."
     if found.silent:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Answers, Survey, ask_those, survey
+from dynamo.cli.common.survey import Survey, ask_those, survey
 from dynamo.cli.watch.checks import findings
 from dynamo.cli.watch.findings import (
     CHANGING,
@@ -23,6 +23,7 @@ from dynamo.cli.watch.findings import (
 )
 from dynamo.cli.watch.membership import membership
 from dynamo.cli.watch.nodechecks import absence, who, why_away
+from dynamo.core.base import reports
 
 KNOCK_S = 0.5  # TCP probe timeout for a node that did not respond
 
@@ -57,11 +58,13 @@ def ask(shell: Shell) -> Facts:
     facts = Facts(found, membership(shell, found))
     if any(answer.get("corrupt") for answer in found.answers.values()):
         # Find out whether the corrupt keys can still be repaired.
-        return facts._replace(repair=further(shell, found, "repair"))
+        return facts._replace(repair=further(shell, found, reports.REPAIR))
     return facts
 
 
-def further(shell: Shell, found: Survey, what: str) -> Answers:
+def further(
+    shell: Shell, found: Survey, what: reports.Query[reports.Reply]
+) -> dict[str, reports.Reply]:
     """Send another query, dropping the empty replies of nodes that do not support it."""
     return {name: answer for name, answer in ask_those(shell, found, what).items() if answer}
 

@@ -35,6 +35,7 @@ import msgspec
 
 from dynamo.core.admin.preview import Preview, Sample
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.store import Store
@@ -94,7 +95,7 @@ _encode = msgspec.msgpack.Encoder().encode
 Body = dict[str, Any]
 
 
-Verbs = dict[str, Callable[[Body], Body]]
+Verbs = dict[str, Callable[[Body], object]]
 
 
 class Changes:
@@ -166,7 +167,7 @@ class Changes:
         outbox = self._outbox
         outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(answer))))
 
-    def _answer(self, verb: str, body: bytes) -> Body:
+    def _answer(self, verb: str, body: bytes) -> object:
         try:
             said = msgspec.json.decode(body or b"{}", type=dict[str, Any])
         except (ValueError, TypeError, RecursionError) as error:
@@ -187,7 +188,7 @@ class Changes:
 
     # --- staging ----------------------------------------------------------------------------------
 
-    def _stage(self, body: Body) -> Body:
+    def _stage(self, body: Body) -> reports.Staged:
         cluster = self._cluster
         verb = asked(body, cluster, self.state)
         check(verb, cluster, self.state)
@@ -195,7 +196,7 @@ class Changes:
         self._put_staged(verb.node, verb.verb, verb.parts)
         return self._all_staged()
 
-    def _clear(self, body: Body) -> Body:
+    def _clear(self, body: Body) -> reports.Staged:
         name = body.get("node", "")
         if type(name) is not str:
             raise Refusal("the node name must be a string")
@@ -205,7 +206,7 @@ class Changes:
         self._forget([name] if name else waiting)
         return self._all_staged()
 
-    def _all_staged(self) -> Body:
+    def _all_staged(self) -> reports.Staged:
         return {"staged": [verb.shown() for verb in staged(self._cluster)[0]]}
 
     def _forget(self, nodes: Iterable[str]) -> None:
@@ -238,7 +239,7 @@ class Changes:
             return Refusal(f"nothing is staged: {name} is in progress", f"dynamo tasks {name}")
         return Refusal(f"nothing is staged{why}", "dynamo cluster join NODE")
 
-    def _plan(self, body: Body) -> Body:
+    def _plan(self, body: Body) -> reports.Plan:
         verbs, stale, decision = self._decision()
         preview = Preview(self._cluster, self._config, decision, verbs, self.state, self._sample())
         return preview.told(stale)
@@ -254,7 +255,7 @@ class Changes:
                 size += len(record)
         return Sample(arcs, replica.keys / max(1, arcs), size / max(1, rows))
 
-    def _commit(self, body: Body) -> Body:
+    def _commit(self, body: Body) -> reports.Committed:
         verbs, _, decision = self._decision()
         if body.get("plan") != decision.id:
             raise Refusal(
@@ -269,7 +270,7 @@ class Changes:
         return self._told(number, decision)
 
     @staticmethod
-    def _told(number: int, decision: Decision) -> Body:
+    def _told(number: int, decision: Decision) -> reports.Committed:
         return {"task": task_id(number), "arcs": len(decision.arcs), "moves": decision.moves}
 
     def _carry_out(
@@ -306,7 +307,7 @@ class Changes:
         guess = f"; did you mean {close[0]}?" if close else ""
         raise Refusal(f"unknown task {asked_for!r}{guess}", "dynamo tasks")
 
-    def _abort(self, body: Body) -> Body:
+    def _abort(self, body: Body) -> reports.Committed:
         number, task = self._task(body)
         name = task_id(number)
         state = standings(self._cluster)[number].state
@@ -352,7 +353,7 @@ class Changes:
                 undone[name] = Wish(held.ver + 1, status, weight, 0)
         return undone, kept
 
-    def _resume(self, body: Body) -> Body:
+    def _resume(self, body: Body) -> reports.Committed:
         number, task = self._task(body)
         name = task_id(number)
         if task.state != ABORTED:
@@ -366,7 +367,7 @@ class Changes:
 
     # --- stopping one node ------------------------------------------------------------------------
 
-    def _drain(self, body: Body) -> Body:
+    def _drain(self, body: Body) -> reports.Drained:
         me = self._cluster.name
         if body.get("node", me) != me:
             raise Refusal(f"this node is {me}: send the drain request directly to {body['node']}")
@@ -377,12 +378,12 @@ class Changes:
             "hints": sum(self._hints.counts().values()),
         }
 
-    def _key(self, body: Body) -> Body:
+    def _key(self, body: Body) -> reports.AccessKey:
         answer = change_key(self._cluster, body)
         self._cluster.turn.sync = True
         return answer
 
-    def _bucket(self, body: Body) -> Body:
+    def _bucket(self, body: Body) -> reports.Bucket:
         answer = change_bucket(self._cluster, self._config.n, body)
         self._cluster.turn.sync = True
         return answer

@@ -21,7 +21,7 @@ handoff). STATUS.what is one of:
 - "metrics": all metrics (see `server/figures`).
 - "exchange": not a query; starts anti-entropy with all peers and returns {}.
 
-Any other query returns {}.
+Any other query returns {}. The reply types are in `base/reports`.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from dynamo.core.admin.changes import Changes
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.base.storage_keys import skey_arc
@@ -63,14 +64,14 @@ PAYLOAD_BYTES_MAX = 4096  # longer values are truncated in replies
 class Views(NamedTuple):
     """Status callbacks provided by other components."""
 
-    identity: Callable[[], dict[str, Any]]
-    gossip: Callable[[], dict[str, Any]]
-    repair: Callable[[], dict[str, Any]]
-    gaps: Callable[[], dict[str, Any]]
-    deleted: Callable[[], dict[str, Any]]
-    deleted_key: Callable[[bytes], dict[str, Any] | None]
-    aside: Callable[[str], dict[str, Any]]  # from some key on
-    movers: tuple[Callable[[], list[dict[str, Any]]], ...]  # one per component that transfers rows
+    identity: Callable[[], reports.Identity]
+    gossip: Callable[[], reports.Gossip]
+    repair: Callable[[], reports.Repair]
+    gaps: Callable[[], reports.Losses]
+    deleted: Callable[[], reports.Tombstones]
+    deleted_key: Callable[[bytes], reports.KeyTombstone | None]
+    aside: Callable[[str], reports.AsidePage | reports.Error]  # from some key on
+    movers: tuple[Callable[[], list[reports.Transfer]], ...]  # components that transfer rows
     rate: Callable[[], int]  # bytes that were moved in the last second
 
 
@@ -114,7 +115,7 @@ class Inspection:
         self.build = ""  # the build id, set by the server
         # Every client polls once a second, so cache (table change count, names, packed owners).
         self._packed: tuple[int, list[str], bytes] = (-1, [], b"")
-        self.answers: dict[str, Callable[[], dict[str, Any]]] = {
+        self.answers: dict[str, Callable[[], object]] = {
             "status": self.status,
             "roots": self.roots,
             "hints": self.hints,
@@ -124,8 +125,8 @@ class Inspection:
             "transfers": self.transfers,
             "gossip": self.gossip,
             "exchange": self._compare_now,
-            "keys": lambda: {"node": name, "keys": listed(cluster)},
-            "buckets": lambda: {"node": name, "buckets": bucket_list(cluster.properties)},
+            "keys": lambda: reports.AccessKeys(node=name, keys=listed(cluster)),
+            "buckets": lambda: reports.Buckets(node=name, buckets=bucket_list(cluster.properties)),
             "repair": others.repair,
         }
 
@@ -163,6 +164,7 @@ class Inspection:
 
     def on_status(self, client: bytes, message: m.Status, born_ms: int) -> None:
         what = message.what
+        answer: object
         if what.startswith("key "):
             answer = self._named_key(what[4:])
         elif what.partition(" ")[0] == "aside":
@@ -175,7 +177,7 @@ class Inspection:
 
     # --- replies ----------------------------------------------------------------------------------
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> reports.Status:
         """Return the node's overall status."""
         replica = self._replica
         return {
@@ -225,7 +227,7 @@ class Inspection:
         }
         return found | {name: getattr(config, name) for name in LIMITS}
 
-    def behind(self) -> dict[str, int]:
+    def behind(self) -> reports.Behind:
         """Count this node's replicated partitions, and those that may lack writes here.
 
         A partition is behind if it is known to differ from a live replica, or has not been compared
@@ -244,7 +246,7 @@ class Inspection:
         open_.update({walk.arc: None for walk in exchange.schedule.ordinary() if walk.sure})
         return {"arcs": len(open_), "of": len(shared)}
 
-    def roots(self) -> dict[str, Any]:
+    def roots(self) -> reports.Roots:
         """Return pending hints, Merkle roots, and the partitions whose root is not yet known."""
         owed = self._hints.counts()
         trees = self._replica.trees
@@ -257,9 +259,9 @@ class Inspection:
             "unknown": sorted(trees.unknown),
         }
 
-    def _bucket(self, prefix: str = "", arcs: str = "") -> dict[str, Any]:
+    def _bucket(self, prefix: str = "", arcs: str = "") -> dict[str, str]:
         """Return, per partition, the XOR of the checksums of rows with this full-key prefix."""
-        found: dict[str, Any] = {}
+        found: dict[str, str] = {}
         left = BUCKET_ROWS_MAX
         try:
             head, chosen = bytes.fromhex(prefix), [int(arc) for arc in arcs.split(",") if arc]
@@ -276,7 +278,7 @@ class Inspection:
             found[str(arc)] = f"{total:016x}"
         return found
 
-    def hints(self) -> dict[str, Any]:
+    def hints(self) -> reports.Hints:
         """Return pending hints by target replica, and hint counters since startup."""
         counts, sizes = self._hints.counts(), self._hints.sizes()
         since = self._hints.oldest()
@@ -298,7 +300,7 @@ class Inspection:
             "rerouted": stats["hints_rerouted"],
         }
 
-    def transfers(self) -> dict[str, Any]:
+    def transfers(self) -> reports.Transfers:
         """Return the transfers driven by any component of this node."""
         return {
             "node": self._name,
@@ -307,17 +309,17 @@ class Inspection:
             "limit_bytes_per_s": self._config.transfer_bytes_per_s,
         }
 
-    def gossip(self) -> dict[str, Any]:
+    def gossip(self) -> reports.Gossip:
         """Return the ring state hash and recent gossip exchanges."""
-        return {"node": self._name, "hash": f"{self._cluster.hash:016x}", **self._others.gossip()}
+        return {**self._others.gossip(), "node": self._name, "hash": f"{self._cluster.hash:016x}"}
 
-    def _compare_now(self) -> dict[str, Any]:
+    def _compare_now(self) -> dict[str, str]:
         self._exchange.hurry_all()
         return {}
 
     # --- one key ----------------------------------------------------------------------------------
 
-    def _named_key(self, text: str) -> dict[str, Any]:
+    def _named_key(self, text: str) -> reports.Key | reports.Error:
         try:
             full = bytes.fromhex(text)
             ring.split_key(full)
@@ -325,7 +327,7 @@ class Inspection:
             return {"error": f"{text[:40]!r} is not a hex-encoded full key: {error}"}
         return self.key(full)
 
-    def key(self, full: bytes) -> dict[str, Any]:
+    def key(self, full: bytes) -> reports.Key:
         """Return a key's placement, and this node's row and hint for it."""
         skey = ring.storage_key(full, self._config.partitions)
         arc = skey_arc(skey)
@@ -351,7 +353,7 @@ class Inspection:
             "equal_ms": self._exchange.peer_progress.equal_ms(arc, self._turn.now_ms),
         }
 
-    def _hint(self, skey: bytes) -> dict[str, Any] | None:
+    def _hint(self, skey: bytes) -> reports.KeyHint | None:
         row = self._hints.row(skey)
         if row is None:
             return None
@@ -359,7 +361,7 @@ class Inspection:
         shown = self._object(skey, obj) if obj else None  # None: the hint refers to the row
         return {"homes": homes, "since_wall_ms": since_wall_ms, "obj": shown}
 
-    def _object(self, skey: bytes, obj: bytes) -> dict[str, Any]:
+    def _object(self, skey: bytes, obj: bytes) -> reports.StoredObject:
         arc = skey_arc(skey)
         return {
             "digest": seal_record(skey, obj)[:CHECK_BYTES].hex(),
@@ -379,7 +381,7 @@ class Inspection:
         return replica.identity.is_own(arc, actor) or replica.identity.is_own(HINT_ARC, actor)
 
 
-def _value(n: int, value: dvv.Value) -> dict[str, Any]:
+def _value(n: int, value: dvv.Value) -> reports.Value:
     put_id, flags, stamp_ms, expires_ms, payload = value
     return {
         "n": n,

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
@@ -58,7 +59,7 @@ class Preview:
         self._states: dict[str, str] = {}  # each asked once: they are looked up arc by arc
         self._sample = sample
 
-    def told(self, notes: Iterable[str] = ()) -> dict[str, Any]:
+    def told(self, notes: Iterable[str] = ()) -> reports.Plan:
         """Return the plan reply, adding `notes` to its warnings."""
         decision, config = self._decision, self._config
         size = self._sample.rows_per_arc * self._sample.bytes_per_row
@@ -94,13 +95,13 @@ class Preview:
         )
         return max(taken.values(), default=0)
 
-    def _nodes(self) -> list[dict[str, Any]]:
+    def _nodes(self) -> list[reports.PlanNode]:
         cluster, decision = self._cluster, self._decision
         now, then = _shares(decision.before), _shares(decision.owners)
         names = dict.fromkeys(
             sorted((*cluster.table.names, *decision.members, *decision.wishes, *now[0], *then[0]))
         )
-        told = []
+        told: list[reports.PlanNode] = []
         for name in names:
             wish = decision.wishes.get(name) or cluster.wishes.get(name)
             record = cluster.records.get(name)

@@ -21,6 +21,7 @@ from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.base import reports
 from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.cluster.ring import Table
 from dynamo.core.cluster.verbs import Refusal
@@ -47,11 +48,10 @@ class Repair:
         self._scrub = scrub
         self._gaps = gaps
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> reports.Repair:
         """Return the statistics of all (partition, peer) pairs, and the rate limit."""
         exchange, stats, now_ms = self._exchange, self._exchange.stats, self._turn.now_ms
         return {
-            "node": self._me,
             **self._pace(),
             **exchange.peer_progress.view(now_ms),
             "pulled": stats["exchange_pulled"],
@@ -78,15 +78,16 @@ class Repair:
         ]
         return lost[:LOST_MAX]
 
-    def _pace(self) -> dict[str, Any]:
+    def _pace(self) -> reports.RepairPace:
         pace = self._exchange.pace
         return {
+            "node": self._me,
             "paused": pace.paused,
             "rate_bytes_per_s": pace.rate,
             "slowed": round(pace.slowed, 1),
         }
 
-    def change(self, body: dict[str, Any]) -> dict[str, Any]:
+    def change(self, body: dict[str, Any]) -> reports.RepairPace:
         """Apply a repair command. Raises Refusal if it is invalid."""
         pace, what = self._exchange.pace, body.get("do")
         if what in ("pause", "resume"):
@@ -103,7 +104,7 @@ class Repair:
             can = "pause, resume, rate, compare, read or accept"
             raise Refusal(f"unknown repair action {what!r}: expected {can}")
         self._exchange.stir()
-        return {"node": self._me, **self._pace()}
+        return self._pace()
 
     def _rate(self, rate: Any) -> int:
         if type(rate) is not int or rate < RATE_MIN:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Any
 
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import goals
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -32,17 +32,17 @@ class RingView:
         self._state = state
         self._missed = missed
 
-    def _head(self) -> dict[str, Any]:
+    def _head(self) -> reports.RingVersion:
         return {"node": self._cluster.name, "ring": self._cluster.table.version}
 
-    def members(self) -> dict[str, Any]:
+    def members(self) -> reports.Members:
         """Return every known node and the staged changes."""
         cluster = self._cluster
         owners = goals.present(cluster)
         replicas = Counter(name for names in owners for name in names)
         primary = Counter(names[0] for names in owners if names)
         names = dict.fromkeys(sorted((*cluster.records, *cluster.wishes, *replicas)))
-        told = []
+        told: list[reports.Member] = []
         for name in names:
             record, wish = cluster.records.get(name), cluster.wishes.get(name)
             told.append(
@@ -59,21 +59,23 @@ class RingView:
                     "primary": primary[name],
                 }
             )
-        return self._head() | {
+        return {
+            **self._head(),
             "hash": f"{cluster.hash:016x}",
             "closed": cluster.closed[1] if cluster.closed else "",
             "members": told,
             "staged": [verb.shown() for verb in staged(cluster)[0]],
         }
 
-    def table(self) -> dict[str, Any]:
+    def table(self) -> reports.Table:
         """Return the current and target ownership of every partition."""
         cluster = self._cluster
-        return self._head() | {
+        return {
+            **self._head(),
             "n": cluster.table.n,
             "partitions": cluster.table.partitions,
             "registers": [
-                [register.ver, register.phase, register.cur, register.next]
+                (register.ver, register.phase, register.cur, register.next)
                 for register in cluster.table.registers
             ],
             "goals": [goal.owners for goal in cluster.goals],
@@ -81,7 +83,7 @@ class RingView:
 
     # --- tasks ------------------------------------------------------------------------------------
 
-    def tasks(self) -> dict[str, Any]:
+    def tasks(self) -> reports.Tasks:
         """Return recently committed changes, newest first."""
         found = [
             self._task(number, self._cluster.tasks[number], standing)
@@ -89,7 +91,7 @@ class RingView:
         ]
         return {"node": self._cluster.name, "tasks": found[::-1]}
 
-    def _task(self, number: int, task: Task, standing: Standing) -> dict[str, Any]:
+    def _task(self, number: int, task: Task, standing: Standing) -> reports.Task:
         here = self._waiting_here(standing)
         return {
             "task": task_id(number),

@@ -26,11 +26,12 @@ reads report them absent at once, and the loss is reported until an operator acc
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.base import reports
 from dynamo.core.base.spaces import (
     ASIDE,
     ERASED,
@@ -282,7 +283,7 @@ class Gaps:
         self.arcs = {arc: gap for arc, gap in self.arcs.items() if not gap.gone}
         self._keep()
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> reports.Losses:
         """Report the lost keys, both recoverable and permanent."""
         return {
             "healing": _told({arc: x for arc, x in self.arcs.items() if not x.gone}),
@@ -290,7 +291,7 @@ class Gaps:
         }
 
 
-def _told(gaps: dict[int, Gap]) -> dict[str, Any]:
+def _told(gaps: dict[int, Gap]) -> reports.Loss:
     """`counted`: whether there are no more keys than that."""
     counts = [gap.keys for gap in gaps.values()]
     return {

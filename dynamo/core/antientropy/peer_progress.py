@@ -6,10 +6,9 @@ this to operators, and `exchange` repairs the least recently matched partitions 
 
 from __future__ import annotations
 
-from typing import Any
-
 import mmh3
 
+from dynamo.core.base import reports
 from dynamo.core.base.pace import NEVER_MS
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.ring import COPYING, Register
@@ -123,16 +122,16 @@ class PeerProgress:
             name: now_ms - peer.arcs[arc] for name, peer in self.peers.items() if arc in peer.arcs
         }
 
-    def view(self, now_ms: int) -> dict[str, Any]:
+    def view(self, now_ms: int) -> reports.SyncProgress:
         """Status rows: [partition, peer, ms since last match, differing keys, bytes]."""
-        pairs: list[list[Any]] = [
-            [arc, name, now_ms - at_ms, peer.keys.get(arc, 0), peer.bytes.get(arc, 0)]
+        pairs = [
+            (arc, name, now_ms - at_ms, peer.keys.get(arc, 0), peer.bytes.get(arc, 0))
             for name, peer in sorted(self.peers.items())
             for arc, at_ms in sorted(peer.arcs.items())
         ]
         return {"pairs": pairs, **self.sums(now_ms)}
 
-    def sums(self, now_ms: int) -> dict[str, int]:
+    def sums(self, now_ms: int) -> reports.SyncTotals:
         """Totals over all peers: the longest time without a match, and pending differences."""
         peers = self.peers.values()
         oldest = [min(peer.arcs.values()) for peer in peers if peer.arcs]

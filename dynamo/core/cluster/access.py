@@ -25,6 +25,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.messages import DELETE as TOMBSTONE
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -151,7 +152,7 @@ def _from_hex(text: str) -> bytes:
 # --- Changes --------------------------------------------------------------------------------------
 
 
-def listed(cluster: ClusterState) -> list[Body]:
+def listed(cluster: ClusterState) -> list[reports.AccessKey]:
     """List all access keys for display, including revoked ones."""
     return [
         {"name": name, "publics": list(key.publics), "allow": [list(grant) for grant in key.allow]}
@@ -159,7 +160,7 @@ def listed(cluster: ClusterState) -> list[Body]:
     ]
 
 
-def change_key(cluster: ClusterState, body: Body) -> Body:
+def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
     """Apply "new", "rotate", "revoke" or "revoke old" to a named access key."""
     name, verb, public = body.get("name"), body.get("do"), body.get("public", "")
     if type(name) is not str or not NAME.fullmatch(name):

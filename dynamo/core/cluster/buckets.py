@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.messages import ALL, DELETE, QUORUM, UPDATE, Malformed, Message
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, SIBLINGS, Properties
@@ -87,14 +88,14 @@ def _type_of(payload: bytes, flags: int) -> int | None:
 # --- changes --------------------------------------------------------------------------------------
 
 
-def listed(known: Known) -> list[Body]:
+def listed(known: Known) -> list[reports.Bucket]:
     """List the buckets that have properties, in the format of `told`."""
     return [
         told(name, held) for name, held in sorted(known.items()) if held[1:] != NO_PROPERTIES[1:]
     ]
 
 
-def told(name: str, held: Properties) -> Body:
+def told(name: str, held: Properties) -> reports.Bucket:
     """Return properties as plain values, with None for an unset type, level or ttl."""
     return {
         "bucket": name,  # in hex
@@ -114,7 +115,7 @@ def _level_told(value: int) -> int | str | None:
     return _word(_LEVELS, value) if value < 0 else value or None
 
 
-def change_bucket(cluster: ClusterState, n: int, body: Body) -> Body:
+def change_bucket(cluster: ClusterState, n: int, body: Body) -> reports.Bucket:
     """Update a bucket's properties and return the result. `n` is the replication factor."""
     name, made = changed(cluster.properties, n, body)
     held = cluster.properties.get(name)

@@ -43,6 +43,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -475,7 +476,7 @@ class Gossip:
         self.stats["gossip_messages"] += 1
         self._outbox.append((receiver, message))
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> reports.Gossip:
         """Report which peers agree with this node and when they were last heard from."""
         stats = self.stats
         met = [(name, self._met[name]) for name in sorted(self._known_peers()) if name in self._met]

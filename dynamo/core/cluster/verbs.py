@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
+from dynamo.core.base import reports
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.items import (
@@ -71,9 +72,9 @@ class Verb(NamedTuple):
         """Return the operation as a task entry."""
         return self.verb, self.node, *self.parts
 
-    def shown(self) -> dict[str, Any]:
+    def shown(self) -> reports.StagedChange:
         """Return plain values for display, omitting fields that do not apply."""
-        said: dict[str, Any] = {"verb": self.verb, "node": self.node}
+        said: reports.StagedChange = {"verb": self.verb, "node": self.node}
         if self.by:
             said["by"] = self.by
         if self.weight:

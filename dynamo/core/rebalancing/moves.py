@@ -27,6 +27,7 @@ from typing import Any
 
 from dynamo.core.antientropy.copying import Copy
 from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -250,7 +251,7 @@ class Moves:
 
     # --- for people ---------------------------------------------------------------------------
 
-    def view(self) -> list[dict[str, Any]]:
+    def view(self) -> list[reports.Transfer]:
         """Report this node's moves, their progress and the reasons for any waiting."""
         under_way = list(self.driver.active.values())
         queued = list(self.driver.waiting.values())
@@ -260,7 +261,7 @@ class Moves:
         """The bytes received by partition transfers in the last second."""
         return self._exchange.copies.per_second(self.now_ms)
 
-    def _line(self, move: Move, others: int) -> dict[str, Any]:
+    def _line(self, move: Move, others: int) -> reports.Transfer:
         register = move.task.register
         wanted = move.task.wanted if move.task.what == "propose" else register.next
         copy = self._exchange.copies.of.get(move.arc)

@@ -38,6 +38,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
@@ -472,12 +473,12 @@ class RowHandover:
 
     # --- for people -----------------------------------------------------------------------------
 
-    def view(self) -> list[dict[str, Any]]:
+    def view(self) -> list[reports.Transfer]:
         """Report each pending handover and the state of its slowest replica.
 
         "to" names that replica only if it is receiving rows. Most already have them.
         """
-        found = []
+        found: list[reports.Transfer] = []
         for orphan in list(self._arcs.values())[:SHOWN_MAX]:
             name, walk = min(orphan.walks.items(), key=lambda it: (it[1].done_ms >= 0, it[1].rows))
             found.append(

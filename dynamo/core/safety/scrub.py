@@ -16,8 +16,7 @@ Sources: riak_kv's active anti-entropy and bitcask's CRCs.
 
 from __future__ import annotations
 
-from typing import Any
-
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import skey_prefix
@@ -153,7 +152,7 @@ class Scrub:
         """When `run` has something to do next."""
         return None if self.paused else self._due_ms
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> reports.Scrub:
         """Report scrub progress."""
         return {
             "rows": self.rows,

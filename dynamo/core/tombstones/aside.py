@@ -19,6 +19,7 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Any
 
+from dynamo.core.base import reports
 from dynamo.core.base.spaces import ASIDE, HINTS
 from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
@@ -135,7 +136,7 @@ class Aside:
         """How many of the first PAGE_ROWS hints hold writes that exist only here."""
         return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.given_up else 0
 
-    def page(self, after: str) -> dict[str, Any]:
+    def page(self, after: str) -> reports.AsidePage | reports.Error:
         """One page of keys and values. `after` is the previous page's "next" cursor."""
         try:
             start = bytes.fromhex(after)
@@ -174,7 +175,7 @@ class Aside:
             for value in values
         ]
 
-    def change(self, body: dict[str, Any]) -> dict[str, Any]:
+    def change(self, body: dict[str, Any]) -> reports.AsideResult:
         """Restore or purge the next batch. Raises Refusal if that is not possible."""
         me, what = self._cluster.name, body.get("do")
         if self._duplicates.given_up:
@@ -207,13 +208,13 @@ class Aside:
         return done
 
 
-def _told(skey: bytes, values: list[dvv.Value]) -> dict[str, Any]:
+def _told(skey: bytes, values: list[dvv.Value]) -> reports.AsideRow:
     alive = [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]
     return {
         "key": skey_key(skey).hex(),
         "deleted": len(alive) < len(values),
         "values": [
-            [b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS]]
+            (b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS])
             for value in alive
         ],
     }

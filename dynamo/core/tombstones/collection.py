@@ -54,6 +54,7 @@ from typing import Any
 import mmh3
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import skey_arc
@@ -507,7 +508,7 @@ class TombstoneGC:
 
     # --- for people -----------------------------------------------------------------------------
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> reports.Tombstones:
         """Report the deleted and expired keys that this node collects, and what blocks them."""
         led = [known for arc, known in self._expiry_index.arcs.items() if self._leads(arc)]
         return {
@@ -518,7 +519,7 @@ class TombstoneGC:
             "kept_by": self._kept_by(),
         }
 
-    def key(self, skey: bytes) -> dict[str, Any] | None:
+    def key(self, skey: bytes) -> reports.KeyTombstone | None:
         """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
         line = self._expiry_index.line(skey)
         if line is None or line.ends_wall_ms > self._turn.wall_ms:

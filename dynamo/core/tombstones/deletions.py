@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import ERASED
 from dynamo.core.base.storage_keys import skey_arc, skey_prefix
@@ -256,10 +257,10 @@ class Deletions:
             known, gone = (dvv.merge(_bare(clock), before) for clock in (row, beneath(row)))
             yield [skey, deleted, dvv.encode(known), dvv.encode(gone)]
 
-    def kept(self) -> dict[str, dict[str, Any]]:
+    def kept(self) -> dict[str, reports.RemovedHolder]:
         """The key counts and addresses of running removed nodes that hold keys for review."""
         since_ms = self._turn.now_ms - 3 * REPORT_MS
-        found = {}
+        found: dict[str, reports.RemovedHolder] = {}
         for name, (keys, said_ms) in sorted(self._kept.items()):
             member = self._cluster.member(name)
             if keys and said_ms >= since_ms and member is not None:

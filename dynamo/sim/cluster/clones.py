@@ -13,8 +13,9 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
@@ -111,7 +112,8 @@ class Clones:
             < config.suspicion_ms + 4 * config.replica_timeout_ms
         ):
             return
-        listed = {row["key"] for row in node.aside.page("")["rows"]}
+        page = cast(reports.AsidePage, node.aside.page(""))  # the empty cursor is always valid
+        listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):
             if write.key.hex() not in listed:

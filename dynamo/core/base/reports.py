@@ -1,0 +1,593 @@
+"""The JSON replies to STATUS, CHANGE and BACKUP requests, shared by producers and consumers.
+
+Fields that a supported older release omits are `NotRequired`, so declare every new field that way
+and read it with `.get`. A node replies with `{}` to a STATUS query that it does not know.
+
+The `Query` constants at the end link each request name to its reply type:
+
+    admin.status(nodes, reports.HINTS, timeout)    # dict[str, Hints]
+
+Field names are part of the protocol. In them, "arc" means partition and "home" a hint's target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+
+Reply = TypeVar("Reply")
+
+
+class Query(str, Generic[Reply]):
+    """The name of a STATUS query or CHANGE operation, tagged with its reply type."""
+
+    __slots__ = ()
+
+    def about(self, argument: str) -> Query[Reply]:
+        """Return this query with an argument, such as a key or a cursor."""
+        return Query(f"{self} {argument}")
+
+
+class Error(TypedDict):
+    """The reply to a STATUS query with an invalid argument."""
+
+    error: str
+
+
+# --- node status ----------------------------------------------------------------------------------
+
+
+class LinkStats(NamedTuple):
+    """Statistics of the probes to one peer, sent as a list in this order."""
+
+    ms: int  # median of recent round trips, or -1
+    least_ms: int  # fastest round trip ever
+    probes: int
+    lost: int
+    unanswered: int  # consecutive probes without a response
+    lately_ms: int  # fastest recent round trip, or -1
+
+
+class RingSummary(TypedDict):
+    """`copies` is the configured replication factor; `n` is capped at the number of nodes."""
+
+    version: int
+    partitions: int
+    n: int
+    copies: int
+
+
+class Behind(TypedDict):
+    """`arcs` of the node's `of` replicated partitions may lack writes."""
+
+    arcs: int
+    of: int
+
+
+class Tombstones(TypedDict):
+    """Tombstones awaiting purge. `kept_by` maps each blocking node to the reason."""
+
+    keys: int
+    since_wall_ms: int
+    collected: int
+    set_aside: int
+    kept_by: dict[str, str]
+
+
+class Loss(TypedDict):
+    """Keys lost from a disk. Unless `counted` is true, `keys` is a lower bound."""
+
+    keys: int
+    counted: bool
+    arcs: list[int]
+
+
+class Losses(TypedDict):
+    """Losses that other replicas are repairing, and those that are permanent."""
+
+    healing: Loss
+    gone: Loss
+
+
+class RemovedHolder(TypedDict):
+    """A removed node that holds keys for operator review."""
+
+    keys: int
+    address: str
+
+
+class Identity(TypedDict):
+    """The status fields about duplicate processes, lost disks and keys held for review."""
+
+    duplicates: NotRequired[dict[str, list[str]]]
+    duplicate_of: NotRequired[str]
+    taken_alone: NotRequired[int]
+    set_aside: NotRequired[int]
+    set_aside_by_removed: NotRequired[dict[str, RemovedHolder]]
+    began_empty: NotRequired[bool]
+
+
+class Status(Identity):
+    """A node's overall status."""
+
+    node: str
+    cluster: str
+    version: NotRequired[str]
+    build: NotRequired[str]
+    ready: bool
+    draining: bool
+    door: str  # authentication mode
+    boot: int
+    up_ms: int
+    wall_ms: int
+    durability: str
+    ring: RingSummary
+    settings: NotRequired[dict[str, int]]
+    writable: bool
+    peers: dict[str, str]
+    silent_ms: dict[str, int]
+    links: NotRequired[dict[str, list[int]]]
+    late_ms: NotRequired[int]
+    hints: dict[str, int]
+    hint_bytes: dict[str, int]
+    keys: int
+    counting: NotRequired[int]
+    behind: NotRequired[Behind]
+    deleted: Tombstones
+    pending: int
+    corrupt: int
+    gaps: NotRequired[Losses]
+    stats: dict[str, int]
+
+
+class Metrics(TypedDict):
+    """Readiness and metrics. Each metric family is (name, type, description, samples)."""
+
+    node: str
+    version: str
+    ready: bool
+    why: str
+    metrics: list[tuple[str, str, str, list[list[Any]]]]
+
+
+# --- hinted handoff and repair --------------------------------------------------------------------
+
+
+class HintQueue(TypedDict):
+    """The hints pending for one target replica."""
+
+    home: str
+    count: int
+    bytes: int
+    oldest_wall_ms: int
+
+
+class Hints(TypedDict):
+    """A node's pending hints, and its counters since startup."""
+
+    node: str
+    hints: list[HintQueue]
+    created: int
+    delivered: int
+    refused: int
+    rerouted: int
+
+
+class Roots(TypedDict):
+    """Merkle roots by partition, and the hints still to deliver."""
+
+    node: str
+    ready: bool
+    hints: int
+    owed: dict[str, int]
+    roots: dict[str, str]
+    unknown: list[int]
+
+
+class Scrub(TypedDict):
+    """Scrub progress. `ago_ms` is -1 until the first pass completes."""
+
+    rows: int
+    read: int
+    hurried: bool
+    paused: bool
+    pass_ms: int
+    ago_ms: int
+    passes: int
+    found: int
+
+
+class SyncTotals(TypedDict):
+    """Anti-entropy totals over all (partition, peer) pairs."""
+
+    oldest_ms: int
+    differed: int
+    waiting: int
+
+
+class SyncProgress(SyncTotals):
+    """Each pair is (partition, peer, ms since last in sync, keys that differed, bytes)."""
+
+    pairs: list[tuple[int, str, int, int, int]]
+
+
+class RepairPace(TypedDict):
+    """The pause state and rate limit of background repair."""
+
+    node: str
+    paused: bool
+    rate_bytes_per_s: int
+    slowed: float
+
+
+class Repair(RepairPace, SyncProgress):
+    """Anti-entropy and scrub statistics. `lost` lists hex keys with no intact replica."""
+
+    pulled: int
+    pushed: int
+    bytes: int
+    compare_bytes: int
+    leaves: int
+    unsynced: list[int]
+    missed: dict[str, int]
+    scrub: Scrub
+    lost: list[str]
+    gaps: NotRequired[Losses]
+
+
+class AsideRow(TypedDict):
+    """A key held for review. Each value is (base64 payload, expiry in Unix ms or 0)."""
+
+    key: str
+    deleted: bool
+    values: list[tuple[str, int]]
+
+
+class AsidePage(TypedDict):
+    """A page of keys held for review. The cursor `next` is "" on the last page."""
+
+    rows: list[AsideRow]
+    next: str
+
+
+class AsideResult(TypedDict):
+    """The result of restoring or purging one batch of held keys."""
+
+    node: str
+    keys: int
+    more: bool
+
+
+# --- membership and ring changes ------------------------------------------------------------------
+
+
+class Member(TypedDict):
+    """A known node. `status` is its membership; `state` is the failure detector's view."""
+
+    node: str
+    address: str
+    peer: str
+    zone: str
+    weight: int
+    status: str
+    state: str
+    incarnation: int
+    replicas: int
+    primary: int
+
+
+class StagedChange(TypedDict):
+    """One staged change. The optional fields depend on the verb."""
+
+    verb: str
+    node: str
+    by: NotRequired[str]
+    weight: NotRequired[int]
+    force: NotRequired[bool]
+    discard: NotRequired[bool]
+
+
+class Staged(TypedDict):
+    """All changes awaiting a commit."""
+
+    staged: list[StagedChange]
+
+
+class RingVersion(TypedDict):
+    """The replying node and the version of its ring."""
+
+    node: str
+    ring: int
+
+
+class Members(RingVersion, Staged):
+    """A node's view of the membership. `closed` is why it refuses clients, or empty."""
+
+    hash: str
+    closed: str
+    members: list[Member]
+
+
+class Table(RingVersion):
+    """Ownership by partition. A register is (version, phase, current owners, next owners)."""
+
+    n: int
+    partitions: int
+    registers: list[tuple[int, int, Sequence[str], Sequence[str]]]
+    goals: list[Sequence[str]]
+
+
+class Task(TypedDict):
+    """A committed change. The CLI folds each node's `waiting_here` into `waiting`."""
+
+    task: str
+    state: str
+    started_wall_ms: int
+    changes: list[str]
+    arcs: int
+    arcs_done: int
+    waiting: list[str]
+    waiting_here: NotRequired[list[str]]
+
+
+class Tasks(TypedDict):
+    """Recent tasks, newest first."""
+
+    node: str
+    tasks: list[Task]
+
+
+# "from" is a keyword, so this field needs the functional syntax.
+_Sources = TypedDict("_Sources", {"from": list[str]})
+
+
+class Transfer(_Sources):
+    """One partition transfer. `why` is the reason it is waiting, or empty."""
+
+    what: str
+    arc: int
+    to: str
+    phase: int
+    rows: int
+    bytes: int
+    since_ms: int
+    why: str
+    stalled: bool
+    retry_ms: int
+
+
+class Transfers(TypedDict):
+    """The transfers that a node drives."""
+
+    node: str
+    transfers: list[Transfer]
+    rate_bytes_per_s: int
+    limit_bytes_per_s: int
+
+
+class GossipPeer(TypedDict):
+    """The last gossip exchange with a peer, and whether the two states matched."""
+
+    ago_ms: int
+    same: bool
+
+
+class Gossip(TypedDict):
+    """The hash of a node's ring state, and its gossip counters."""
+
+    node: str
+    hash: str
+    rounds: int
+    messages: int
+    items_taken: int
+    items_refused: int
+    peers: dict[str, GossipPeer]
+
+
+class PlanNode(TypedDict):
+    """A node's partition counts before and after a planned change."""
+
+    node: str
+    zone: str
+    weight: int
+    status: str
+    state: str
+    primary_now: int
+    primary_after: int
+    replicas_now: int
+    replicas_after: int
+
+
+class Plan(Staged):
+    """The estimated cost and risks of the staged changes."""
+
+    plan: str
+    ring: int
+    n: int
+    partitions: int
+    moves: int
+    arcs: int
+    bytes: int
+    seconds: float
+    limit_bytes_per_s: int
+    nodes: list[PlanNode]
+    risks: list[str]
+    violations: list[str]
+    warnings: list[str]
+    loss: str
+
+
+class Committed(TypedDict):
+    """A started task. An abort adds `undo` and `kept`; a resume adds `resumes`."""
+
+    task: str
+    arcs: int
+    moves: int
+    undo: NotRequired[str]
+    kept: NotRequired[list[str]]
+    resumes: NotRequired[str]
+
+
+class Drained(TypedDict):
+    """A node's drain state and its number of pending hints."""
+
+    node: str
+    draining: bool
+    hints: int
+
+
+# --- access keys, buckets and backups -------------------------------------------------------------
+
+
+class AccessKey(TypedDict):
+    """A name's public keys, and its grants as [role, bucket, prefix]."""
+
+    name: str
+    publics: list[str]
+    allow: list[list[str]]
+
+
+class AccessKeys(TypedDict):
+    """All access keys, including revoked ones."""
+
+    node: str
+    keys: list[AccessKey]
+
+
+class Bucket(TypedDict):
+    """A bucket's hex-encoded name and properties. None means the ring default."""
+
+    bucket: str
+    conflicts: str
+    type: str | None
+    r: int | str | None
+    w: int | str | None
+    ttl_ms: int | None
+
+
+class Buckets(TypedDict):
+    """The buckets that have properties."""
+
+    node: str
+    buckets: list[Bucket]
+
+
+class BackupContents(TypedDict):
+    """The node's state when a backup began."""
+
+    keys: int
+    ring_version: int
+
+
+class BackupNote(BackupContents):
+    """The contents of backup.json."""
+
+    node: str
+    cluster: str
+    wall_ms: int
+    bytes: int
+    took_ms: int
+
+
+class Backup(BackupNote):
+    """A completed backup and its location on the node's machine."""
+
+    path: str
+
+
+# --- one key --------------------------------------------------------------------------------------
+
+
+class Value(TypedDict):
+    """One stored value. `payload` is base64 and may be truncated; `bytes` is the full size."""
+
+    n: int
+    put_id: str
+    stamp_ms: int
+    expires_ms: int
+    tombstone: bool
+    bytes: int
+    payload: str
+
+
+class ClockEntry(TypedDict):
+    """One actor's counter and values in a dotted version vector."""
+
+    actor: str
+    n: int
+    minted_here: bool
+    values: list[Value]
+
+
+class StoredObject(TypedDict):
+    """The checksum and version vector of a row or hint."""
+
+    digest: str
+    entries: list[ClockEntry]
+
+
+class KeyHint(TypedDict):
+    """A pending hint. `obj` is None if it refers to the node's own row."""
+
+    homes: list[str]
+    since_wall_ms: int
+    obj: StoredObject | None
+
+
+class KeyTombstone(TypedDict):
+    """A key's tombstone. `clears` is true on the node that leads the purge."""
+
+    since_wall_ms: int
+    clears: bool
+    why: str
+
+
+class Key(TypedDict):
+    """A key's placement, and one node's row and hint for it."""
+
+    node: str
+    arc: int
+    ver: int
+    phase: int
+    owners: list[str]
+    fallbacks: list[str]
+    owner: bool
+    synced: bool
+    corrupt: bool
+    row: StoredObject | None
+    hint: KeyHint | None
+    deleted: KeyTombstone | None
+    bucket: Bucket
+    equal_ms: dict[str, int]
+
+
+# --- STATUS queries -------------------------------------------------------------------------------
+
+STATUS = Query[Status]("status")
+METRICS = Query[Metrics]("metrics")
+HINTS = Query[Hints]("hints")
+ROOTS = Query[Roots]("roots")
+REPAIR = Query[Repair]("repair")
+ASIDE = Query[AsidePage]("aside")
+MEMBERS = Query[Members]("members")
+TABLE = Query[Table]("table")
+TASKS = Query[Tasks]("tasks")
+TRANSFERS = Query[Transfers]("transfers")
+GOSSIP = Query[Gossip]("gossip")
+ACCESS_KEYS = Query[AccessKeys]("keys")
+BUCKETS = Query[Buckets]("buckets")
+KEY = Query[Key]("key")
+EXCHANGE = Query[object]("exchange")
+
+# --- CHANGE operations ----------------------------------------------------------------------------
+
+STAGE = Query[Staged]("stage")
+CLEAR = Query[Staged]("clear")
+PLAN = Query[Plan]("plan")
+COMMIT = Query[Committed]("commit")
+ABORT = Query[Committed]("abort")
+RESUME = Query[Committed]("resume")
+DRAIN = Query[Drained]("drain")
+CHANGE_KEY = Query[AccessKey]("key")
+CHANGE_BUCKET = Query[Bucket]("bucket")
+CHANGE_ASIDE = Query[AsideResult]("aside")

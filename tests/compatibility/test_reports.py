@@ -1,0 +1,63 @@
+"""The declared reply types match what nodes of this and every earlier release send."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import dynamo
+from dynamo.cli.common.changing import change, contact
+from dynamo.cli.common.shared import Shell
+from dynamo.core.base import reports
+from dynamo.core.cluster.ring import full_key
+from dynamo.embedded import processes
+from tests.support.releases import RELEASES, code_of, environment
+
+QUERIES = {
+    reports.STATUS: reports.Status,
+    reports.METRICS: reports.Metrics,
+    reports.HINTS: reports.Hints,
+    reports.ROOTS: reports.Roots,
+    reports.REPAIR: reports.Repair,
+    reports.MEMBERS: reports.Members,
+    reports.TABLE: reports.Table,
+    reports.TASKS: reports.Tasks,
+    reports.TRANSFERS: reports.Transfers,
+    reports.GOSSIP: reports.Gossip,
+    reports.ACCESS_KEYS: reports.AccessKeys,
+    reports.BUCKETS: reports.Buckets,
+    reports.KEY.about(full_key(b"default", b"k").hex()): reports.Key,
+}
+
+
+def check(reply: object, kind: Any) -> None:
+    """Conversion rejects missing and mistyped fields, and drops undeclared ones."""
+    assert msgspec.json.decode(msgspec.json.encode(msgspec.convert(reply, kind))) == reply
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+@pytest.mark.parametrize("release", [*RELEASES, "current"])
+def test_replies_match_their_declared_types(
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if release in RELEASES:
+        code = code_of(RELEASES[release], tmp_path / "code")
+        monkeypatch.setattr(processes, "_environment", lambda: environment(code))
+    with dynamo.local(nodes=2, partitions=8) as ring, Shell(True, ring.url, 30) as shell:
+        shell.client().put("k", "value")
+        at = contact(shell)
+        bucket = {"bucket": b"b".hex(), "set": {"r": 1}}
+        check(change(shell, at, reports.CHANGE_BUCKET, bucket), reports.Bucket)
+        reweight = {"verb": "reweight", "node": "n2", "weight": 2}
+        check(change(shell, at, reports.STAGE, reweight), reports.Staged)
+        plan = change(shell, at, reports.PLAN, {})
+        check(plan, reports.Plan)
+        check(change(shell, at, reports.COMMIT, {"plan": plan["plan"]}), reports.Committed)
+        for query, kind in QUERIES.items():
+            check(shell.ask(query)[at.name], kind)
+        check(shell.admin.backup(at.address, str(tmp_path / "backup"), 30)[0], reports.Backup)
+        check(change(shell, at, reports.DRAIN, {}), reports.Drained)
