@@ -15,7 +15,9 @@ import pytest
 
 import dynamo
 from dynamo.cli.common import exits
+from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
+from dynamo.cli.nodes import salvage as command
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.storage import offline, open_store
@@ -325,3 +327,12 @@ def test_a_full_disk_is_said_and_leaves_nothing(
     assert code == exits.FAILED
     assert "TMPDIR" in words
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_summary_counts_ranges_that_it_does_not_list(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    ranges = [("n1", offline.Missing(OBJECTS, None, None))] * (command.NAMED_MAX + 2)
+    missing = command._Missing(rows=9, places=ranges, uncounted=[], older=0, any=True)
+    command._say(Shell(False, None, None), command.Counts(), missing, None)
+    assert "and 2 more ranges" in capsys.readouterr().err
