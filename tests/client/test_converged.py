@@ -49,7 +49,7 @@ def test_a_bucket_is_equal_while_another_one_is_not(nobody_repairs: None) -> Non
         began_ms = ring.now_ms
         with pytest.raises(dynamo.NotConverged) as caught:
             kv.wait_converged(3, bucket="shop")
-        assert "1 arcs differ" in str(caught.value)
+        assert "1 partitions differ" in str(caught.value)
         assert "n2" in caught.value.nodes
         assert 3_000 <= ring.now_ms - began_ms <= 3_000 + 3 * ROUND_MS + NUDGE_EVERY_MS
         with pytest.raises(dynamo.NotConverged):

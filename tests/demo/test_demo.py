@@ -277,7 +277,7 @@ def test_a_story_that_does_not_hold_has_a_marked_line_and_exits_with_1(tmp_path)
     )
     assert done.returncode == 1
     marked = [line for line in done.stdout.splitlines() if re.match(r" *\d+\.\d s !", line)]
-    assert "replicas were not all equal" in marked[0]
+    assert "replicas did not converge" in marked[0]
     assert "THE DEMO FAILED" in marked[-1]
     assert left_behind(tmp_path) == []
 

@@ -433,7 +433,7 @@ def test_a_silent_node_may_hold_the_only_difference() -> None:
     assert not seen.judge({"a": answer(), "b": answer()})
     error = seen.error(1.0)
     assert "no answer from c" in str(error)
-    assert "1 arcs differ: 1 (b, c)" in str(error)
+    assert "1 partitions differ: 1 (b, c)" in str(error)
     assert (error.arcs, error.nodes) == ([1], ["c", "b"])
 
 

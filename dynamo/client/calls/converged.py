@@ -1,22 +1,20 @@
-"""Whether all replicas agree: asked of every node, never inferred.
+"""`wait_converged`: checks that all replicas agree by querying every node.
 
-Converged means: every node answered, nobody owes a hint, and for every arc all owners reported the
-same root over the clocks of all keys. It covers the writes acknowledged before the call:
+The ring has converged when every node has responded, no hints are pending, and all replicas of each
+partition (arc) report the same Merkle root. This covers writes acknowledged before the call:
 
-  W1  Hints first, roots after. A round of answers that shows no hint proves nothing for the roots
-      in the same round: H may have been asked before S delivered, and S after. So roots count from
-      the next round on.
-  W2  An arc once seen equal stays counted, so writes that go on meanwhile cannot keep the call
-      from ending: they are not covered.
-  W3  A node that does not answer may hold the only difference. Without it there is no verdict.
-  W4  Owners are those of the latest ring that anybody knows. They are asked for again and again,
-      and an arc that has got others meanwhile is open again.
+  W1  Hints are checked before roots. A target may respond just before a hint is delivered, and the
+      sender just after, so roots count only from the round after the one without hints.
+  W2  A partition that was seen equal stays counted, so later writes cannot prolong the call.
+  W3  An unresponsive node may hold the only difference, so every node must respond.
+  W4  Replicas come from the latest ring that any node knows, which is polled repeatedly. A
+      partition whose replicas change is checked again.
 
-Roots of one round are not read at one instant, and need not be: whatever was on one owner when it
-answered is in its root, and equal roots are equal sets.
+The roots need not be read simultaneously: each covers everything its replica held when it
+responded, and equal roots mean equal sets.
 
-Asked about one bucket, arcs that differ are looked at once more: owners add up the rows of this
-bucket alone, a few arcs at a time. Hints count whatever they are for.
+For a single bucket, differing partitions are checked again, a few at a time, with a checksum of
+only that bucket's rows. Pending hints count regardless of their bucket.
 """
 
 from __future__ import annotations
@@ -59,7 +57,7 @@ class Verdict:
         self.owed: dict[str, int] = {}
 
     def learn_owners(self, owners: Owners) -> None:
-        """Take the owners of all arcs, as far as they are news (W4)."""
+        """Update the replica lists, and reopen the partitions whose list changed (W4)."""
         changed = [
             arc
             for arc, names in enumerate(owners)
@@ -69,7 +67,7 @@ class Verdict:
         self.open = sorted({*self.open, *changed})
 
     def judge(self, answers: Answers) -> bool:
-        """Take in one round; True once everything is equal."""
+        """Process one round of responses. Returns True once everything is equal."""
         self.silent = [name for name in self.nodes if name not in answers]
         self.owed = {}
         for answer in answers.values():
@@ -101,12 +99,12 @@ class Verdict:
             )
         arcs = self.open if self.compared else []
         if arcs:
-            reasons.append(f"{len(arcs):,} arcs differ: {self._named(arcs)}")
+            reasons.append(f"{len(arcs):,} partitions differ: {self._named(arcs)}")
         elif not reasons:
-            reasons.append("the last hints were delivered just now, and no arc compared since")
+            reasons.append("hinted handoff has just finished, and replicas are not yet compared")
         nodes = [*self.silent, *owed, *(name for arc in arcs for name in self.owners[arc])]
         return NotConverged(
-            f"replicas were not all equal after {seconds:.3g} s: {'; '.join(reasons)}",
+            f"replicas did not converge within {seconds:.3g} s: {'; '.join(reasons)}",
             arcs=arcs,
             nodes=list(dict.fromkeys(nodes)),
         )
@@ -118,7 +116,7 @@ class Verdict:
         return ", ".join(named)
 
     def judge_bucket(self, arcs: list[int], answers: Answers) -> None:
-        """Take in what owners hold of one bucket in arcs that differ in some other one."""
+        """Close the partitions whose replicas agree on the requested bucket."""
         for arc in arcs:
             held = [answers.get(name, {}).get(str(arc)) for name in self.owners[arc]]
             if None not in held and len(set(held)) == 1:
@@ -138,18 +136,18 @@ def unpack_owners(packed: bytes, names: list[str]) -> Owners:
 
 
 def latest_owners(rings: list[m.RingIs]) -> Owners:
-    """The owners of each arc, as whoever of these RING_IS knows the latest ring has them."""
+    """Return each partition's replicas according to the newest of these rings."""
     latest = max(rings, key=lambda ring: ring.version)
-    return unpack_owners(latest.owners, [member[0] for member in latest.members])
+    return unpack_owners(latest.owners, [name for name, *_ in latest.members])
 
 
 class Convergence:
-    """The questions of one `wait_converged`, as a flow for the driver."""
+    """The requests of one `wait_converged` call, as a flow for the driver."""
 
     def __init__(self, prefix: bytes, until_ms: int, first_until_ms: int) -> None:
-        """`prefix`: length and name of the bucket, b"" for all; `until_ms`: when it is too late.
+        """`prefix` is the bucket's length and name, or b"" for all. `until_ms` is the deadline.
 
-        `first_until_ms`: the same for the question who is there, SHORTEST_MS from now at least.
+        `first_until_ms` is the deadline for fetching the ring, at least SHORTEST_MS from now.
         """
         self._prefix = prefix
         self._until_ms = until_ms
@@ -157,12 +155,12 @@ class Convergence:
         self._now_ms = 0  # as of the last answer
 
     def wait(self) -> Rounds:
-        """Ask in rounds. Raises NotConverged, and ConnectionFailed where nobody answers at all."""
+        """Poll in rounds. Raises NotConverged, or ConnectionFailed if no node responds."""
         (first,) = yield from self._gather([Op(m.Ring, b"", self._first_until_ms, (0,))])
         if first.answer is None:
             raise first.error
         began_ms = first.started_ms
-        verdict = Verdict([member[0] for member in first.answer.members])
+        verdict = Verdict([name for name, *_ in first.answer.members])
         pause_ms, nudged_ms = FIRST_PAUSE_MS, began_ms - NUDGE_EVERY_MS
         while True:
             if self._now_ms - nudged_ms >= NUDGE_EVERY_MS:
@@ -185,7 +183,7 @@ class Convergence:
             pause_ms = min(LONGEST_PAUSE_MS, pause_ms * 3 // 2)
 
     def _nudge(self, verdict: Verdict) -> Rounds:
-        """Have all compare now, and learn who owns what by now (W4)."""
+        """Trigger anti-entropy on every node, and refresh the replica lists (W4)."""
         yield from self._ask(verdict.nodes, NUDGE)
         until_ms = self._round_ms()
         ops = [Op(m.Ring, b"", until_ms, (0,), pin=name, tries=1) for name in verdict.nodes]
@@ -193,14 +191,14 @@ class Convergence:
         rings = [op.answer for op in ended if op.answer is not None]
         if rings:
             latest = max(rings, key=lambda ring: ring.version)
-            verdict.nodes = [member[0] for member in latest.members]
+            verdict.nodes = [name for name, *_ in latest.members]
             verdict.learn_owners(latest_owners(rings))
 
     def _ask(self, names: list[str], what: str) -> Rounds:
-        """STATUS of all these nodes; those that do not answer in time are left out.
+        """Request STATUS from these nodes, omitting those that do not respond in time.
 
-        Raises AccessDenied: a key that may not ask would wait in vain. To have them compare takes
-        another right, and is left to them where that is missing.
+        Raises AccessDenied, because waiting would not help. Triggering anti-entropy needs another
+        permission; without it, the nodes sync on their normal schedule.
         """
         until_ms = self._round_ms()
         ops = [Op(m.Status, b"", until_ms, (what,), pin=name, tries=1) for name in names]
