@@ -110,6 +110,7 @@ def test_a_timed_out_add_has_an_unknown_outcome() -> None:
 
 
 def test_touch_sets_and_removes_the_expiry(kv: Any, clock: Any) -> None:
+    kv.set_properties(ttl=timedelta(seconds=1))
     assert kv.touch("k", 5) is False
     kv["k"] = "v"
     assert kv.touch("k", MINUTE) is True

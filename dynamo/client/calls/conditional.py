@@ -118,7 +118,7 @@ def touch(
 ) -> Flow[bool]:
     """Write the current value again with a new expiry. A single value is not decoded."""
     level, pw, flags, ttl_ms = view._put_tail(w, None, None, None, ttl)
-    tail = level, pw, flags, ttl_ms
+    tail = level, pw, flags if ttl_ms else flags | m.NO_TTL, ttl_ms
     target, memory = Target(view._full(key), tail, view._until(timeout)), view._memory()
 
     def current(found: m.GetOk) -> bytes | None:

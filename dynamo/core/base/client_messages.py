@@ -57,6 +57,7 @@ KEEP_TTL = 256  # PUT: ends when what it replaces would have; if some of that st
 DIRECT = 512
 BRIEF = 1024
 PLAIN = 2048  # PUT: the value is not based on a read of the key; ignored before 0.4.0
+NO_TTL = 8192  # PUT: do not apply the bucket's default TTL; ignored by nodes before 0.4.0
 
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these
 DEFAULT = 0  # the ring's own setting (for pw and pr: not asked for)

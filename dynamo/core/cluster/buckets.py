@@ -55,7 +55,8 @@ def completed(held: Properties, asked: m.Put | m.Get, owners: int) -> m.Put | m.
     """Apply bucket defaults to a request. `owners` is the key's current replica count."""
     if isinstance(asked, m.Get):
         return replace(asked, r=asked.r or min(held.r, owners))
-    expires = not asked.flags & (DELETE | UPDATE) and asked.value[:1] != convergent.CONVERGENT
+    exempt = asked.flags & (DELETE | UPDATE | m.NO_TTL)
+    expires = not exempt and asked.value[:1] != convergent.CONVERGENT
     ttl_ms = asked.ttl_ms or held.ttl_ms * expires
     return replace(asked, w=asked.w or min(held.w, owners), ttl_ms=ttl_ms)
 
