@@ -101,7 +101,7 @@ class FakeStore:
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
-        _, _, _, match, start, limit = op.tail
+        _, _, _, match, start, limit, *relayed_to = op.tail
         rows = sorted((storage_key(key, PARTITIONS), key) for key in self._rows)
         page = [(skey, key) for skey, key in rows if skey > start]
         upto = page[limit - 1][0] if len(page) > limit else b""
@@ -109,7 +109,7 @@ class FakeStore:
             key for _, key in page[:limit]
             if key.startswith(match) and self._live(key, self._rows[key], wall_ms)
         ]  # fmt: skip
-        return m.ScanIs(0, keys, upto, 1)
+        return m.ScanIs(0, keys, upto, 1, *relayed_to)
 
     def _put(self, asked: m.Put, wall_ms: int) -> Message:
         key, mode, put_id, w = asked.key, asked.mode, asked.put_id, asked.w
