@@ -18,24 +18,26 @@ from typing import Any
 
 import dynamo
 
-Costs = dict[str, tuple[float, float]]  # CPU milliseconds per call: all nodes, the client
+Costs = dict[str, list[float]]  # CPU milliseconds per call, by COLUMNS
+COLUMNS = ("coordinator", "all three nodes", "client")
 LOAD_BATCH = 50_000
 
 
-def nodes_cpu_s() -> float:
-    """CPU time of all threads of the child processes, which are the nodes."""
+def cpu_ms() -> list[float]:
+    """CPU time of each child process, which are the nodes, and then of this process."""
     tasks = Path("/proc/self/task").glob("*/children")
-    pids = [pid for children in tasks for pid in children.read_text().split()]
-    threads = [stat for pid in pids for stat in Path(f"/proc/{pid}/task").glob("*/schedstat")]
-    return sum(int(stat.read_text().split()[0]) for stat in threads) / 1e9
+    pids = sorted(pid for children in tasks for pid in children.read_text().split())
+    nodes = [Path(f"/proc/{pid}/task").glob("*/schedstat") for pid in pids]
+    spent = [sum(int(stat.read_text().split()[0]) for stat in threads) / 1e6 for threads in nodes]
+    return [*spent, time.process_time() * 1000]
 
 
-def cost(call: Callable[[int], Any], calls: int) -> tuple[float, float]:
-    nodes, client = nodes_cpu_s(), time.process_time()
+def cost(call: Callable[[int], Any], calls: int) -> list[float]:
+    before = cpu_ms()
     for number in range(calls):
         call(number)
-    client = time.process_time() - client
-    return (nodes_cpu_s() - nodes) * 1000 / calls, client * 1000 / calls
+    *nodes, client = ((end - start) / calls for start, end in zip(before, cpu_ms(), strict=True))
+    return [max(nodes), sum(nodes), client]  # the coordinator is the busiest node
 
 
 def measure(size: int, calls: int) -> Costs:
@@ -94,11 +96,11 @@ def main() -> None:
         print(json.dumps(measure(args.sizes[0], args.calls)))
         return
     pythons = [sys.executable, *([args.against] if args.against else [])]
-    print(f"{'entries':>8}  {'operation':18}{'node CPU, ms':>28}{'client CPU, ms':>28}")
+    print(f"{'entries':>8}  {'operation':18}" + "".join(f"{c + ', ms':>24}" for c in COLUMNS))
     for size in args.sizes:
         rounds = [[measure_with(p, size, args.calls) for p in pythons] for _ in range(args.rounds)]
         for name in rounds[0][0]:
-            cells = "".join(f"{cell(rounds, name, side):>28}" for side in (0, 1))
+            cells = "".join(f"{cell(rounds, name, side):>24}" for side in range(len(COLUMNS)))
             print(f"{size:>8,}  {name:18}{cells}", flush=True)
 
 

@@ -41,6 +41,15 @@ def left_ms(values: list[Any]) -> int:
     return int(max((value[EXPIRES] - value[STAMP] for value in values), default=0))
 
 
+def _merged(siblings: list[Any]) -> list[Any]:
+    """Merge CRDT siblings, given newest first. The result expires with the last of them."""
+    state = packed.merge(packed.decode(value[PAYLOAD]) for value in siblings)
+    merged = [siblings[0][STAMP], packed.encode(state)]
+    if all(len(value) > EXPIRES and value[EXPIRES] for value in siblings):
+        merged.append(max(value[EXPIRES] for value in siblings))
+    return merged
+
+
 def joined(values: list[Any]) -> list[Any]:
     """Return a key's values, newest first, with CRDT states of the same type merged."""
     kinds: dict[int, list[Any]] = {}
@@ -50,12 +59,8 @@ def joined(values: list[Any]) -> list[Any]:
     try:
         for value in values:
             if value[PAYLOAD][:1] == convergent.CONVERGENT:
-                state = packed.decode(value[PAYLOAD])
-                kinds.setdefault(state.kind, []).append((value[STAMP], state))
-        merged = [
-            [found[0][0], packed.encode(packed.merge(state for _, state in found))]
-            for found in kinds.values()
-        ]
+                kinds.setdefault(convergent.kind_of(value[PAYLOAD]), []).append(value)
+        merged = [_merged(siblings) for siblings in kinds.values()]
     except Malformed:
         return values  # decoding them reports the error
     return sorted([*merged, *plain], key=lambda value: -value[STAMP])

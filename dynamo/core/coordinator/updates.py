@@ -47,6 +47,8 @@ from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import NAMES, Mismatch, OutOfBounds, Unseen
 
 _unpack = msgspec.msgpack.Decoder().decode
+# Any update may add its actor to the version vector.
+_ACTOR_ENTRY_BYTES = 32
 
 
 class Update:
@@ -117,7 +119,7 @@ class Update:
         # Decoded lists are many times larger than the payload: do not keep them during replication.
         self._base = packed.empty(self.kind)
         payload = packed.encode(made)
-        if len(payload) > self.size_max:
+        if len(payload) > self.size_max and not self._only_shrinks(len(payload)):
             raise Refused(
                 TOO_LARGE,
                 f"the {NAMES[self.kind]} would have {len(payload):,} bytes; at most "
@@ -125,6 +127,11 @@ class Update:
             )
         self._made = payload
         return *value[: dvv.PAYLOAD], payload
+
+    def _only_shrinks(self, size: int) -> bool:
+        """Merges can take a value over the limit. Removes must still work, to bring it back."""
+        removes = all(verb == convergent.REMOVE for _, verb, *_ in self._ops)
+        return removes and size <= sum(map(len, self._held)) + _ACTOR_ENTRY_BYTES
 
 
 def check_plain(payload: bytes, flags: int) -> int:

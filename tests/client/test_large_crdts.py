@@ -1,0 +1,61 @@
+"""Large sets and maps: the work per operation is counted, and the size limit is not a dead end."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+import dynamo.sim
+from dynamo.client.calls import changes
+from dynamo.client.calls.answers import EXPIRES, joined
+from dynamo.core.base import messages as m
+from dynamo.core.values import convergent as cv
+from tests.support.hand import Hand
+
+
+@pytest.fixture
+def kv():
+    with dynamo.sim.Ring(nodes=3) as ring:
+        yield ring.client()
+
+
+def test_single_changes_expand_only_their_own_entries(kv):
+    names = [f"user:{i}" for i in range(5_000)]
+    with kv.map("m") as fields:
+        fields.set("s").add(*names)
+    with patch.object(cv, "unpack_leaf", wraps=cv.unpack_leaf) as expand, kv.map("m") as fields:
+        fields.set("s").add("new")
+        fields.set("s").discard(names.pop())
+        fields.counter("c").increment()
+    assert 0 < expand.call_count < 10
+    assert kv["m"] == {"s": {*names, "new"}, "c": 1}
+
+
+def test_discarding_many_elements_is_linear_and_uses_python_equality(kv):
+    kv.set("s").add(*range(600), (1, 2))
+    with patch.object(changes, "PLAIN", wraps=changes.PLAIN) as codec:
+        kv.set("s").discard(*map(float, range(300)), (True, 2.0), "absent")
+    assert 0 < codec.decode.call_count < 3 * 600
+    assert kv["s"] == set(range(300, 600))
+
+
+def test_a_set_merged_beyond_the_limit_replicates_and_can_shrink():
+    hand = Hand(3, value_bytes_max=1000)
+    a, b, c = hand.owners()
+    hand.isolate(a)
+    for node in (a, b):
+        adds = [[[], cv.ADD, node.encode() * size] for size in (1, 400)]
+        hand.update(node, cv.SET, *adds, put_id=node, w=1)
+    hand.settle()
+    assert len(hand.merged(c)) == 4
+    assert hand.update(c, cv.SET, [[], cv.ADD, b"x"], put_id="add").code == m.TOO_LARGE
+    remove = [[], cv.REMOVE, a.encode(), []]
+    hand.update(c, cv.SET, remove, put_id="remove", context=hand.get(c).context)
+    assert len(hand.merged(a)) == 3
+
+
+def test_merged_siblings_keep_their_expiry():
+    state = cv.encode(cv.State(cv.SET))
+    assert joined([[2, state, 50], [1, state, 70]])[0][EXPIRES] == 70
+    assert joined([[2, state, 50], [1, state]]) == [[2, state]]
