@@ -149,7 +149,8 @@ def check_plain(payload: bytes, flags: int) -> int:
 
 def refuse_plain(value: dvv.Value, shown: list[dvv.Value]) -> None:
     """Refuse a plain value where there are only convergent ones: it would undo them in passing."""
-    if not value[dvv.FLAGS] and shown and all(other[dvv.FLAGS] & dvv.MERGES for other in shown):
+    plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.MERGES)
+    if plain and shown and all(other[dvv.FLAGS] & dvv.MERGES for other in shown):
         kind = NAMES[convergent.kind_of(shown[0][dvv.PAYLOAD])]
         raise Refused(
             WRONG_TYPE,
