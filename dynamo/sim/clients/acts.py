@@ -23,6 +23,7 @@ count, tag, fill
 last      read and write in a last-write-wins bucket; see `updates`
 race, clear
           conditional writes and `delete_all`, see `conditions`
+repeat    put the same value twice, as a retry does; see `repeats`
 quit      exit the application with operations in flight, and restart it
 """
 
@@ -38,6 +39,7 @@ from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.clients.conditions import clear, race
 from dynamo.sim.clients.modifying import add_by_modify, elements
+from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.updates import count, fill, last, tag
 from dynamo.sim.clients.workload import BLANK, Client, Known, Lane, Put, strict
@@ -316,7 +318,7 @@ ACTS: dict[str, Act] = {
     "churn": churn, "exhume": exhume, "pile": pile, "chain": chain, "burst": burst,
     "borrow": borrow, "set": add, "scan": scan_, "inspect": inspect, "quit": quit_,
     "count": count, "tag": tag, "fill": fill, "last": last, "save": save, "change": change,
-    "extend": extend, "race": race, "clear": clear,
+    "extend": extend, "repeat": repeat, "race": race, "clear": clear,
 }  # fmt: skip
 
 

@@ -129,6 +129,7 @@ def habits(
 BESIDES = {
     "merging": (1 / 3, ("count", "tag")),
     "maps": (1 / 6, ("fill",)),
+    "repeating": (1 / 6, ("repeat",)),
     "lasting": (1 / 8, ("last",)),
     "changing": (1 / 3, ("save", "change", "extend")),
 }

@@ -15,6 +15,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
+from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Client, Lane
 from dynamo.sim.promises.merging import PREFIX
 
@@ -43,7 +44,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
             yield from _fetch(walk)
             while (item := walk.take()) is not None:
                 found.append(item.full)
-                if item.full.startswith(PREFIX):
+                if item.full.startswith((PREFIX, REPEATS_PREFIX)):
                     continue
                 uids = oracle.payloads(item.full, item.answer.values, f"to a scan by {client.name}")
                 oracle.shown(item.full, uids, world.now_ms)

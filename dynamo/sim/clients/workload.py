@@ -444,6 +444,8 @@ class Client(Caller):
     def replace(self, key: bytes, delete: bool = False) -> Generator[list[Op], None, Put]:
         """Overwrite the current value, as `kv.put` does without a prior read."""
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
+        w, pw, flags, ttl_ms, payload = op.tail
+        op.tail = (w, pw, flags if delete else flags | m.PLAIN, ttl_ms, payload)
         op.place = Place()
         self._begun_over[write.uid] = op.context
         seen = write.past

@@ -24,6 +24,7 @@ from dynamo.sim.admin.operator_checks import meddle
 from dynamo.sim.clients.acts import SET_PREFIX
 from dynamo.sim.clients.caller import Reader
 from dynamo.sim.clients.modifying import elements
+from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Host
 from dynamo.sim.promises import lasting, merging
@@ -211,7 +212,7 @@ def _judge_key(
             if value[dvv.EXPIRES_MS]:
                 ends[uid] = max(ends.get(uid, 0), value[dvv.EXPIRES_MS])
     for reader in readers:
-        if key not in reader.answers:
+        if key not in reader.answers or key.startswith(REPEATS_PREFIX):
             continue
         answer = reader.answers[key]
         uids = views[reader.name] = oracle.payloads(key, answer, f"to {reader.name} at rest")

@@ -162,3 +162,20 @@ def own_context_covers_siblings(plant: Plant) -> None:
 def own_clock_believed(plant: Plant) -> None:
     """Nodes use their local wall clocks for timestamps and expiry."""
     plant.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
+
+
+@mistake("Equal results of two updates are a conflict", "I14", near=near(weights={"repeat": 1}))
+def equal_updates_read_as_one(plant: Plant) -> None:
+    """Equal siblings are reported as identical even if they are not plain puts."""
+    real = dvv.are_identical
+
+    def are_identical(values: list[dvv.Value]) -> bool:
+        return real([dvv.with_flags(value, dvv.PLAIN) for value in values])
+
+    plant.set(dvv, "are_identical", are_identical)
+
+
+@mistake("A repeated plain put is not a conflict", "I14", near=near(weights={"repeat": 1}))
+def plain_puts_not_marked(plant: Plant) -> None:
+    """The coordinator stores a plain put without its mark."""
+    plant.set(dvv, "PLAIN", 0)
