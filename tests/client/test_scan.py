@@ -696,7 +696,7 @@ def test_cursors_are_checked():
     cursor = to_cursor(8, (3, b"\x00\x03xyz"), b"\x01a")
     assert from_cursor(cursor, b"\x01a") == (8, (3, b"\x00\x03xyz"))
     for text in ("", "zzz", cursor[:-2], "é", cursor.swapcase(), "A" * 400):
-        with pytest.raises(ConfigurationError, match="is no cursor"):
+        with pytest.raises(ConfigurationError, match="is not a cursor"):
             from_cursor(text, b"\x01a")
     with pytest.raises(ConfigurationError, match="another bucket or another prefix"):
         from_cursor(cursor, b"\x01b")
@@ -827,8 +827,8 @@ def test_a_deadline_holds_for_each_share_of_a_scan():
     ("arguments", "error", "text"),
     [
         ({"prefix": 5}, dynamo.WrongType, "keys must be str or bytes"),
-        ({"after": b"x"}, dynamo.WrongType, "after= is a cursor"),
-        ({"after": "nonsense"}, ConfigurationError, "is no cursor"),
+        ({"after": b"x"}, dynamo.WrongType, "after= must be a cursor"),
+        ({"after": "nonsense"}, ConfigurationError, "is not a cursor"),
         ({"r": 0}, ConfigurationError, "r must be"),
     ],
 )

@@ -1,13 +1,12 @@
-"""What each call means, written once for both drivers.
+"""The logic of each client call, shared by the blocking and asyncio drivers.
 
-A *flow* is a generator: it yields an `Op` for the driver to carry out, gets it back finished, and
-returns the call's value. User code - codecs, merge functions, `modify` - runs inside the flow, so
-in the caller's thread or task, never in somebody else's. `Batch` flows yield lists of operations
-and get back those that have ended.
+A *flow* is a generator that yields an `Op` for the driver to execute, receives it back finished,
+and returns the call's result. User code (codecs, merge functions, `modify`) runs inside the flow,
+and so always in the caller's own thread or task. Batch flows yield lists of operations.
 
-Writes are in `writing`, and whose reads count for them in `callers`.
+Writes are in `writing`. `callers` decides which reads they are based on.
 
-The most specific merge function decides: call, then bucket, then client.
+The most specific merge function applies: the call's, then the bucket's, then the client's.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ T = TypeVar("T")
 
 
 class Operations(View[T]):
-    """Everything but the carrying out."""
+    """Builds the flow for each call. Subclasses execute the flows."""
 
     __slots__ = ()
 
@@ -60,7 +59,7 @@ class Operations(View[T]):
         return Op(m.Get, full, until, tail, tries=options.tries)
 
     def _fresh(self, full: bytes, op: Op) -> Flow[Op]:
-        """`op`, a get that has ended; in a session one that is not behind it."""
+        """Return the finished get `op`, or a retry of it if it is too stale for the session."""
         if self._session is None:
             return op
         from dynamo.client.calls.guarantees import (  # not for those without a session
@@ -110,12 +109,12 @@ class Operations(View[T]):
             resolve=lambda value, ttl: self._carry_out(
                 writing.resolve(self, key, value, seen, ttl, ttl_ms)
             ),
-            hint="Look at .siblings, and .resolve(value) this one. To have no more of them: change "
-            "values with modify(key, function); keep them in a type that merges, kv.set(key) or "
+            hint="Inspect .siblings and call .resolve(value). To prevent conflicts, change "
+            "values with modify(key, function); use a CRDT such as kv.set(key) or "
             "kv.counter(key); or give the bucket a merge function, kv.bucket(name, merge=...). "
-            "Where the last write is to hold, as for sessions, keep them in a bucket of their own "
-            'and say so once: kv.bucket("sessions").set_properties(conflicts="newest"), or in a '
-            "shell `dynamo bucket set sessions --conflicts newest`",
+            "If the last write should win, use a separate bucket "
+            'and configure it once: kv.bucket(name).set_properties(conflicts="newest"), or in a '
+            "shell `dynamo bucket set NAME --conflicts newest`",
             maybe_applied=maybe_applied,
         )
 
@@ -128,7 +127,7 @@ class Operations(View[T]):
         maybe_applied: bool = False,
         ttl_ms: int = 0,
     ) -> Any:
-        """One value for several."""
+        """Resolve siblings into one value, or raise ConflictError."""
         try:
             merged = merge(list(siblings))
         except merges.Undecided:
@@ -161,7 +160,7 @@ class Operations(View[T]):
         if not memory.tells:
             self._core.callers.common.tell(full, context, len(values))
         if len(values) < 2:
-            value = self._coder.decode(key, values[0][1]) if values else default
+            value = self._coder.decode(key, values[0][PAYLOAD]) if values else default
             memory.read(full, began, context, op.ended_ms)
             return value
         siblings = self._decode_all(key, values)
@@ -178,11 +177,11 @@ class Operations(View[T]):
     def _write_back(
         self, key: Key, full: bytes, until: int, context: bytes, merged: Any, ttl_ms: int
     ) -> Flow[None]:
-        """Replace siblings by their merge. The read has succeeded, so a failure is no error."""
+        """Replace siblings with their merged value. A failure does not fail the read."""
         payload = self._coder.encode(key, merged)
         memory = self._memory()
-        levels = self._put_tail(None, None, None, None, None, m.KEEP_TTL if ttl_ms else 0)
-        tail = (*levels[:3], ttl_ms, payload)
+        w, pw, flags, _ = self._put_tail(None, None, None, None, None, m.KEEP_TTL if ttl_ms else 0)
+        tail = (w, pw, flags, ttl_ms, payload)
         op = Op(m.Put, full, until, tail, context=context, tries=self._options.tries)
         yield op
         if op.answer is not None:
@@ -200,14 +199,14 @@ class Operations(View[T]):
         return self._seen(key, full, self._get_op(full, self._until(timeout), r, pr, sloppy))
 
     def _seen(self, key: Key, full: bytes, op: Op) -> Flow[Entry[T]]:
-        """What a get that is to be carried out finds."""
+        """Execute a get and return its entry."""
         began = moment()
         yield op
         op = yield from self._fresh(full, op)
         return self._entry(key, full, began, op)
 
     def _entry(self, key: Key, full: bytes, began: int, op: Op) -> Entry[T]:
-        """What a read found, about to be given to the user."""
+        """Build the entry for a finished get, and record that the caller has read the key."""
         answer: m.GetOk = answered(op)
         context, values = answer.context, answer.values
         siblings = self._decode_all(key, values)
@@ -230,7 +229,7 @@ class Operations(View[T]):
     def _walk(self, prefix: Key, after: str | None, r: Level | None, partial: bool) -> Walk:
         """A scan of this bucket's keys that begin with `prefix`."""
         if after is not None and not isinstance(after, str):
-            raise WrongType(f"after= is a cursor, a str, not {type(after).__name__}")
+            raise WrongType(f"after= must be a cursor string, not {type(after).__name__}")
         match = self._prefix if prefix in ("", b"") else self._full(prefix)
         return self._walk_from(match, after or None, r, partial)
 
@@ -252,7 +251,7 @@ class Operations(View[T]):
         )
 
     def _found(self, found: Found) -> Entry[T]:
-        """A key that a scan has come to. Only now is it seen: what was read ahead is not."""
+        """Build a scan's next entry. Prefetched keys count as read only from this point."""
         return self._entry(shown_key(found.full), found.full, found.began, found.op)
 
     # --- single keys --------------------------------------------------------------------------
@@ -348,7 +347,7 @@ class Operations(View[T]):
         progress: Progress | None = None,
     ) -> BatchFlow:
         if isinstance(keys, str | bytes):
-            raise WrongType("get_many takes keys, not one key: use get")
+            raise WrongType("get_many takes an iterable of keys; for one key, use get")
         unique = dict.fromkeys(keys)
         flows = ((k, self._get(k, MISSING, r, pr, sloppy, timeout, merge)) for k in unique)
         return batch(flows, raise_on_error, self._options, progress)
@@ -368,7 +367,7 @@ class Operations(View[T]):
     ) -> BatchFlow:
         if not isinstance(items, Mapping):
             raise WrongType(f"put_many takes a mapping, not {type(items).__name__}")
-        if not raise_on_error:  # what can never be stored is told before any is sent
+        if not raise_on_error:  # reject invalid keys and values before sending anything
             for key, value in items.items():
                 self._full(key)
                 self._coder.encode(key, value)
@@ -386,7 +385,7 @@ class Operations(View[T]):
         progress: Progress | None = None,
     ) -> BatchFlow:
         if isinstance(keys, str | bytes):
-            raise WrongType("delete_many takes keys, not one key: use delete")
+            raise WrongType("delete_many takes an iterable of keys; for one key, use delete")
         options = AUTO, w, None, None, durable, timeout
         flows = ((k, later(partial(self._delete, k, *options))) for k in dict.fromkeys(keys))
         return batch(flows, raise_on_error, self._options, progress)
@@ -395,7 +394,7 @@ class Operations(View[T]):
 def refuse_scan(what: str) -> DynamoError:
     """The error for calls that would have to visit every key of the ring."""
     return WrongType(
-        f"{what} would read the whole ring, which is spread over all nodes and changes meanwhile: "
-        "go through the keys with scan(), which is lazy and can be resumed, or keep those you need "
-        "in a value of their own"
+        f"{what} would read the whole ring, which spans all nodes and can change meanwhile: "
+        "iterate with scan(), which is lazy and resumable, or store the keys that you need "
+        "in a separate value"
     )

@@ -1,45 +1,55 @@
-"""Puts of callers who have not read the key: they replace what is there, whoever wrote it.
+"""Puts by a caller that has not read the key. They overwrite the current value.
 
-    A  PUT v, over what I was told last      the node holds x beyond that: CONFLICT, with x
-    A  PUT v, over x                         stored, in place of x
+    PUT v, with the last known context       the node holds a newer x: CONFLICT, with x
+    PUT v, with the context of x             stored, replacing x
 
-So a frame replaces only what its client had been shown when it was sent, and one that is held up on
-its way erases nothing that came after it. While others keep writing there may be many rounds. They
-go on until about a quarter of the time is left; then the put is stored over what was shown last, at
-worst beside what came since.
+Each message replaces only what the client had received before sending it, so a delayed message
+cannot overwrite later writes. Under contention, the rounds continue until about a quarter of the
+timeout is left. The put is then stored with the last context, at worst as a sibling of newer
+writes.
 
-All rounds are one put, with one id. With a new id each, a first try that was stored late, read by
-somebody, and replaced would be taken for another put, and erase what replaced it. Where a merge has
-made another value of it, it is another put.
+All rounds share one put id. Otherwise, a first attempt that was stored late, read and replaced
+would not be recognized, and the next round would overwrite its replacement. A merged value is a
+different put and gets a new id.
 
-Siblings stay, as nobody has read them, unless a merge function takes them in: then the call has to
-take in whatever it is shown from there on. A delete removes all of it.
+Unread siblings are kept unless they are identical plain puts or a merge function absorbs them.
+After one merge, every later round must merge too. A delete removes all siblings.
 
-A node of before protocol field `own` answers CONFLICT whatever the context is, so the same answer
-twice means that nothing has changed.
+A 0.1.0 node responds with CONFLICT regardless of the context, so the same response twice means that
+nothing has changed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from dynamo.client.calls.answers import siblings_of
 from dynamo.client.calls.batch import Flow
 from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_MS, Op
 from dynamo.core.base import messages as m
 
-# Of siblings and their context, what to write in their place; None where they stay. The last
+# Takes siblings and their context; returns their replacement, or None to keep them. The last
 # argument: whether the put may have been stored already.
 Absorb = Callable[[list[Any], bytes, bool], bytes | None]
 
 LAST_SHARE = 4  # the last quarter of its time is for bringing a call to its end
 
 
-def is_last(op: Op, began_ms: int) -> bool:
-    """Whether the round after `op` has to be the last one of a call that began at `began_ms`.
+class PutTail(NamedTuple):
+    """The fields of `Op.tail` in a put."""
 
-    Far from the ring a round takes long: there has to be time for two.
+    w: int
+    pw: int
+    flags: int
+    ttl_ms: int
+    payload: bytes
+
+
+def is_last(op: Op, began_ms: int) -> bool:
+    """Whether the round after `op` must be the last of a call that started at `began_ms`.
+
+    On a high-latency link, enough time must remain for two rounds.
     """
     left_ms = op.deadline_ms - op.ended_ms
     return left_ms <= max(
@@ -48,7 +58,7 @@ def is_last(op: Op, began_ms: int) -> bool:
 
 
 def overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
-    """Carry out a put that was made for mode AUTO; its last operation."""
+    """Execute a put in mode AUTO, and return its last operation."""
     yield op
     return (yield from further(op, absorb))
 
@@ -65,7 +75,7 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
             payload = absorb(values, context, op.maybe_applied)
             merged = payload is not None and not flags & m.DELETE
             if payload is None and op.answer.identical:
-                payload = op.tail[TAIL_PAYLOAD]  # they count as one value, which this put replaces
+                payload = op.tail[TAIL_PAYLOAD]  # replace them like a single value
         if payload is None:
             # Only nodes that know UNREAD know what of a row this may replace.
             op = again(op, context, mode, flags | m.UNREAD)
@@ -83,16 +93,16 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
 
 
 def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
-    """The next round of the same put."""
+    """Build the next round of the same put."""
     following = _next(op, context, mode, (*op.tail[:TAIL_FLAGS], flags, *op.tail[TAIL_TTL_MS:]))
     following.put_id = op.put_id
     if op.maybe_applied:
-        following.sent = op.sent  # so that whoever gets it asks for its id before it is stored
+        following.sent = op.sent  # makes the coordinator look for the put id first
     return following
 
 
 def anew(op: Op, context: bytes, mode: int, payload: bytes) -> Op:
-    """The next round with another value, and so another put."""
+    """Build the next round with a different value, and therefore a new put id."""
     w, pw, flags, ttl_ms, _ = op.tail
     return _next(op, context, mode, (w, pw, flags & ~(m.UNREAD | m.PLAIN), ttl_ms, payload))
 

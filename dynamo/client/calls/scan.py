@@ -1,37 +1,34 @@
-"""Walking over all keys of the ring, a share at a time: the state of a scan, without I/O.
+"""The state machine of a scan over all keys of the ring. It does no I/O.
 
-    list    every owner of an arc says which keys it holds, page after page in storage order
-    read    each key that any of them names is read at r, and yielded if it has a value
+    list    each replica of a partition (arc) lists its keys, page by page in storage order
+    read    each key that any replica lists is read at r, and yielded if it has a value
 
-Arcs are walked one after the other, keys inside an arc by their storage key, so the order is the
-ring's and not the alphabet's, and a position is one storage key. A stretch of an arc counts as
-listed when max(R, N-W+1) of its owners that are synced went through it: a write acknowledged at
-the ring's own W is on W of the N owners, so one of those that answered has it, or what replaced
-it. While an arc moves to other owners, only those count together that hold the same register; if
-too few do, the scan asks who owns the arc now, and goes on with those. Hence
+Keys are visited by partition and then by storage key, not alphabetically, so a position is one
+storage key. A range is complete once max(R, N-W+1) synced replicas have listed it: a write
+acknowledged at the ring's W is on W of N replicas, so one of them has it or its successor. During
+rebalancing, only replicas with the same ownership record count together. If too few agree, the scan
+refreshes the ring and continues with the new replicas. Therefore:
 
-  * Every key that was acknowledged before the scan began, and is not deleted during it, is yielded
-    exactly once, while at most N - max(R, N-W+1) owners of its arc are away: one, with N=3 R=W=2.
-  * Keys written or deleted meanwhile may appear or not. One that appears has a value at that time.
-  * Where stand-ins helped to acknowledge a write and have not delivered it yet, fewer owners have
-    it: the scan shows the key where a read at the same time would, and may miss it where a read
-    would. So does a write with a lower `w` of its own.
-  * It ends by going through all arcs, or by an error that names the arc, with the cursor from
-    which to go on. There is no third way.
+  * A key acknowledged before the scan, and not deleted during it, is yielded exactly once if at
+    most N - max(R, N-W+1) of its replicas are down: one, with N=3 and R=W=2.
+  * Keys written or deleted during the scan may or may not appear. A key that appears had a value
+    when it was read.
+  * A write with a lower `w`, or with undelivered hints, is on fewer replicas. The scan can miss it
+    in the same cases as a read.
+  * A scan either covers every partition, or raises an error with the partition and a cursor.
 
-A partial scan takes what is left. It goes as above while that can be had, and on
-without owners that are away where it cannot. `missing` names them: what they alone hold is not in
-it. They are not asked again.
+A partial scan continues without unreachable replicas when it has to, and does not contact them
+again. `missing` names them; keys that only they hold are omitted.
 
-The owners' lists need not agree. They are merged up to where the slowest of them got, and all
-continue from there, so that whoever drops out or comes back changes nothing of what was said.
-An owner that did not answer is left out for a while, unless it is needed.
+The replicas' lists may differ. They are merged up to the position of the slowest, and all resume
+from there, so a replica that fails or returns does not affect earlier results. An unresponsive
+replica is skipped for a while unless it is needed.
 
-`fetch` is a flow for `run_batch`: it brings in the next few entries and lists ahead meanwhile. No
-operation is under way between two fetches, so a scan may be left alone for as long as one likes.
-The shares grow from 16 keys to 2,048, and are cut to what fits `READ_BYTES` where values are large.
+`fetch` is a flow for `run_batch` that reads the next entries while listing ahead. Nothing is in
+flight between fetches, so a scan can pause indefinitely. Fetches grow from 16 to 2,048 keys,
+limited by `READ_BYTES` for large values.
 
-Sources: Dynamo §4.5-4.6 (what R and W overlap in), §6.2 (arcs); scan of Redis (cursor and promise).
+Sources: Dynamo §4.5-4.6 (quorum overlap), §6.2 (partitions); Redis SCAN (cursor and guarantees).
 """
 
 from __future__ import annotations
@@ -92,7 +89,7 @@ class Found(NamedTuple):
 
 
 class _Listing(NamedTuple):
-    """What one owner named of an arc, as storage keys. `upto` b"": to the arc's end."""
+    """The storage keys that one replica listed. `upto` is b"" at the end of the partition."""
 
     keys: list[bytes]
     upto: bytes
@@ -117,10 +114,10 @@ class Walk:
         clock: Callable[[], int],
         partial: bool = False,
     ) -> None:
-        """`match`: what full keys begin with. `level`: r as on the wire. `clock`: of the memory.
+        """`match` is the full-key prefix, `level` the wire value of r, `clock` a `moment` source.
 
-        `until`: the end of an operation that begins now, given its seconds or None for the usual.
-        `get`: a read at r, or of so many owners. `partial`: go on without owners that are away.
+        `until` converts a timeout in seconds (None for the default) to a deadline. `get` builds a
+        read at r or at a given count. `partial` allows skipping unreachable replicas.
         """
         self.missing: set[str] = set()  # owners without which this went on
         self.lost = 0  # arcs of which no owner was left
@@ -152,7 +149,7 @@ class Walk:
     # --- for drivers --------------------------------------------------------------------------
 
     def take(self) -> Found | None:
-        """The next key, None if `fetch` has to bring one in first."""
+        """Return the next key, or None if `fetch` must run first."""
         if not self._ready:
             return None
         found = self._ready.popleft()
@@ -162,7 +159,7 @@ class Walk:
 
     @property
     def partitions(self) -> int:
-        """Arcs of the ring, 0 as long as that is not known."""
+        """The number of partitions, or 0 until it is known."""
         return self._partitions
 
     @property
@@ -185,15 +182,15 @@ class Walk:
 
     @property
     def share(self) -> float:
-        """How much of the ring lies behind, 0 to 1."""
+        """The fraction of the ring that has been scanned, from 0 to 1."""
         arc, skey = self.position
         leaf = skey_leaf(skey) / rings.LEAVES if skey else 0.0
         return (arc + leaf) / self._partitions if self._partitions else 0.0
 
     def fetch(self) -> Fetch:
-        """Bring in what comes next: then there is something to take, or the walk is complete.
+        """Fetch until a key is ready or the scan is complete.
 
-        Raises ScanUnavailable. After that, or any other error, it may be called again.
+        Raises ScanUnavailable. It can be called again after any error.
         """
         self._taken = self.position
         while not self._ready and not self.complete:
@@ -220,8 +217,8 @@ class Walk:
             )
         if self._partitions not in (0, ring.partitions):
             raise ConfigurationError(
-                f"after= is a cursor of a ring with {self._partitions} arcs, and "
-                f"{ring.cluster!r} has {ring.partitions}: begin without it"
+                f"after= is a cursor for a ring with {self._partitions} partitions, but "
+                f"{ring.cluster!r} has {ring.partitions}: restart the scan without it"
             )
         self._ring, self._partitions = ring, ring.partitions
 
@@ -231,9 +228,9 @@ class Walk:
         return [node.name for node in self._ring.owners[arc]]
 
     def _needed(self, arc: int, owners: int = 0) -> int:
-        """How many synced owners make a list that misses nothing acknowledged.
+        """Return how many synced replicas must respond to cover every acknowledged write.
 
-        `owners`: how many there are, if not as many as the ring had when it was asked for.
+        `owners` is the replica count, if it has changed since the ring was fetched.
         """
         assert self._ring is not None, "learnt before anything is asked"
         n = owners or len(self._ring.owners[arc])
@@ -244,7 +241,7 @@ class Walk:
     # --- listing ------------------------------------------------------------------------------
 
     def _list(self) -> Fetch:
-        """List the next stretch, whatever it takes: owners that were left out are asked, too."""
+        """List the next range, contacting skipped replicas too if necessary."""
         spots = self._spots()
         results: Results = yield from batch(self._ask(spots), False, self._options)
         heard = self._heard(results)
@@ -268,9 +265,9 @@ class Walk:
         return [name for name in self._owners(arc) if name not in self._gone]
 
     def _go_without(self, arc: int, heard: dict[tuple[int, str], _Listing]) -> bool:
-        """Leave out who cannot say what an arc holds, if the caller wants what is left.
+        """In a partial scan, give up on the replicas that cannot list this partition.
 
-        Somebody has just told who owns the arc: that a client reaches nobody is no such case.
+        The ring has just been refreshed, so at least one node is reachable.
         """
         if not self._partial:
             return False
@@ -285,7 +282,7 @@ class Walk:
     def _moves(
         self, arc: int, heard: dict[tuple[int, str], _Listing]
     ) -> Generator[list[Op], list[Op], bool]:
-        """Whether the arc is on its way to other owners, so that asking again is worth it."""
+        """Whether the partition is being rebalanced, so that a retry may succeed."""
         if self._tries >= MOVES_MAX:
             return False
         self._tries += 1
@@ -331,7 +328,7 @@ class Walk:
             stamp = page.stamp if stamp in (-1, page.stamp) else 0
             rows -= PAGE_ROWS
             if page.upto and page.upto <= upto:
-                raise Malformed(f"{name} goes round in arc {arc}")
+                raise Malformed(f"{name} made no progress listing partition {arc}")
             upto = page.upto
             if not upto:
                 break
@@ -351,7 +348,7 @@ class Walk:
         for key in keys:
             skey = rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
             if not skey or skey_arc(skey) != arc or not key.startswith(self.match):
-                raise Malformed(f"an owner of arc {arc} names a key that is not of it")
+                raise Malformed(f"a replica of partition {arc} listed a key outside the scan")
             found.append(skey)
         return found
 
@@ -363,7 +360,7 @@ class Walk:
         return {where: made for where, made in results.found.items() if type(where) is tuple}
 
     def _absorb(self, spots: list[Position], heard: dict[tuple[int, str], _Listing]) -> bool:
-        """Take over as far as enough owners were heard; False if that is not a single step."""
+        """Advance as far as enough replicas have listed. Returns False if there is no progress."""
         before, through = self._front, 0
         for arc, _ in spots:
             lists = [made for (other, _), made in heard.items() if other == arc]
@@ -410,12 +407,12 @@ class Walk:
         for name in self._owners(arc):
             made = heard.get((arc, name))
             counted += made is not None and made.stamp > 0
-            state = "no answer" if made is None else "ok" if made.stamp else "not synced"
+            state = "no response" if made is None else "ok" if made.stamp else "not synced"
             said.append(f"{name} {state}")
         return ScanUnavailable(
-            f"the scan stopped at arc {arc} of {self._partitions}: {needed} of its owners have to "
-            f"say which keys they hold, and {counted} can ({'; '.join(said)})",
-            hint="Go on from the error's .cursor once they are back",
+            f"the scan stopped at partition {arc} of {self._partitions}: {needed} replicas must "
+            f"list their keys, but {counted} did ({'; '.join(said)})",
+            hint="Resume with after=error.cursor when the replicas are available",
             arc=arc,
             cursor=self.cursor,
             op="scan",
@@ -464,20 +461,20 @@ class Walk:
         return op
 
     def _count(self, arc: int) -> int | None:
-        """How many are to answer a read; None: as the caller said.
+        """Return the number of replicas to read, or None for the caller's consistency level.
 
-        Who takes what is left wants all of that, and no less than others where nobody is away.
+        A partial scan reads all remaining replicas, or the ring's R if none is down.
         """
         assert self._ring is not None, "learnt before anything is read"
         return (self._few.get(arc) or self._ring.r) if self._partial else None
 
     def _unreadable(self, skey: bytes, error: Exception) -> Exception:
-        """What the end of a read means for the scan: it may go on from here later."""
+        """Convert a failed read into an error from which the scan can resume."""
         if not isinstance(error, OperationError | ConnectionFailed):
             return error
         arc = skey_arc(skey)
         stopped = ScanUnavailable(
-            f"the scan stopped at arc {arc} of {self._partitions}: {error}",
+            f"the scan stopped at partition {arc} of {self._partitions}: {error}",
             arc=arc,
             cursor=self.cursor,
             op="scan",
@@ -498,7 +495,7 @@ _unpack = msgspec.msgpack.Decoder(tuple[int, int, int, bytes]).decode
 
 
 def to_cursor(partitions: int, position: Position, match: bytes) -> str:
-    """A position as text that survives a URL. It remembers the ring's shape and what matched."""
+    """Encode a position as URL-safe text, with the partition count and a prefix checksum."""
     body = _pack((partitions, crc32(match), *position))
     raw = bytes([_VERSION]) + crc32(body).to_bytes(4, "big") + body
     return urlsafe_b64encode(raw).decode("ascii").rstrip("=")
@@ -513,12 +510,12 @@ def from_cursor(cursor: str, match: bytes) -> tuple[int, Position]:
         partitions, matched, arc, start = _unpack(raw[_HEAD:])
     except (binascii.Error, ValueError, IndexError, msgspec.MsgspecError):
         raise ConfigurationError(
-            f"after={cursor[:20]!r} is no cursor: take what .cursor of a scan, or of the error "
-            "that ended it, has given"
+            f"after={cursor[:20]!r} is not a cursor: pass the .cursor of a scan, or of the error "
+            "that stopped it"
         ) from None
     if matched != crc32(match):
         raise ConfigurationError(
-            "after= is the cursor of a scan of another bucket or another prefix: a scan goes on "
-            "where one of the same keys has stopped"
+            "after= is a cursor for another bucket or another prefix: resume with the "
+            "bucket and prefix of the original scan"
         )
     return partitions, (arc, start)

@@ -1,12 +1,12 @@
-"""What writes mean, once for both drivers; the flows behind `put`, `delete`, `modify` and the like.
+"""The flows behind `put`, `delete`, `modify` and related calls. What each write replaces:
 
-    caller has read nothing of the key     a put replaces what is there, see `overwrite`
-    caller has read it                     it replaces what he read, and his own writes since
-    context=entry.context                  exactly what that read showed
+    the caller has not read the key        the current value; see `overwrite`
+    the caller has read it                 what it read, and its own writes since
+    context=entry.context                  exactly what that read returned
     context=None                           nothing
-    modify, pop, setdefault                only what they were given; else they are given it anew
+    modify, pop, setdefault                only the value they read; they retry if it has changed
 
-Who the caller is: see `callers`.
+`callers` identifies the caller.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Choose = Callable[[list[Any], bytes], tuple[bytes, int] | None]
 
 
 class Writer(Protocol):
-    """What writes need of the bucket that a call is made on: a `Operations`, or a simulated one."""
+    """The interface that writes need from a bucket: `Operations`, or the simulator's version."""
 
     _coder: Any
     _core: Any
@@ -60,19 +60,32 @@ class Writer(Protocol):
     ) -> Op: ...
 
     def _put_tail(
-        self, w: Level | None, pw: Level | None, sloppy: bool | None, durable: bool | None,
+        self,
+        w: Level | None,
+        pw: Level | None,
+        sloppy: bool | None,
+        durable: bool | None,
         ttl: Seconds | None = None,
-    ) -> Tail: ...  # fmt: skip
+    ) -> Tail: ...
 
     def _one(
-        self, key: Key, siblings: list[Any], context: bytes, chosen: Merge, default: Any,
+        self,
+        key: Key,
+        siblings: list[Any],
+        context: bytes,
+        chosen: Merge,
+        default: Any,
         applied: bool,
-    ) -> Any: ...  # fmt: skip
+    ) -> Any: ...
 
     def _conflict(
-        self, key: Key, siblings: list[Any], context: bytes, maybe_applied: bool = False,
+        self,
+        key: Key,
+        siblings: list[Any],
+        context: bytes,
+        maybe_applied: bool = False,
         ttl_ms: int = 0,
-    ) -> ConflictError: ...  # fmt: skip
+    ) -> ConflictError: ...
 
 
 def put(
@@ -120,7 +133,7 @@ def put(
     if answer.values and mode != m.BLIND and common.are_own(full, payload, answer.values):
         over = _causal(view, op, answer.context, payload)
         yield over
-        if over.answer is not None:  # else they stand beside each other, as the answer says
+        if over.answer is not None:  # otherwise they remain siblings
             op, answer = over, answered(over)
     return written(view, key, full, op, answer, memory, mode != m.BLIND)
 
@@ -150,7 +163,7 @@ def _report_forgotten(view: Writer, key: Key, op: Op) -> None:
 
 
 def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op]:
-    """Further rounds of a put or delete whose caller has not read what it has met."""
+    """Continue a put or delete that found values which its caller has not read."""
     merge, is_delete = view._merge, op.flags & m.DELETE
 
     def absorb(values: list[Any], context: bytes, maybe_applied: bool) -> bytes | None:
@@ -180,7 +193,7 @@ def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op
 def resolve(
     view: Writer, key: Key, value: Any, context: Context, ttl: Seconds | None, ttl_ms: int
 ) -> Flow[Written]:
-    """Write over siblings that were shown. `ttl_ms`: what they were given, if all of them end."""
+    """Replace the siblings of a conflict. `ttl_ms` is their TTL, if all of them expire."""
     w, pw, flags, given_ms = view._put_tail(None, None, None, None, ttl)
     if not given_ms and ttl_ms:
         flags, given_ms = flags | m.KEEP_TTL, ttl_ms
@@ -195,25 +208,29 @@ def _sent(view: Writer, full: bytes, op: Op) -> Flow[Any]:
 
 
 def _settled(view: Writer, full: bytes, op: Op) -> Any:
-    """The answer to a put; without one it is remembered as in doubt."""
+    """Return a put's response, or raise its error and remember an unknown outcome."""
     if op.error is not None and op.maybe_applied:
         view._core.callers.common.doubt(full, op.tail[TAIL_PAYLOAD])
     return answered(op)
 
 
 def _leaving(op: Op) -> Op:
-    """Gives up the call's turn at its key, where it ends otherwise than with an operation."""
+    """Release the call's place in the key's queue when it ends without a final write."""
     leaving = Op(PAUSE, op.key, 0, ())
     leaving.place = op.place
     return leaving
 
 
 def _causal(view: Writer, op: Op, context: bytes, payload: bytes) -> Op:
-    """One more put of the same call, over what `context` covers."""
+    """Build another put for the same call, replacing what `context` covers."""
     return Op(
-        m.Put, op.key, op.deadline_ms, (*op.tail[:TAIL_PAYLOAD], payload), context=context,
+        m.Put,
+        op.key,
+        op.deadline_ms,
+        (*op.tail[:TAIL_PAYLOAD], payload),
+        context=context,
         tries=view._options.tries,
-    )  # fmt: skip
+    )
 
 
 def written(
@@ -225,12 +242,12 @@ def written(
     memory: Memory,
     is_read: bool = True,
 ) -> Written:
-    """Take in a PUT_OK. `is_read`: the caller knows what the put has replaced."""
+    """Process a PUT_OK. `is_read` means that the caller has read what the put replaced."""
     context, values = answer.context, answer.values
     common = view._core.callers.common
     if not values:
         common.settle(full)
-    # Nodes of before do not say what the put's own value is: then what it replaced has to do.
+    # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
     covered = answer.own or op.context if values else context
     if is_read or not values:
         memory.put(full, covered, op.ended_ms, is_read, len(values))
@@ -257,7 +274,7 @@ def modify(
     merge: Merge | None,
     ttl: Seconds | None,
 ) -> Flow[Any]:
-    """Write what `change` makes of the value that is there, and not of one that was."""
+    """Apply `change` to the current value and store the result, retrying on concurrent writes."""
     chosen = view._merge_of(merge)
     made: list[Any] = []
 
@@ -301,7 +318,7 @@ def modify(
 
 
 def pop(view: Writer, key: Key, default: Any) -> Flow[Any]:
-    """Remove what is there, and return it."""
+    """Delete the current value and return it."""
     chosen = view._merge_of(None)
     found: list[Any] = []
 
@@ -319,7 +336,7 @@ def pop(view: Writer, key: Key, default: Any) -> Flow[Any]:
 
 
 def setdefault(view: Writer, key: Key, value: Any) -> Flow[Any]:
-    """Write only where there is nothing; what is there then."""
+    """Store `value` if the key has none, and return the key's value."""
     chosen = view._merge_of(None)
     payload = view._coder.encode(key, value)
     found: list[Any] = []
@@ -332,7 +349,7 @@ def setdefault(view: Writer, key: Key, value: Any) -> Flow[Any]:
     beside = yield from _decide(view, key, choose, tail, view._until(None), False)
     if beside is None:
         return found[0]
-    answer = beside[1]
+    _, answer = beside
     siblings = view._decode_all(key, answer.values)
     return view._one(key, siblings, answer.context, chosen, value, True)
 
@@ -340,10 +357,10 @@ def setdefault(view: Writer, key: Key, value: Any) -> Flow[Any]:
 def _decide(
     view: Writer, key: Key, choose: Choose, tail: Tail, until: int, can_merge: bool
 ) -> Flow[tuple[Op, m.PutOk] | None]:
-    """Read a key, and write what is chosen if it is still so; else choose anew.
+    """Read a key and write what `choose` returns, choosing again if the key has changed.
 
-    Returns the put with its answer if other values stand beside it. `can_merge`: whether it may end
-    so, where others have been quicker each time.
+    Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
+    the race writes a sibling instead of raising Overtaken.
     """
     full, memory, place = view._full(key), view._memory(), Place()
     began = moment()
@@ -368,23 +385,27 @@ def _decide(
                 flags |= m.KEEP_TTL
             began, rounds = moment(), rounds + 1
             op = Op(
-                m.Put, full, until,
+                m.Put,
+                full,
+                until,
                 (*tail[:TAIL_FLAGS], tail[TAIL_FLAGS] | flags | m.IF_SAME, ttl_ms, payload),
-                mode=mode, context=context, tries=view._options.tries,
-            )  # fmt: skip
+                mode=mode,
+                context=context,
+                tries=view._options.tries,
+            )
             op.place = place
             answer = yield from _sent(view, full, op)
             if isinstance(answer, m.Conflict) and answer.context == context:
-                # A node of before, which answers so whatever is there: see `overwrite`.
+                # A 0.1.0 node responds like this to any context: see `overwrite`.
                 op = again(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
                 answer = yield from _sent(view, full, op)
             if not isinstance(answer, m.Conflict):
                 written(view, key, full, op, answer, memory)
                 return (op, answer) if answer.values else None
             if op.maybe_applied:
-                # To choose anew would apply the change twice, if the first try was stored.
+                # Choosing again would apply the change twice if the first attempt was stored.
                 if not can_merge:
-                    raise _overtaken(op, rounds, "and one try may have been stored", True)
+                    raise _overtaken(op, rounds, "one attempt may have been stored", True)
                 op = again(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
                 answer = yield from _sent(view, full, op)
                 written(view, key, full, op, answer, memory)
@@ -404,8 +425,11 @@ def _overtaken(op: Op, rounds: int, what: str, maybe_applied: bool) -> Overtaken
     key = shown_key(op.key)
     tries = "once" if rounds == 1 else f"{rounds} times"
     return Overtaken(
-        f"others changed {key!r} before this call could, {tries}; {what}",
-        op="put", key=key, maybe_applied=maybe_applied,
-        hint="Read before you repeat it" if maybe_applied
-        else "Try again, with a longer timeout; or keep it in a counter or a set, which merge",
-    )  # fmt: skip
+        f"concurrent writes changed {key!r} {tries} during this call; {what}",
+        op="put",
+        key=key,
+        maybe_applied=maybe_applied,
+        hint="Read the key before retrying"
+        if maybe_applied
+        else "Retry with a longer timeout, or use a CRDT such as a counter or a set",
+    )
