@@ -38,7 +38,7 @@ def test_the_steps_of_calls_while_an_owner_dies() -> None:
         ring.advance(3)  # it passes for dead by now
         written = kv.put("k", 2, w=3, explain=True)
         (stand_in,) = written.stand_ins
-        assert f"{b} asks {stand_in} to stand in for {a}" in steps(written.trace)
+        assert f"{b} asks {stand_in} to store a hint for {a}" in steps(written.trace)
         assert written.acked_by[0] == b
         with pytest.raises(dynamo.QuorumUnavailable) as caught:
             kv.delete("k", pw=3, explain=True)
@@ -53,7 +53,7 @@ def test_an_auto_put_over_what_it_has_not_seen_takes_two_turns() -> None:
         kv = FakeAsyncClient()
         kv.conflict("k", 1, 2)
         written = await kv.put("k", 3, explain=True)
-        assert steps(written.trace)[1] == "n1 shows what is there, stores nothing"
+        assert steps(written.trace)[1] == "n1 reports a conflict, stores nothing"
         assert steps(written.trace)[2:] == ["client asks n1", "n1 answers client"]
         trace = (await kv.read("k", explain=True)).trace
         assert steps(trace) == ["client asks n1", "n1 answers client"]
@@ -90,5 +90,5 @@ def test_a_node_that_was_handed_the_request_gives_the_account() -> None:
         owners = ring.client().put("k", 1, explain=True).trace.owners  # type: ignore[union-attr]
         (outsider,) = {"n1", "n2", "n3", "n4"} - {*owners}
         trace = ring.client(via=outsider).read("k", explain=True).trace
-        assert f"{outsider} hands it to {owners[0]}" in steps(trace)
+        assert f"{outsider} forwards it to {owners[0]}" in steps(trace)
         assert trace.coordinator == outsider

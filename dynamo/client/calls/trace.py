@@ -66,7 +66,7 @@ class _Tale:
         if op.answer is None or op.kind not in (m.Put, m.Get):
             return
         if isinstance(op.answer, m.Conflict):
-            self._notes.append((op.ended_ms, op.coordinator, "shows what is there, stores nothing"))
+            self._notes.append((op.ended_ms, op.coordinator, "reports a conflict, stores nothing"))
             return
         names = op.answer.acked
         account = names.pop() if names and type(names[-1]) is list else None
@@ -84,7 +84,7 @@ class _Tale:
         asked = f"asks {op.coordinator}"
         began_ms = max([at for at, _, what in self._notes if what == asked] or [op.started_ms])
         if me != op.coordinator:
-            self._notes.append((began_ms, op.coordinator, f"hands it to {me}"))
+            self._notes.append((began_ms, op.coordinator, f"forwards it to {me}"))
         heard: dict[str, None] = {}
         for after_ms, name, *home in events:
             at_ms = min(began_ms + after_ms, op.ended_ms)
@@ -92,9 +92,9 @@ class _Tale:
                 heard[name] = None
                 self._notes.append((at_ms, name, f"answers {me}"))
             elif home[0]:
-                self._notes.append((at_ms, me, f"asks {name} to stand in for {home[0]}"))
+                self._notes.append((at_ms, me, f"asks {name} to store a hint for {home[0]}"))
             elif name in behind and name in heard:
-                self._notes.append((at_ms, me, f"gives {name} first what it lacks"))
+                self._notes.append((at_ms, me, f"repairs {name} before responding"))
             else:
                 hint = "" if name in owners else " for a hint"
                 self._notes.append((at_ms, me, f"asks {name}{hint}"))
