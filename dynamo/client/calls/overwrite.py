@@ -22,7 +22,7 @@ nothing has changed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from dynamo.client.calls.answers import siblings_of
 from dynamo.client.calls.batch import Flow
@@ -34,16 +34,6 @@ from dynamo.core.base import messages as m
 Absorb = Callable[[list[Any], bytes, bool], bytes | None]
 
 LAST_SHARE = 4  # the last quarter of its time is for bringing a call to its end
-
-
-class PutTail(NamedTuple):
-    """The fields of `Op.tail` in a put."""
-
-    w: int
-    pw: int
-    flags: int
-    ttl_ms: int
-    payload: bytes
 
 
 def is_last(op: Op, began_ms: int) -> bool:
