@@ -440,7 +440,7 @@ def test_one_owner_away_of_three_is_not_missed(hand):
 def test_two_owners_away_of_three_are_too_many(hand):
     hand.kill("n2")
     hand.kill("n3")
-    with pytest.raises(ScanUnavailable, match=r"2 of its owners .* 1 can \(.*n2 no answer") as info:
+    with pytest.raises(ScanUnavailable, match=r"2 replicas .* 1 did \(.*n2 no response") as info:
         Walker(hand).all()
     error = info.value
     assert (error.required, error.received, error.asked) == (2, 1, 3)
@@ -549,7 +549,7 @@ def lists(version: int, owners: int) -> _Listing:
 def test_every_owner_is_needed_at_r_all(hand):
     assert sorted(Walker(hand, m.ALL).all()) == everything()
     hand.kill("n2")
-    with pytest.raises(ScanUnavailable, match="3 of its owners"):
+    with pytest.raises(ScanUnavailable, match="3 replicas"):
         Walker(hand, m.ALL).all()
 
 
@@ -703,7 +703,7 @@ def test_cursors_are_checked():
 
 
 def test_a_cursor_of_a_ring_with_other_arcs_is_refused(hand):
-    with pytest.raises(ConfigurationError, match=r"64 arcs, and .* has 8"):
+    with pytest.raises(ConfigurationError, match=r"64 partitions, but .* has 8"):
         Walker(hand, after=to_cursor(64, (3, b""), b"")).fetch()
 
 
