@@ -11,8 +11,6 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import convergent, packed
 
-STAMP, PAYLOAD, EXPIRES = range(3)  # the fields of a value in a response; the last is optional
-
 
 class Identical(list[Any]):
     """Siblings that are plain puts of the same bytes. They read as one value."""
@@ -36,31 +34,33 @@ def answered(op: Op) -> Any:
 
 def left_ms(values: list[Any]) -> int:
     """Return the longest original TTL of these values in ms, or 0 if any never expires."""
-    if any(len(value) <= EXPIRES for value in values):
+    if any(len(value) <= m.VALUE_EXPIRES_MS for value in values):
         return 0
-    return int(max((value[EXPIRES] - value[STAMP] for value in values), default=0))
+    return int(
+        max((value[m.VALUE_EXPIRES_MS] - value[m.VALUE_STAMP_MS] for value in values), default=0)
+    )
 
 
 def _merged(siblings: list[Any]) -> list[Any]:
     """Merge CRDT siblings, given newest first. The result expires with the last of them."""
-    state = packed.merge(packed.decode(value[PAYLOAD]) for value in siblings)
-    merged = [siblings[0][STAMP], packed.encode(state)]
-    if all(len(value) > EXPIRES and value[EXPIRES] for value in siblings):
-        merged.append(max(value[EXPIRES] for value in siblings))
+    state = packed.merge(packed.decode(value[m.VALUE_PAYLOAD]) for value in siblings)
+    merged = [siblings[0][m.VALUE_STAMP_MS], packed.encode(state)]
+    if all(len(value) > m.VALUE_EXPIRES_MS and value[m.VALUE_EXPIRES_MS] for value in siblings):
+        merged.append(max(value[m.VALUE_EXPIRES_MS] for value in siblings))
     return merged
 
 
 def joined(values: list[Any]) -> list[Any]:
     """Return a key's values, newest first, with CRDT states of the same type merged."""
     kinds: dict[int, list[Any]] = {}
-    plain = [value for value in values if value[PAYLOAD][:1] != b"\x05"]
+    plain = [value for value in values if value[m.VALUE_PAYLOAD][:1] != b"\x05"]
     if len(values) - len(plain) < 2:
         return values
     try:
         for value in values:
-            if value[PAYLOAD][:1] == convergent.CONVERGENT:
-                kinds.setdefault(convergent.kind_of(value[PAYLOAD]), []).append(value)
+            if value[m.VALUE_PAYLOAD][:1] == convergent.CONVERGENT:
+                kinds.setdefault(convergent.kind_of(value[m.VALUE_PAYLOAD]), []).append(value)
         merged = [_merged(siblings) for siblings in kinds.values()]
     except Malformed:
         return values  # decoding them reports the error
-    return sorted([*merged, *plain], key=lambda value: -value[STAMP])
+    return sorted([*merged, *plain], key=lambda value: -value[m.VALUE_STAMP_MS])

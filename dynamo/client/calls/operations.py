@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from dynamo.client import merge as merges
 from dynamo.client.calls import writing
-from dynamo.client.calls.answers import PAYLOAD, Identical, answered, left_ms
+from dynamo.client.calls.answers import Identical, answered, left_ms
 from dynamo.client.calls.batch import MISSING, BatchFlow, Flow, Progress, batch, later
 from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found, Position, Walk
@@ -88,7 +88,7 @@ class Operations(View[T]):
         )
 
     def _decode_all(self, key: Key, values: list[Any]) -> list[Any]:
-        siblings = [self._coder.decode(key, value[PAYLOAD]) for value in values]
+        siblings = [self._coder.decode(key, value[m.VALUE_PAYLOAD]) for value in values]
         return Identical(siblings) if isinstance(values, Identical) else siblings
 
     def _conflict(
@@ -160,7 +160,7 @@ class Operations(View[T]):
         if not memory.tells:
             self._core.callers.common.tell(full, context, len(values))
         if len(values) < 2:
-            value = self._coder.decode(key, values[0][PAYLOAD]) if values else default
+            value = self._coder.decode(key, values[0][m.VALUE_PAYLOAD]) if values else default
             memory.read(full, began, context, op.ended_ms)
             return value
         siblings = self._decode_all(key, values)
