@@ -52,14 +52,17 @@ def test_a_handler_can_use_the_client_at_any_line_of_a_call():
 
 @pytest.mark.parametrize("function", ["_submit", "_lead", "_receive", "_leave"])
 def test_a_handler_can_close_the_client(function):
+    closes = []
+
     def handler(frame):
         if frame.f_code.co_name == function:
-            kv.close()
+            closes.append(kv.close())
 
     with FakeRing() as ring:
         kv = dynamo.connect(ring.url, timeout=10)
         with interrupted(handler, "thread_driver"), suppress(dynamo.ClientClosed):
-            kv["a"] = 1
+            while not closes:  # a response that arrives during the send skips the wait
+                kv["a"] = 1
         assert kv._core.closed
 
 
@@ -76,6 +79,7 @@ def test_a_handler_can_wait_for_a_call_in_another_thread(function, timeout, outc
 
     with ThreadPoolExecutor() as pool, FakeRing() as ring, dynamo.connect(ring.url) as kv:
         with interrupted(handler, "thread_driver"):
-            kv.put("a", 1, timeout=10)
+            while not found:
+                kv.put("a", 1, timeout=10)
         assert found == [outcome]
         assert kv.get("a", timeout=10) == 1
