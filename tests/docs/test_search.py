@@ -1,0 +1,57 @@
+"""Readers can find pages by standard terms, and code by the ids and paths that pages cite."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+
+import pytest
+
+from tests.support import reference
+from tests.support.pages import DOCS, PAGES, README, ROOT
+
+BASICS = ["replica", "replication factor", "consistency level", "consistent hashing"]
+TERMS = {
+    "README": [*BASICS, "throughput", "ZeroMQ", "gossip", "Merkle tree", "CAP theorem"],
+    "guarantees": [*BASICS, "# Network partitions", "hinted handoff", "sloppy quorum"],
+    "performance": ["latency", "throughput"],
+    "metrics": ["latency"],
+    "conflicts": ["vector clock", "dotted version vector"],
+    "backup-and-repair": ["anti-entropy", "read repair", "corruption"],
+    "security": ["authentication", "TLS", "CURVE"],
+    "upgrade": ["rolling upgrade", "public API"],
+    "change-the-ring": ["rebalance", "decommission"],
+    "operate": ["monitoring", "troubleshooting", "rate limit"],
+}
+
+
+@pytest.mark.parametrize("name", TERMS)
+def test_a_search_for_a_standard_term_finds_its_page(name: str) -> None:
+    page = README if name == "README" else DOCS / f"{name}.md"
+    text = page.read_text("utf-8").lower()
+    assert [term for term in TERMS[name] if term.lower() not in text] == []
+
+
+def test_the_title_of_the_data_types_page_says_crdt() -> None:
+    assert "CRDT" in (DOCS / "data-types.md").read_text("utf-8").splitlines()[0]
+
+
+def test_invariant_ids_are_unique() -> None:
+    text = (DOCS / "internals" / "invariants.md").read_text("utf-8")
+    ((name, count),) = Counter(re.findall(r"\n\| ([A-Z]+\d+) \|", text)).most_common(1)
+    assert count == 1, name
+
+
+def test_source_files_cited_by_the_internals_pages_exist() -> None:
+    text = "".join(page.read_text("utf-8") for page in (DOCS / "internals").glob("*.md"))
+    cited = re.findall(r"`(\w+/[\w/]+\.py)`", text)
+    bases = (ROOT, ROOT / "dynamo", ROOT / "dynamo" / "sim")
+    assert cited
+    assert [path for path in cited if not any((base / path).exists() for base in bases)] == []
+
+
+def test_no_page_repeats_a_paragraph() -> None:
+    for page in PAGES:
+        if page != reference.PAGE:  # related methods share docstrings
+            counts = Counter(page.read_text("utf-8").split("\n\n"))
+            assert [text for text, n in counts.items() if n > 1 and len(text) > 100] == [], page
