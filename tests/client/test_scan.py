@@ -181,14 +181,14 @@ def test_a_corrupt_record_is_set_aside_and_is_no_absence():
 @pytest.mark.parametrize(
     ("arc", "start", "limit", "text"),
     [
-        (8, b"", 10, "arc 8 is none of this ring, which has arcs 0 to 7"),
-        (-1, b"", 10, "arc -1 is none"),
-        (1 << 40, b"", 10, "is none of this ring"),
-        (2, b"\x00\x03abc", 10, "in another arc"),
-        (2, b"\xff" * 2000, 10, "in another arc"),
-        (2, b"\x00", 10, "in another arc"),
-        (2, b"", 0, "would never end a scan"),
-        (2, b"", -5, "would never end a scan"),
+        (8, b"", 10, "partition 8 does not exist: the range is 0 to 7"),
+        (-1, b"", 10, "partition -1 does not exist"),
+        (1 << 40, b"", 10, "does not exist"),
+        (2, b"\x00\x03abc", 10, "outside partition 2"),
+        (2, b"\xff" * 2000, 10, "outside partition 2"),
+        (2, b"\x00", 10, "outside partition 2"),
+        (2, b"", 0, "must be 1 or more"),
+        (2, b"", -5, "must be 1 or more"),
     ],
 )
 def test_impossible_pages_are_refused_and_the_node_lives(arc, start, limit, text):

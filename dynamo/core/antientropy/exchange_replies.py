@@ -93,7 +93,7 @@ class ExchangeReplies:
         """Give the leaves of all parents that differ."""
         arc = message.arc
         if not 0 <= arc < self._config.partitions or len(message.parents) != GROUP_BYTES:
-            raise Malformed("PARENTS are 64 of an arc of this ring")
+            raise Malformed("PARENTS must have 64 hashes for a valid partition")
         known = self._replica.trees.known(arc)
         groups: list[list[Any]] = []
         if known:
@@ -113,7 +113,7 @@ class ExchangeReplies:
             isinstance(row, list) and list(map(type, row)) == [bytes, bytes]
             for row in message.rows + message.spans
         ):
-            raise Malformed("KEYS page out of its arc or shape")
+            raise Malformed("KEYS page is invalid or outside its partition")
         theirs: dict[bytes, bytes] = dict(message.rows)
         limit = 2 * self._config.exchange_rows
         rows, upto = read_page(

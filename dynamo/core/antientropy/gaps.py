@@ -54,12 +54,12 @@ KEY = b"gaps"
 NAMES = {
     OBJECTS: "keys",
     HINTS: "hints",
-    IDS: "ids of puts",
-    FADING: "notes on deleted keys",
+    IDS: "put ids",
+    FADING: "expiry index entries",
     TREES: "trees",
-    QUARANTINE: "damaged records",
-    ASIDE: "rows set aside",
-    ERASED: "notes on erased keys",
+    QUARANTINE: "quarantined records",
+    ASIDE: "rows kept for review",
+    ERASED: "records of purged keys",
 }
 # Of more arcs than this no actors are retired one by one: the whole store takes new ones.
 RETIRED_MAX = 16
@@ -315,4 +315,6 @@ def _listed(arcs: Collection[int], how: str = "") -> str:
         return ""
     shown = ", ".join(map(str, sorted(arcs)[:SHOWN_MAX]))
     more = f" and {len(arcs) - SHOWN_MAX} more" if len(arcs) > SHOWN_MAX else ""
-    return f"{how} arcs {shown}{more}".strip() if not how else f"{how} arcs {shown}{more}"
+    return (
+        f"{how} partitions {shown}{more}".strip() if not how else f"{how} partitions {shown}{more}"
+    )

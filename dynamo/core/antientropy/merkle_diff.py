@@ -183,7 +183,7 @@ class MerkleDiff:
                 raise Malformed("LEAVES are [parent, its leaves]")
             parent, theirs = pair
             if not 0 <= parent < FAN or len(theirs) != GROUP_BYTES:
-                raise Malformed("LEAVES of a parent that there is not, or too few")
+                raise Malformed("LEAVES has an invalid parent or leaf count")
             mine = tree.leaves(parent)
             for leaf in unequal(mine, theirs):
                 differ[parent * FAN + leaf] = mine[leaf * 8 :][:8]
@@ -227,7 +227,7 @@ class MerkleDiff:
         if not walk.at <= message.upto <= walk.end:
             raise Malformed("KEYS_ARE goes beyond its page")
         if not all(type(skey) is bytes for skey in want):
-            raise Malformed("KEYS_ARE wants what is no key")
+            raise Malformed("KEYS_ARE requests an invalid key")
         before = walk.bytes
         brought: dict[bytes, bytes] = {}
         for pair in message.objs:
@@ -251,7 +251,7 @@ class MerkleDiff:
         if skey != ring.storage_key(skey_key(skey), self._config.partitions) or not obj:
             raise Malformed("KEYS_ARE with a misplaced key")
         if skey_arc(skey) != walk.arc:
-            raise Malformed("KEYS_ARE with a key of another arc")
+            raise Malformed("KEYS_ARE with a key from another partition")
         if not self._replica.has_room(obj):
             walk.moved = True  # looked at again, until there is room
             return
@@ -265,7 +265,7 @@ class MerkleDiff:
     def _push(self, walk: Walk, skey: bytes, theirs: bytes) -> None:
         """Send a row that the peer lacks, or has in another form, unless its own form holds all."""
         if skey_arc(skey) != walk.arc:
-            raise Malformed("KEYS_ARE wants a key of another arc")
+            raise Malformed("KEYS_ARE wants a key from another partition")
         obj = self._replica.obj(skey)
         if obj and obj != theirs:
             clock, known = dvv.decode(obj), self._replica.dead

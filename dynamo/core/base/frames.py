@@ -90,7 +90,7 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
     except _UNREADABLE:
         theirs, sender, boot, sent_ms, messages = _one_by_one(body, tag, allowed)
     if tag and theirs != tag:
-        raise Malformed("frame of another cluster", reason="cluster")
+        raise Malformed("frame from another cluster", reason="cluster")
     return sender, boot, sent_ms, messages
 
 
@@ -99,7 +99,7 @@ def _one_by_one(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, in
     try:
         theirs, sender, boot, sent_ms, packed = _decode_raw(body)
         if tag and theirs != tag:
-            raise Malformed("frame of another cluster", reason="cluster")
+            raise Malformed("frame from another cluster", reason="cluster")
         numbers = [_number_of(_decode(one)) for one in packed]
     except _UNREADABLE as error:
         raise Malformed(f"undecodable body: {error}", reason="body") from None
@@ -113,7 +113,7 @@ def _one_by_one(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, in
 def _number_of(fields: Any) -> int:
     number = fields[0] if type(fields) is list and fields else None
     if type(number) is not int:
-        raise Malformed("a message without the number of its kind")
+        raise Malformed("message has no type number")
     return number
 
 
@@ -127,7 +127,7 @@ def unpack(packed: bytes | msgspec.Raw, allowed: Kinds) -> Any:
     try:
         return _decoders_of(allowed)[1](packed)
     except _UNREADABLE as error:
-        raise Malformed(f"a message out of shape: {error}") from None
+        raise Malformed(f"invalid message: {error}") from None
 
 
 def frame_tag(frame: bytes) -> bytes:

@@ -131,14 +131,14 @@ class Dispatch:
             or self._operations.bytes_held >= config.pending_bytes_max
         ):
             self._stats["overloaded"] += 1
-            raise Refused(OVERLOADED, f"{self._me} has {pending} operations under way")
+            raise Refused(OVERLOADED, f"{self._me} has {pending} operations in flight")
         try:
             name = ring.split_key(key)[1]
         except ValueError as error:
             raise Refused(INVALID, str(error)) from None
         if len(name) > config.key_bytes_max:
             raise Refused(
-                KEY_TOO_LONG, f"the key has {len(name)} bytes; at most {config.key_bytes_max} fit"
+                KEY_TOO_LONG, f"the key has {len(name)} bytes; the limit is {config.key_bytes_max}"
             )
 
     def _as_of_bucket(self, asked: m.Put | m.Get) -> m.Put | m.Get:

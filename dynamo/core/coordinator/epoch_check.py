@@ -71,7 +71,7 @@ class EpochCheck:
 
     def _unknown(self, arc: int) -> Register:
         if not 0 <= arc < self._table.partitions:
-            raise Malformed("a refusal for an arc that this ring has not")
+            raise Malformed("REFUSED names an unknown partition")
         return UNKNOWN
 
     def learn(self, arc: int, fields: Iterable[Any]) -> Register:
@@ -80,13 +80,13 @@ class EpochCheck:
         Raises `Malformed` if it is invalid or its round is too far ahead (G3).
         """
         if not 0 <= arc < self._table.partitions:
-            raise Malformed("a register of an arc that this ring has not")
+            raise Malformed("ownership record for an unknown partition")
         try:
             register = read_register(fields)
         except (TypeError, ValueError):
-            raise Malformed("a register of impossible owners or phases") from None
+            raise Malformed("invalid replicas or phase in ownership record") from None
         if register.round - self._table.registers[arc].round > JUMP_MAX:
-            raise Malformed("a register whose round jumps too far")
+            raise Malformed("the ownership record's round is too far ahead")
         if self._cluster.adopt(arc, register):
             self.stats["registers_learnt"] += 1
             # Or power fails, the register is forgotten, and what was refused under it is served.

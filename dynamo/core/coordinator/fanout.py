@@ -293,7 +293,7 @@ class Fanout:
         if op.actor.startswith(replica.identity.prefix(op.arc)):
             if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECK_BYTES:])):
                 return False
-            replica.identity.retire(op.arc, "a peer knows more of it")
+            replica.identity.retire(op.arc, "a peer has a higher counter")
             self._stats["amnesia"] += 1
         elif op.once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
             # Rows were lost here since: what the receiver holds may well have this change in it.
@@ -347,7 +347,7 @@ class Fanout:
                 op.client,
                 op.creq,
                 UNAVAILABLE if not op.minted else TIMED_OUT,
-                "no further node can store it",
+                "no other node can store the write",
                 op.quorum.w,
                 len(op.acked),
                 op.acked,

@@ -180,7 +180,7 @@ class Forward(Operation):
                 self.client,
                 self.creq,
                 TIMED_OUT,
-                "no owner answered the node that forwarded",
+                "no replica responded to the forwarded request",
                 1,
                 0,
                 [],
@@ -242,7 +242,7 @@ class Forwarding:
             return
         answer = unpack(message.answer, TO_CLIENT)
         if answer.req != op.creq:
-            raise Malformed("a forwarded answer to another request")
+            raise Malformed("forwarded response has the wrong request number")
         op.heard(sender)
         if isinstance(answer, m.Failed) and answer.code in (NOT_READY, NOT_A_MEMBER):
             self._stats["forwarded_to_a_closed_node"] += 1
@@ -256,7 +256,9 @@ class Forwarding:
             return
         if op.maybe and isinstance(answer, (m.Failed, m.Conflict)):
             # The last one's "nothing was done" is no word about the earlier one (I2).
-            answer = m.Failed(op.creq, TIMED_OUT, "an owner may have it", 1, 0, [], [], 1, 0)
+            answer = m.Failed(
+                op.creq, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
+            )
         op.done = True
         self._replies.reply(op.client, answer)
         self._operations.close(op)

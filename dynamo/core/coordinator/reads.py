@@ -121,7 +121,7 @@ class Get(Operation):
                 self.client,
                 self.creq,
                 TIMED_OUT,
-                "too few answers by the deadline",
+                "too few responses by the deadline",
                 self.r,
                 len(self.acked),
                 self.acked,

@@ -104,11 +104,11 @@ class Operation:
 
     def silent(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
-        raise AssertionError("each kind of operation has its own")
+        raise AssertionError("subclasses must implement this method")
 
     def expired(self) -> None:
         """Handle the deadline, responding to the client if necessary."""
-        raise AssertionError("each kind of operation has its own")
+        raise AssertionError("subclasses must implement this method")
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         """Handle a node's response to REPLICATE."""
@@ -205,7 +205,7 @@ def check_levels(register: Register, **levels: int) -> None:
                 INVALID, f"{name}={asked} can never be met: this ring keeps {owners} replicas"
             )
         if asked < ALL:
-            raise Refused(INVALID, f"{name}={asked} is no level")
+            raise Refused(INVALID, f"{name}={asked} is not a valid consistency level")
 
 
 def as_values(shown: list[dvv.Value]) -> list[list[Any]]:

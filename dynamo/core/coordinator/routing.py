@@ -35,7 +35,7 @@ class Routing:
 
     def unheard(self) -> Refused:
         """The error for a partition whose ownership this node does not know yet."""
-        return Refused(NOT_READY, f"{self.me} has not heard yet who owns this key")
+        return Refused(NOT_READY, f"{self.me} does not yet know this key's replicas")
 
     def stand_ins(self, arc: int) -> list[str]:
         """The reachable fallback nodes, best first, excluding this node."""

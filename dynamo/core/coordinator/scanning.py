@@ -115,7 +115,7 @@ class Scanning:
         elif message.node not in ("", self._me):
             self._relay(client, message, born_ms)
         elif len(self._queue) >= QUEUE_MAX:
-            text = f"{self._me} has {QUEUE_MAX} pages of scans waiting"
+            text = f"{self._me} has {QUEUE_MAX} scan pages queued"
             self._fail(client, message.req, OVERLOADED, text)
         else:
             wait_ms = min(message.timeout_ms, self._config.timeout_ms_max)
@@ -164,12 +164,12 @@ class Scanning:
     def _refusal(self, arc: int, start: bytes, limit: int) -> str:
         partitions = self._table.partitions
         if not 0 <= arc < partitions:
-            return f"arc {arc} is none of this ring, which has arcs 0 to {partitions - 1}"
+            return f"partition {arc} does not exist: the range is 0 to {partitions - 1}"
         low, high = ring.arc_range(arc)
         if start and not low <= start < high:
-            return f"a scan of arc {arc} cannot continue after {start[:8].hex()}, in another arc"
+            return f"scan cursor {start[:8].hex()} is outside partition {arc}"
         if limit < 1:
-            return f"a page of {limit} rows would never end a scan: ask for 1 or more"
+            return f"the scan page size must be 1 or more, not {limit}"
         return ""
 
     def run(self) -> None:

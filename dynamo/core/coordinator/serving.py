@@ -97,7 +97,7 @@ class Serving:
             return
         for put_id in dead:
             if type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES:
-                raise Malformed("put ids have 16 bytes")
+                raise Malformed("put ids must be 16 bytes long")
         status, seen, result = STORED, 0, obj
         if message.durable == SYNCED and self.store.durability == "memory":
             status = NOT_DURABLE

@@ -159,7 +159,9 @@ class Writes:
         op = self._operation(client, asked, deadline_ms, skey, register)
         if op.once and asked.attempt and self._is_beyond(op, begun_ms):
             op.maybe = True
-            self._refuse(op, Refused(TIMED_OUT, f"{self._me} cannot tell whether it was applied"))
+            self._refuse(
+                op, Refused(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
+            )
         elif op.is_owner:
             if self._detector.doubts:
                 self._check_reachable(op)
@@ -212,7 +214,7 @@ class Writes:
         if len(payload) > config.value_bytes_max:
             raise Refused(
                 TOO_LARGE,
-                f"the value has {len(payload)} bytes; at most {config.value_bytes_max} fit",
+                f"the value has {len(payload)} bytes; the limit is {config.value_bytes_max}",
             )
         if (
             len(asked.put_id) != PUT_ID_BYTES
@@ -220,7 +222,7 @@ class Writes:
             or not 0 <= asked.ttl_ms < NEVER_MS
             or not 0 <= asked.attempt <= ATTEMPTS_MAX  # each node that passes it on adds to it
         ):
-            raise Refused(INVALID, "a put without a proper id, mode or ttl")
+            raise Refused(INVALID, "the put has an invalid id, mode, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
             raise Refused(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
         if not flags & DELETE and not self._store.free_ok():
@@ -244,7 +246,7 @@ class Writes:
         wall_ms = self._turn.wall_ms
         if flags & UPDATE:
             if flags & DELETE or mode != CAUSAL:
-                raise Refused(INVALID, "an update that would delete, or has another mode")
+                raise Refused(INVALID, "a CRDT update must use causal mode and cannot be a delete")
             shown = partial(self._visibility.told, newest=op.newest)
             op.update = Update(payload, op.context, config.value_bytes_max, shown)
             op.once = not op.update.repeatable
@@ -508,7 +510,7 @@ class Writes:
     @staticmethod
     def _check_is_sloppy(op: Put) -> None:
         if not op.flags & SLOPPY or op.quorum.pw:
-            raise unavailable("a put without stand-ins", 1, 0, [])
+            raise unavailable("a put without a sloppy quorum", 1, 0, [])
 
     def _check_stand_ins(self, op: Put, nodes: list[str]) -> None:
         self._check_is_sloppy(op)

@@ -295,7 +295,7 @@ class Moves:
     def _why(self, move: Move, copy: Copy | None, others: int) -> str:
         """What the arc waits for, as a sentence; "" where it goes on as it should."""
         if move.stage == "wait" and not move.tries:
-            return f"{others} other {'arc' if others == 1 else 'arcs'} first"
+            return f"queued behind {others} {'partition' if others == 1 else 'partitions'}"
         if move.stage == "copy" and copy is not None:
             return self._why_copying(copy)
         register = move.task.register
@@ -305,25 +305,27 @@ class Moves:
         barred = [name for name in names if move.refusals.get(name) == UNSYNCED]
         promised = [name for name in names if move.refusals.get(name) == NO]
         if barred:
-            return f"{_listed(barred)} still catching up, {count} of {len(names)} owners must agree"
+            return (
+                f"{_listed(barred)} still catching up, {count} of {len(names)} replicas must agree"
+            )
         if promised:
-            return "another change of this arc is under way"
+            return "another move of this partition is in progress"
         if move.stage == "wait" or self.now_ms - move.taken_ms >= RESEND_MS:
             down = [name for name in silent if self._detector.state(name) != UP]
             if silent:
-                who = f"{_listed(down)} down" if down else f"{_listed(silent)} silent"
-                return f"{who}, {count} of {len(names)} owners are needed to know of the move"
+                who = f"{_listed(down)} down" if down else f"{_listed(silent)} not responding"
+                return f"{who}, {count} of {len(names)} replicas must confirm the move"
         return ""
 
     def _why_copying(self, copy: Copy) -> str:
         if copy.walk is not None:
             if self._detector.state(copy.walk.peer) != UP:
-                return f"{_listed([copy.walk.peer])} down, it was being copied from"
+                return f"{_listed([copy.walk.peer])} down and was the transfer source"
             return f"copying from {copy.walk.peer}"
         if copy.retry:
             return f"{_listed(list(copy.retry))} still catching up"
         left = [name for name in copy.allowed if name not in copy.met]
-        return f"comparing with {left[0]}" if left else "more owners have to know of the move first"
+        return f"syncing with {left[0]}" if left else "more replicas must confirm the move first"
 
 
 def _listed(names: list[str]) -> str:

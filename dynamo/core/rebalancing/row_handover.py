@@ -190,7 +190,7 @@ class RowHandover:
             return
         if now_ms >= self._look_due_ms and self._dropped[0]:
             arcs, rows = self._dropped
-            self._cluster.events.append(("dropped", f"{arcs:,} arcs with {rows:,} rows"))
+            self._cluster.events.append(("dropped", f"{arcs:,} partitions with {rows:,} rows"))
             self._dropped = [0, 0]
         if seen != self._seen or now_ms >= self._look_due_ms:
             self._seen = seen
@@ -242,19 +242,19 @@ class RowHandover:
         """Do what can be done for an arc; whether anything of it is under way now."""
         arc = orphan.arc
         if not self._trees.known(arc):
-            orphan.why = "its rows are being added up"
+            orphan.why = "its Merkle tree is being rebuilt"
             return False
         if arc in self._marks.missed:
-            orphan.why = "its owners are asked what was deleted since the removal"
+            orphan.why = "checking which keys were deleted since the removal"
             self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
             return False
         if self._trees.root(arc) != orphan.root:  # O2
             self._begin_anew(orphan)
         register = orphan.register
         if register.next:
-            orphan.why = "the arc is being moved"
+            orphan.why = "the partition is being moved"
             return False
-        orphan.why = "" if may_send else "its turn has not come"
+        orphan.why = "" if may_send else "queued behind other partitions"
         for name, walk in orphan.walks.items():
             self._step(orphan, name, walk, now_ms, may_send)
             if walk.done_ms < 0 and self._detector.state(name) == UP and (may_send or walk.req):
@@ -290,9 +290,9 @@ class RowHandover:
         """All owners have confirmed all rows: drop them, if that still holds."""
         arc = orphan.arc
         if any(op.arc == arc for op in self._operations.pending.values()):  # O3
-            orphan.why = "an operation on it is under way here"
+            orphan.why = "an operation on the partition is in flight"
         elif self._hints.owes(arc):
-            orphan.why = "hints of the arc have to be delivered first"
+            orphan.why = "the partition's hints must be delivered first"
         else:
             self._drop(orphan, now_ms)
         self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
@@ -318,7 +318,7 @@ class RowHandover:
         walk.told = last
         if walk.todo and now_ms < self._free_ms:
             walk.due_ms = self._free_ms
-            walk.why = "as fast as transfer_bytes_per_s allows"
+            walk.why = "limited by transfer_bytes_per_s"
             return
         for skey in walk.todo:
             obj = self._replica.obj(skey)
@@ -378,14 +378,14 @@ class RowHandover:
         orphan = self._arcs[self._sent[req][0]]
         keys = walk.page[1] if walk.page is not None else {}
         if not all(type(skey) is bytes and skey in keys for skey in message.want):
-            raise Malformed("OFFERED wants what was not offered")
+            raise Malformed("OFFERED requests a key that was not offered")
         del self._sent[req]
         walk.req = 0
         self._due_ms = 0
         walk.due_ms = 0
         walk.why = ""
         if not message.store:
-            walk.why = f"{sender} has no room for it"
+            walk.why = f"{sender} is low on disk space"
             walk.due_ms = self._now_ms + RESEND_MS
             walk.objs = 0
             return
@@ -416,11 +416,11 @@ class RowHandover:
         req, arc, objs = message.req, message.arc, message.objs
         cluster, table = self._cluster, self._cluster.table
         if not 0 <= arc < table.partitions:
-            raise Malformed("OFFER of an arc that this ring has not")
+            raise Malformed("OFFER names an unknown partition")
         self._check_pairs(arc, message.rows)
         self._check_pairs(arc, objs)
         if any(type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES for put_id in message.dead):
-            raise Malformed("put ids have 16 bytes")
+            raise Malformed("put ids must be 16 bytes long")
         wish = cluster.wishes.get(sender)
         known = cluster.confirmed and not cluster.gone(cluster.name)
         if wish is None or (wish.status == REMOVED and wish.flags & DISCARD) or not known:

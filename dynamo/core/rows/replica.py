@@ -403,7 +403,7 @@ class Replica:
             if actor.startswith(prefix) and n > dvv.counter(clock, actor):
                 if self.identity.retired_actors.meet(actor):
                     continue
-                self.identity.retire(arc, "a context knows more of it")
+                self.identity.retire(arc, "a context has a higher counter")
                 self.stats["foresight"] += 1
                 return
 

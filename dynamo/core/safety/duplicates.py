@@ -66,9 +66,9 @@ def _check(claim: m.Claim) -> None:
     try:
         KINDS["n"].parse((claim.incarnation, claim.host, *ports, ""))
     except ValueError:
-        raise Malformed("a claim from an address that cannot be") from None
+        raise Malformed("CLAIM has an invalid address") from None
     if not NAME.fullmatch(claim.name) or not all(0 <= x < 4 * COUNTER_MAX for x in numbers):
-        raise Malformed("a claim of a name that cannot be")
+        raise Malformed("CLAIM has an invalid node name")
 
 
 class Duplicates:
@@ -218,7 +218,7 @@ class Duplicates:
             claim.number - own.number > JUMP_MAX << EPOCH_BITS
             or claim.incarnation - own.incarnation > JUMP_MAX
         ):
-            raise Malformed("a claim whose counter jumps too far")
+            raise Malformed("CLAIM has a counter that is too far ahead")
         if claim.ident != self._ident and claim.client != own.client:
             self._face(claim, born_ms)
 
@@ -306,7 +306,7 @@ class Duplicates:
         self._cluster.bar(
             "duplicate",
             f"{name} runs twice: the ring works with the process at {claim.client}, and the one at "
-            f"{own} serves nobody. Stop it; or stop the other, and start this one again",
+            f"{own} is not serving. Stop it, or stop the other and restart this one",
         )
         self._tell(self._cluster.peers(), [claim.place], claim.ident)
 

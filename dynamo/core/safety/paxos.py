@@ -303,7 +303,7 @@ class Ballots:
     @staticmethod
     def _check(register: Register, ballot: int) -> None:
         if not 0 < ballot >> ring.BALLOT_BITS <= register.round + JUMP_MAX:
-            raise Malformed("a ballot that jumps too far")
+            raise Malformed("the ballot is too far ahead")
 
 
 # --- on the wire ----------------------------------------------------------------------------------
@@ -359,7 +359,7 @@ class Elector:
 
 def _arc(cluster: ClusterState, arc: int) -> int:
     if not 0 <= arc < cluster.table.partitions:
-        raise Malformed("an arc that this ring has not")
+        raise Malformed("unknown partition")
     return arc
 
 
@@ -369,7 +369,7 @@ def told(cluster: ClusterState, message: m.WithRegister) -> Register:
     try:
         register = read_register(message.register)
     except (TypeError, ValueError):
-        raise Malformed("no register") from None
+        raise Malformed("invalid ownership record") from None
     if register.round > cluster.table.registers[arc].round + JUMP_MAX:
-        raise Malformed("a register whose round jumps too far")
+        raise Malformed("the ownership record's round is too far ahead")
     return register

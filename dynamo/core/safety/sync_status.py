@@ -155,7 +155,7 @@ class SyncStatus:
                 raise Malformed("ids are [arc, [put id, ...]]")
             arc, put_ids = row
             if any(type(told) is not bytes or len(told) != PUT_ID_BYTES for told in put_ids):
-                raise Malformed("put ids have 16 bytes")
+                raise Malformed("put ids must be 16 bytes long")
             if arc in wanted:
                 self._heard[arc, sender] = dict.fromkeys(put_ids[:TOLD_MAX])
 

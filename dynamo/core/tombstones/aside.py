@@ -141,7 +141,7 @@ class Aside:
         try:
             start = bytes.fromhex(after)
         except ValueError:
-            return {"error": f"{after[:40]!r} is no place to go on from"}
+            return {"error": f"{after[:40]!r} is not a valid page cursor"}
         found, at = self._page(start, PAGE_ROWS)
         return {"rows": [_told(skey, values) for skey, values in found], "next": at.hex()}
 
@@ -180,13 +180,13 @@ class Aside:
         me, what = self._cluster.name, body.get("do")
         if self._duplicates.given_up:
             raise Refusal(
-                f"this process is not {me} any more, and can only tell what it has taken",
+                f"this process is a duplicate of {me} and can only export its writes",
                 "dynamo aside > taken.jsonl, dynamo import taken.jsonl",
             )
         if what not in ("forget", "offer"):
-            raise Refusal(f"what is set aside cannot {what!r}: it can offer and forget")
+            raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
         if what == "offer" and self._marks.missed:
-            raise Refusal(f"{me} is still asking the owners what was deleted: try again soon")
+            raise Refusal(f"{me} is still checking which keys were deleted: try again soon")
         done = self._let_go(offer=what == "offer")
         self._cluster.turn.sync = True
         self.kept = max(0, self.kept - done)

@@ -79,12 +79,12 @@ SWEEPS_KEPT = 8  # of each who asks, the answers to the latest are remembered
 # Why something is kept, as SWEPT says it.
 MOVING, HINTED, LEFT_BEHIND, UNSYNCED, BUSY, STRANGERS, MARKED = range(1, 8)
 WHY = {
-    MOVING: "{} knows other owners, or the arc moves",
-    HINTED: "{} keeps hints for it",
-    LEFT_BEHIND: "{} has rows to hand over to the owners",
-    UNSYNCED: "{} has yet to compare its rows",
-    BUSY: "{} has an operation under way",
-    STRANGERS: "{} knows other members",
+    MOVING: "{} sees different replicas, or the partition is moving",
+    HINTED: "{} has pending hints for the partition",
+    LEFT_BEHIND: "{} has rows to hand over to the replicas",
+    UNSYNCED: "{} has not synced yet",
+    BUSY: "{} has an operation in flight",
+    STRANGERS: "{} sees a different membership",
     MARKED: "{} has answered a later sweep",
 }
 
@@ -336,7 +336,7 @@ class TombstoneGC:
             if type(row) is not list or list(map(type, row)) != [int] * 4 or row[3] >= MARK_MAX:
                 raise Malformed("SWEEP asks for [arc, ver, phase, mark]")
             if not 0 <= row[0] < self._config.partitions:
-                raise Malformed("SWEEP of an arc that this ring has not")
+                raise Malformed("SWEEP names an unknown partition")
         if message.people != self._people():
             kept = [[row[0], STRANGERS, 0] for row in message.arcs]
         else:
@@ -461,7 +461,7 @@ class TombstoneGC:
             if type(row) is not list or list(map(type, row)) != [bytes, bytes]:
                 raise Malformed("BURY names rows as [storage key, check]")
             if skey_arc(row[0]) != arc:
-                raise Malformed("BURY with a key of another arc")
+                raise Malformed("BURY with a key from another partition")
         gone: dict[bytes, bytes] = {}
         if 0 <= arc < self._config.partitions and self._stands(arc, message.ver, message.phase):
             gone = self._still(sender, message.sweep, message.rows)

@@ -214,12 +214,12 @@ class Deletions:
         arc = message.arc
         cluster, table = self._cluster, self._cluster.table
         if not 0 <= arc < table.partitions:
-            raise Malformed("ASK_DELETED of an arc that this ring has not")
+            raise Malformed("ASK_DELETED names an unknown partition")
         if not all(
             type(skey) is bytes and skey_prefix(skey) == arc.to_bytes(2, "big")
             for skey in message.keys
         ):
-            raise Malformed("ASK_DELETED is about storage keys of one arc")
+            raise Malformed("ASK_DELETED must list storage keys from one partition")
         if not cluster.gone(sender) or not cluster.confirmed or cluster.gone(cluster.name):
             return
         self._kept[sender] = message.kept, self._turn.now_ms

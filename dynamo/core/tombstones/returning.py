@@ -233,7 +233,7 @@ class Returning:
     def on_deleted(self, sender: str, message: m.DeletedAre, born_ms: int) -> None:
         """Handle a replica's list of deleted keys."""
         if not 0 <= message.arc < self._config.partitions or message.mark >= MARK_MAX:
-            raise Malformed("DELETED_ARE of an arc or a mark that cannot be")
+            raise Malformed("DELETED_ARE has an invalid partition or mark")
         self._marks.hear(message.arc, message.mark)
         self._due_ms = 0
         page = self._page
@@ -243,7 +243,7 @@ class Returning:
             if type(row) is not list or list(map(type, row)) != [bytes, int, bytes, bytes]:
                 raise Malformed("DELETED_ARE is a list of [storage key, deleted, known, gone]")
             if row[0] not in page.keys or not NOT_DELETED <= row[1] <= NOT_TOLD:
-                raise Malformed("DELETED_ARE of what was not asked")
+                raise Malformed("DELETED_ARE has an unrequested key or an invalid status")
         told = [
             (skey, _Told(status, *map(dvv.decode, clocks)))
             for skey, status, *clocks in message.rows

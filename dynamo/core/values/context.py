@@ -60,19 +60,19 @@ def peek(token: bytes) -> Context:
     if not token:
         return {}
     if token[0] != VERSION or len(token) < _START:
-        raise Malformed("a context of an unknown version")
+        raise Malformed("the context has an unknown version")
     try:
         flat = _decode(token[_START:])
     except msgspec.DecodeError as error:
         raise Malformed(f"not a context: {error}") from None
     if len(flat) % 2:
-        raise Malformed("a context with an actor too many")
+        raise Malformed("the context has an actor without a counter")
     context: Context = {}
     for actor, n in zip(flat[::2], flat[1::2], strict=True):
         if not isinstance(actor, bytes) or len(actor) != ACTOR_BYTES or not isinstance(n, int):
             raise Malformed("not a context")
         if not 0 < n <= COUNTER_MAX:
-            raise Malformed("a context with a counter out of range")
+            raise Malformed("the context has a counter out of range")
         context[actor] = n
     return context
 

@@ -72,8 +72,8 @@ def test_a_lost_range_is_brought_back_by_the_other_owners(met_by):
         "healing": {"keys": 0, "counted": True, "arcs": []},
         "gone": {"keys": 0, "counted": True, "arcs": []},
     }
-    assert events(hand, "n2", "rows lost") == [f"keys in arcs {arc}"]
-    assert events(hand, "n2", "rows back") == [f"arcs {arc}"]
+    assert events(hand, "n2", "rows lost") == [f"keys in partitions {arc}"]
+    assert events(hand, "n2", "rows back") == [f"partitions {arc}"]
     assert len(lost) > 1
 
 
@@ -105,7 +105,7 @@ def test_keys_that_nobody_else_has_are_gone_and_counted(config):
     hand.run(60)
     gone = {"keys": len(lost), "counted": True, "arcs": [hand.arc(key)]}
     assert gaps(hand, owner)["gone"] == gone
-    assert events(hand, owner, "rows gone") == [f"{len(lost)} keys of arcs {hand.arc(key)}"]
+    assert events(hand, owner, "rows gone") == [f"{len(lost)} keys of partitions {hand.arc(key)}"]
     hand.kill(owner)
     hand.start(owner)
     assert gaps(hand, owner)["gone"] == gone

@@ -208,9 +208,9 @@ def test_a_value_over_the_limit_and_a_key_over_the_limit_are_refused_with_the_nu
     hand = Hand(value_bytes_max=100, key_bytes_max=10)
     a = hand.owners()[0]
     answer = hand.put(a, "x" * 101, put_id="x")
-    assert (answer.code, answer.text) == (m.TOO_LARGE, "the value has 101 bytes; at most 100 fit")
+    assert (answer.code, answer.text) == (m.TOO_LARGE, "the value has 101 bytes; the limit is 100")
     answer = hand.put(a, "v", key="12345678901")
-    assert (answer.code, answer.text) == (m.KEY_TOO_LONG, "the key has 11 bytes; at most 10 fit")
+    assert (answer.code, answer.text) == (m.KEY_TOO_LONG, "the key has 11 bytes; the limit is 10")
 
 
 def test_a_full_disk_refuses_puts_and_keeps_reads_and_deletes():

@@ -222,7 +222,7 @@ def test_without_a_fence_the_arc_waits_and_says_for_whom(stage):
     (line,) = hand.nodes[new].moves.view()
     first, second = sorted((hand.b, hand.c), key=(hand.a, hand.b, hand.c).index)
     assert line["why"] == (
-        f"{first} and {second} are down, 2 of 3 owners are needed to know of the move"
+        f"{first} and {second} are down, 2 of 3 replicas must confirm the move"
     ), line
     assert (line["to"], line["arc"], line["from"]) == (new, hand.arc(), [hand.a])
     for name in (hand.b, hand.c):
@@ -734,7 +734,7 @@ def test_a_move_that_copies_or_waits_for_its_turn_never_looks_stalled(monkeypatc
     hand.run(1_000)
     copying, *waiting = hand.nodes[new].moves.view()
     assert copying["why"].startswith("copying from")
-    assert {line["why"] for line in waiting} == {"1 other arc first"}
+    assert {line["why"] for line in waiting} == {"queued behind 1 partition"}
     assert not any(line["stalled"] for line in (copying, *waiting))
     hand.isolate(new)
     hand.run(200)  # its source is suspected, and not down yet

@@ -156,7 +156,7 @@ def test_while_the_arc_moves_nothing_is_offered(hand):
     hand.run(60)
     assert hand.holders(keys) == list(OLD)
     assert hand.count(m.Offer) == 0
-    assert hand.why("n1") == "the arc is being moved"
+    assert hand.why("n1") == "the partition is being moved"
     assert hand.nodes["n2"].row_handover.view() == [], "a writer of the arc is no stranger to it"
 
 
@@ -404,7 +404,7 @@ def test_nothing_is_dropped_under_a_put(hand):
     hand.run(60)
     assert hand.nodes["n1"].operations.pending
     assert hand.nodes["n1"].replica.keys == 3
-    assert hand.why("n1") == "an operation on it is under way here"
+    assert hand.why("n1") == "an operation on the partition is in flight"
     hand.release()
     hand.heal()
     hand.run(1500)
@@ -427,7 +427,7 @@ def test_nothing_is_dropped_before_the_hints_of_the_arc_are_delivered(hand):
     hand.teach("n6")
     hand.run(100)
     assert hand.nodes["n1"].replica.keys == 3
-    assert hand.why("n1") == "hints of the arc have to be delivered first"
+    assert hand.why("n1") == "the partition's hints must be delivered first"
     hand.heal()
     hand.run(2 * RESEND_MS)
     assert hand.nodes["n1"].replica.keys == 0
@@ -580,7 +580,7 @@ def test_people_are_told_once_of_all_that_was_dropped(monkeypatch):
     hand.give(*NEW)
     hand.run(LOOK_MS + 200)
     told = [event for event in hand.nodes["n1"].events if event[0] == "dropped"]
-    assert told == [("dropped", "16 arcs with 100 rows")]
+    assert told == [("dropped", "16 partitions with 100 rows")]
 
 
 def test_who_takes_in_rows_is_named(monkeypatch):
@@ -680,7 +680,7 @@ def test_a_few_arcs_at_a_time_and_one_page_each(monkeypatch):
     assert len({msg.arc for msg in offers}) == 2
     view = hand.nodes["n1"].row_handover.view()
     assert len(view) == 16
-    assert view[-1]["why"] == "its turn has not come"
+    assert view[-1]["why"] == "queued behind other partitions"
     hand.release()
     hand.run(300)
     assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 100, 100, 100]
@@ -707,7 +707,7 @@ def test_an_owner_without_room_is_asked_again_later(hand):
     hand.give(*NEW)
     hand.run(50)
     assert hand.holders(keys) == ["n1", "n4", "n6"]
-    assert hand.why("n1") == "n5 has no room for it"
+    assert hand.why("n1") == "n5 is low on disk space"
     hand.stores["n5"].disk_full = False
     hand.run(RESEND_MS + 100)
     assert hand.holders(keys) == list(NEW)

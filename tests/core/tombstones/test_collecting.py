@@ -159,7 +159,7 @@ def test_a_hint_keeps_a_tombstone():
     # It is back, the hint is not.
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.run(20 * QUIET_MS)
-    assert kept_by(hand)[holder] == f"{holder} keeps hints for it"
+    assert kept_by(hand)[holder] == f"{holder} has pending hints for the partition"
     assert hand.row(first), "and so the tombstone stays"
     hand.settle()
     assert is_collected(hand)
