@@ -248,7 +248,7 @@ def test_a_step_that_lasts_is_told_while_it_lasts(tmp_path: Path) -> None:
         while status == 200:  # that one was answered before the step
             status, body = ask(port, "/healthz")
         assert status == 503
-        assert "n1 hangs" in json.loads(body)["why"]
+        assert "n1 is stalled" in json.loads(body)["why"]
         deadline = time.monotonic() + 20
         while ask(port, "/healthz")[0] != 200:
             assert time.monotonic() < deadline
