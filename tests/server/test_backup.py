@@ -103,7 +103,7 @@ def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out
         ((str(saved / "n1"), "-c", file), "n1 is running"),
         ((str(saved / "n2"), "-c", file), "is a backup of node n2"),
         ((str(saved), "-c", file), "holds backups of n1, n2, n3"),
-        ((str(tmp_path), "-c", file), "is no backup"),
+        ((str(tmp_path), "-c", file), "not a complete backup"),
     ):
         _, err = run_text(capsys, "restore", *args, code=exits.REFUSED)
         assert said in err
