@@ -201,7 +201,7 @@ class Load:
             if len(held) > 1 and not isinstance(held, Identical):
                 raise Skipped("several values are there already")
             ttl_ms = _left_ms(record, payloads[0])
-            yield from self._raw.put(full, payloads[0], context, ttl_ms, plain=True)
+            yield from self._raw.put(full, payloads[0], context, ttl_ms, record.plain)
             return WRITTEN
         if held and split_key(full)[0] in self._newest:
             return THERE

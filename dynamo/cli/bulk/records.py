@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from dynamo.client.calls.answers import Identical
 from dynamo.client.causality.context import Context
 from dynamo.client.encoding.codec import AUTO, Coder
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key, split_key
@@ -54,7 +55,11 @@ class Record(NamedTuple):
     context: bytes | None
     plain: bool
     ends_ms: dict[bytes, int]  # payload -> when it expires, by the wall clock; those that do
-    identical: bool = False
+
+    @property
+    def identical(self) -> bool:
+        """Whether the siblings are repeats of one plain put."""
+        return isinstance(self.payloads, Identical)
 
 
 class _B64(msgspec.Struct):
@@ -151,7 +156,9 @@ def record_of(line: bytes, bucket: bytes) -> Record:
     if len(ends_ms) != len(payloads) or min(ends_ms) < 0:
         raise BadLine("expires_ms that does not fit the values")
     ends = {payload: end for payload, end in zip(payloads, ends_ms, strict=True) if end}
-    return Record(full, payloads, _context(said), said.siblings is None, ends, said.identical)
+    if said.identical:
+        payloads = Identical(payloads)
+    return Record(full, payloads, _context(said), said.siblings is None, ends)
 
 
 def _not_a_record(text: str) -> str:
