@@ -688,7 +688,7 @@ class TestCommands:
         }  # fmt: skip
         file.write_text("\n".join(lines))
         _, err = run(capsys, "import", str(file), "-b", "imported", "--from-line", "11")
-        assert err == "20 lines: 0 written, 20 there already.\n"
+        assert err == "20 lines: 0 written, 20 already present.\n"
 
     def test_import_from_stdin(self, capsys, monkeypatch):
         text = io.TextIOWrapper(io.BytesIO(b'{"bucket": "in", "key": "k", "value": [1]}\n'))
