@@ -46,7 +46,8 @@ def test_the_first_commands_set_up_and_the_second_ones_test(readme: str) -> None
 
 def test_ci_takes_the_test_command_from_readme_and_has_none_of_its_own() -> None:
     script = (ROOT / ".ci" / "run").read_text("utf-8")
-    assert "pip install" not in script
+    installs = [line for line in script.splitlines() if "pip install" in line]
+    assert [line.split()[-1] for line in installs] == ["uwsgi"], "only uWSGI needs a compiler"
     assert f"^```({'|'.join(COMMANDS)})$" in script
 
 
