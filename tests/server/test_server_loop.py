@@ -656,8 +656,8 @@ def test_the_log_says_once_who_came_moved_and_went_and_whether_clients_are_serve
     cluster.confirm()
     assert said() == ["serving client requests"]
     assert said(("n/n3", record(7101))) == ["discovered a node that is not a ring member"]
-    assert said(("w/n3", (1, IN, 1, 0))) == ["a node belongs to the ring"]
-    assert said(("n/n3", record(7201, 2))) == ["a node has moved"]
+    assert said(("w/n3", (1, IN, 1, 0))) == ["a node has joined the ring"]
+    assert said(("n/n3", record(7201, 2))) == ["a node has changed its address"]
     assert said(("n/n3", record(7201, 3))) == []
     assert said(("w/n3", (2, REMOVED, 1, 0))) == ["a node was removed from the ring"]
     assert said(("w/n1", (2, REMOVED, 1, 0))) == [
