@@ -122,7 +122,7 @@ def test_buckets_share_connections_and_not_keys(ring: FakeRing) -> None:
 def test_scans_are_refused_with_advice(ring: FakeRing) -> None:
     with dynamo.connect(ring.url) as kv:
         for scan in (lambda: len(kv), lambda: list(kv), lambda: kv.clear()):
-            with pytest.raises(TypeError, match=r"scan|delete_all"):
+            with pytest.raises(TypeError, match=r"whole ring|use delete_all"):
                 scan()
         assert kv
 

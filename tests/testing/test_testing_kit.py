@@ -151,7 +151,7 @@ def it_feels_like_a_dict_as_far_as_that_is_honest(kv: dynamo.Client) -> Any:
     with pytest.raises(KeyError):
         kv["b"]
     for refused in (lambda: len(kv), lambda: list(kv), kv.clear):
-        with pytest.raises(TypeError, match=r"scan|delete_all"):
+        with pytest.raises(TypeError, match=r"whole ring|use delete_all"):
             refused()
     return "a" in kv, "b" in kv, bool(kv), failure(lambda: kv["b"]), kv.ping() >= 0
 
