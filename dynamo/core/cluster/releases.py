@@ -24,12 +24,12 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.values.convergent import CONVERGENT
 from dynamo.core.version import FIRST_VERSION
 
-# Rises with the first release that knows something by which older nodes do harm. `SINCE` says which
-# release that was, by level.
-LEVEL = 1
-SINCE = (FIRST_VERSION, "0.2.0")
+# The feature level increases with each release that adds a feature which older nodes would misread.
+# `SINCE` maps each level to its first release.
+LEVEL = 2
+SINCE = (FIRST_VERSION, "0.2.0", "0.4.0")
 
-ENDING = 1  # a value that merges by itself can have an end
+ENDING = 1  # CRDTs can have a TTL
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255
