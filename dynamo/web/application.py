@@ -1,0 +1,50 @@
+"""Build a guarded Starlette application whose errors are all JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute
+from starlette.types import ASGIApp, Lifespan
+
+from dynamo.web.guard import NO_ACTIVE_CONTENT, Guard
+from dynamo.web.responses import HttpError
+
+
+def application(
+    routes: Sequence[BaseRoute],
+    *,
+    hosts: Collection[str] = (),
+    policy: str = NO_ACTIVE_CONTENT,
+    lifespan: Lifespan[Starlette] | None = None,
+) -> ASGIApp:
+    """Return an application for `routes`, whose endpoints report errors by raising `HttpError`.
+
+    `hosts` are the allowed host names besides loopback. `policy` is the Content-Security-Policy.
+    """
+    app = Starlette(routes=routes, lifespan=lifespan)
+    app.router.redirect_slashes = False
+    for kind in (HttpError, HTTPException, Exception):
+        app.add_exception_handler(kind, _error_response)
+    return Guard(app, hosts, policy)
+
+
+def bearer_token(request: Request) -> bytes:
+    """Return the token of an `Authorization: Bearer` header, or b"" if there is none."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip().encode("latin-1") if scheme.lower() == "bearer" else b""
+
+
+async def _error_response(request: Request, error: Exception) -> Response:
+    if isinstance(error, HttpError):
+        return error.response()
+    if isinstance(error, HTTPException):
+        message = f"{error.detail.lower()}: {request.method} {request.scope['path'][:200]}"
+        return HttpError(error.status_code, message, headers=error.headers).response()
+    # Starlette re-raises the exception after this response, and uvicorn logs it.
+    writes = request.method not in ("GET", "HEAD")
+    return HttpError(500, "internal error; see the server's log", maybe_applied=writes).response()
