@@ -1,0 +1,16 @@
+"""Streaming readers for JSON Lines, JSON arrays, CSV and TSV, plain or gzipped.
+
+    with open_records("cities.csv.gz", ReadOptions(key=("geonameid",))) as records:
+        for row in records:
+            print(row.line, row.problem or row.value)
+
+Start with `reader`. `source` decompresses and decodes, `json_rows` and `csv_rows` parse, and
+`cells` converts CSV cells to types.
+"""
+
+from __future__ import annotations
+
+from dynamo.datafiles.reader import Records, open_records
+from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field
+
+__all__ = ["DataFileError", "ReadOptions", "Records", "Row", "find_field", "open_records"]

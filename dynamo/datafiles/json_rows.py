@@ -1,0 +1,131 @@
+"""JSON Lines, JSON arrays and sequences of indented objects, one record at a time."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+
+import msgspec
+
+from dynamo.datafiles.rows import DataFileError, Row, stop_at, too_long
+from dynamo.datafiles.source import Source, has_invalid_bytes
+from dynamo.storage.textfile import BOM
+
+CHUNK = 1 << 16
+# The output of `aws dynamodb scan`, which wraps its array in an object.
+SCAN_OUTPUT = re.compile(r'\s*\{\s*"Items"\s*:\s*(?=\[\s*\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}")')
+_BLANK = f" \t\r\n\f\v\x1a{BOM}"
+_TOKEN = re.compile(f"[^{_BLANK}]")
+_decode = msgspec.json.Decoder().decode
+# Only finds where a record ends. msgspec decodes it, so that every layout gives the same values.
+_delimit = json.JSONDecoder(parse_int=len, parse_float=len, strict=False).raw_decode
+
+
+def _row(source: Source, line: int, text: str) -> Row:
+    try:
+        return Row(line, _decode(text), len(text))
+    except msgspec.ValidationError as error:
+        return Row(line, None, 0, "a value that cannot be stored", str(error))
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        if has_invalid_bytes(text):
+            return source.misencoded(line)
+        return Row(line, None, 0, "not JSON", str(error).removeprefix("JSON is malformed: "))
+
+
+def line_rows(source: Source, limit: int) -> Iterator[Row]:
+    """Read JSON Lines. An invalid line does not affect the others."""
+    read, line = source.text.readline, 0
+    while text := read(limit + 2):
+        line += 1
+        if len(text) > limit and len(text.rstrip("\r\n")) > limit:
+            yield too_long(line, limit)
+            while text and text[-1] not in "\r\n":
+                text = read(CHUNK)
+        elif text := text.strip(_BLANK):
+            yield _row(source, line, text)
+
+
+class Document:
+    """Reads the elements of top-level arrays, and any other top-level values."""
+
+    def __init__(self, source: Source, limit: int) -> None:
+        self._source = source
+        self._limit = limit
+        self._text = ""
+        self._at = 0
+        self._line = 1
+        self._newline = "\r" if "\r" in source.head and "\n" not in source.head else "\n"
+
+    def __iter__(self) -> Iterator[Row]:
+        while token := self._peek():
+            if wrapper := SCAN_OUTPUT.match(self._text, self._at):
+                self._advance(wrapper.end())
+                yield from self._array()
+                # Parse the rest of the wrapper, which holds only statistics.
+                self._text, self._at = '{"Items":0' + self._text[self._at :], 0
+                self._record()
+            elif token == "[":
+                yield from self._array()
+            else:
+                yield self._record()
+
+    def _array(self) -> Iterator[Row]:
+        self._at += 1
+        while (token := self._peek()) != "]":
+            if not token:
+                raise self._invalid("the array is not closed, so the file may be truncated")
+            yield self._record()
+            if (token := self._peek()) == ",":
+                self._at += 1
+            elif token not in ("]", ""):
+                raise self._invalid("expected a comma between the elements of the array")
+        self._at += 1
+
+    def _record(self) -> Row:
+        while True:
+            try:
+                end = _delimit(self._text, self._at)[1]
+            except json.JSONDecodeError as error:
+                cut = error.msg.startswith("Unterminated") or len(self._text) - error.pos < 16
+                if cut and self._fill():
+                    continue
+                self._advance(error.pos)
+                cause = error.msg.removesuffix(" starting at")
+                raise self._invalid(cause + ("; the file may be truncated" * cut)) from None
+            except RecursionError:
+                raise self._invalid("the record is nested too deeply") from None
+            # A number may continue in the next chunk.
+            if len(self._text) - end > 2 or not self._fill():
+                break
+        if end - self._at > self._limit:
+            row = too_long(self._line, self._limit)
+        else:
+            row = _row(self._source, self._line, self._text[self._at : end])
+        self._advance(end)
+        return row
+
+    def _peek(self) -> str:
+        """Skip white space and return the next character, or "" at the end of the file."""
+        while not (found := _TOKEN.search(self._text, self._at)):
+            self._advance(len(self._text))
+            if not self._fill():
+                return ""
+        self._advance(found.start())
+        return found[0]
+
+    def _advance(self, to: int) -> None:
+        self._line += self._text.count(self._newline, self._at, to)
+        self._at = to
+
+    def _fill(self) -> bool:
+        """Read more text, doubling the buffer so that a long record is parsed in linear time."""
+        held = len(self._text) - self._at
+        if held > self._limit + 2:
+            raise stop_at(too_long(self._line, self._limit))
+        if more := self._source.text.read(max(CHUNK, min(held, self._limit - held + 3))):
+            self._text, self._at = self._text[self._at :] + more, 0
+        return bool(more)
+
+    def _invalid(self, cause: str) -> DataFileError:
+        return DataFileError(f"line {self._line:,}: not JSON: {cause}")

@@ -1,0 +1,98 @@
+"""Opens a data file and chooses its parser from the content."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import IO
+
+from dynamo.datafiles.csv_rows import Table
+from dynamo.datafiles.json_rows import SCAN_OUTPUT, Document, line_rows
+from dynamo.datafiles.rows import DataFileError, ReadOptions, Row
+from dynamo.datafiles.source import Source
+
+SAMPLE_LINES = 20
+
+
+class Records:
+    """The records of an open file, to be iterated once. Raises DataFileError.
+
+    `format` is jsonl, json, csv or tsv. `table` describes the header of the last two.
+    """
+
+    def __init__(self, stream: IO[bytes], options: ReadOptions, name: str = "") -> None:
+        source = self._source = Source(stream, options.encoding)
+        self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
+        self.format = options.format or _detect(source.head, name)
+        self.table: Table | None = None
+        self._rows: Iterable[Row]
+        with self._decoding():
+            if self.format == "jsonl":
+                self._rows = line_rows(source, options.record_size_max)
+            elif self.format == "json":
+                self._rows = Document(source, options.record_size_max)
+            else:
+                self._rows = self.table = Table(source, options)
+                self.format = "tsv" if self.table.delimiter == "\t" else "csv"
+
+    def __iter__(self) -> Iterator[Row]:
+        with self._decoding():
+            yield from self._rows
+
+    @property
+    def share(self) -> float | None:
+        """The fraction of the file that has been read, or None for a pipe."""
+        return self._source.position / self._bytes if self._bytes else None
+
+    @contextmanager
+    def _decoding(self) -> Iterator[None]:
+        """Report errors of multi-byte encodings, whose invalid bytes cannot all be escaped."""
+        try:
+            yield
+        except UnicodeError as error:
+            raise DataFileError(
+                f"the file is truncated or is not {self._source.encoding.upper()} ({error}): "
+                "check --encoding, or save it as UTF-8"
+            ) from None
+
+
+@contextmanager
+def open_records(
+    file: str | os.PathLike[str], options: ReadOptions | None = None
+) -> Iterator[Records]:
+    """Open a file, or stdin for "-". Raises OSError and DataFileError."""
+    if file == "-":
+        yield Records(sys.stdin.buffer, options or ReadOptions())
+    else:
+        with open(file, "rb") as stream:
+            yield Records(stream, options or ReadOptions(), os.fspath(file))
+
+
+def _detect(head: str, name: str) -> str:
+    """Return the format. JSON Lines is recognised even if its first lines are invalid."""
+    head = head.strip()
+    lines = [line.strip() for line in re.split(r"[\r\n]+", head, maxsplit=SAMPLE_LINES)]
+    first, end = lines[0], _json_end(head)
+    objects = any(line.startswith("{") and _json_end(line) == len(line) for line in lines)
+    if SCAN_OUTPUT.match(head):
+        return "json"
+    if re.match(r"\[\s*(\{|$)", head) or (first.startswith("[") and end >= len(first)):
+        return "jsonl" if objects and end == len(first) else "json"
+    if first.startswith("{"):
+        indented = first == "{" and len(lines) > 1 and not lines[1].startswith("{")
+        return "json" if indented or end > len(first) else "jsonl"
+    if not head or objects or re.search(r"\.(nd)?jsonl?(\.gz)?$", name, re.IGNORECASE):
+        return "jsonl"
+    return "csv"
+
+
+def _json_end(text: str) -> int:
+    """Return the length of the JSON value with which `text` begins, or 0."""
+    try:
+        return json.JSONDecoder().raw_decode(text)[1]
+    except (ValueError, RecursionError):
+        return 0
