@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping
+from contextvars import copy_context
 from importlib import import_module
 from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import CONTEXT, Verbs, error_json, sentence
 from dynamo.cli.main import COMMANDS, COMPLETE, SECTIONS
 
@@ -77,6 +78,11 @@ def cli(ctx: click.Context, version: bool) -> None:
 
 def dispatch(args: list[str]) -> int:
     """Run the command in `args`, turning expected errors into a message and an exit code."""
+    # The copy limits `suggest.running` to this command and its error message.
+    return copy_context().run(_dispatch, args)
+
+
+def _dispatch(args: list[str]) -> int:
     try:
         with cli.make_context("dynamo", args) as ctx:
             code = cli.invoke(ctx)
@@ -121,7 +127,7 @@ def complain(error: Exception, as_json: bool) -> None:
         message += f"\nNext: {then}"
     key = getattr(error, "key", "")
     if key and getattr(error, "maybe_applied", False):
-        message += f"\nCheck the replicas: dynamo explain {show.shell_word(show.key_arg(key))}"
+        message += f"\nCheck the replicas: {suggest.command('explain', suggest.key(key))}"
     if trace := getattr(error, "trace", None):  # of --explain
         message += f"\n{trace}"
     print(show.wrapped(show.escaped_lines(f"dynamo: {message}"), sys.stderr), file=sys.stderr)

@@ -315,7 +315,7 @@ def test_explain_tells_values_dots_and_why(ring: Ring, capsys: Out) -> None:
     out, err = run_text(capsys, "explain", "a\tb")
     assert out.startswith("a\\tb\n")
     assert "\\x1b[2J" in out
-    assert "dynamo get $'a\\tb'" in err
+    assert "dynamo get b64:YQli" in err
 
 
 def test_questions_change_nothing(ring: Ring, capsys: Out) -> None:

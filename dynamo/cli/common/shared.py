@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import click
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
@@ -61,6 +61,7 @@ class Shell:
         self.url = url
         self.timeout = timeout
         self.command = ""  # as typed behind `dynamo`
+        self.bucket_name: str | None = None  # from --bucket
         self._open = ExitStack()
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
         self._admin: Admin | None = None
@@ -374,6 +375,8 @@ def command(
             with Shell(as_json, url, timeout) as shell:
                 path = click.get_current_context().command_path
                 shell.command = path.partition(" ")[2]
+                shell.bucket_name = given.get("bucket")
+                suggest.running.set(shell)
                 return function(shell, **given)
 
         # As click's decorators leave them, last one first: the command's own options stand above

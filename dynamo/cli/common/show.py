@@ -17,6 +17,7 @@ import shutil
 import sys
 import textwrap
 import time
+from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
@@ -36,6 +37,7 @@ BASE64, TEXT = "b64:", "text:"
 # Tables in a pipe are as wide as their content; on a terminal they are fitted to it.
 PIPE_COLUMNS = 1_000
 VALUE_CHARS_MAX = 2_000
+_commands: deque[str] = deque(maxlen=256)  # the latest suggested commands
 
 # Characters that change how a terminal reads or lays out what follows: C0, DEL, C1, and the marks
 # that reverse the direction of text ("trojan source") or separate lines.
@@ -121,13 +123,13 @@ def key_json(key: str | bytes) -> Any:
 
 def shell_word(text: str) -> str:
     """`text` as one word of a shell command line that can be copied and run."""
-    if any(ord(char) in _ESCAPES for char in text):
-        return (
-            f"$'{escaped(text.replace(chr(92), chr(92) * 2)).replace(chr(39), chr(92) + chr(39))}'"
-        )
     import shlex
 
-    return shlex.quote(text)
+    if escaped(text) == text:
+        return shlex.quote(text)
+    octal = re.sub(rb"[^\w ./]", lambda byte: b"\\%03o" % byte[0][0], os.fsencode(text)).decode()
+    # Older shells lack $'...', but command substitution would drop a final newline.
+    return f"$'{octal}'" if text.endswith("\n") else f"\"$(printf '{octal}')\""
 
 
 # --- values -----------------------------------------------------------------------------------
@@ -143,10 +145,11 @@ def value_json(value: Any) -> Any:
     if isinstance(value, bytes):
         return {"b64": base64.b64encode(value).decode()}
     if isinstance(value, dict):
-        return {
-            name if isinstance(name, str) else str(name): value_json(item)
-            for name, item in value.items()
-        }
+        named = {str(name): value_json(item) for name, item in value.items()}
+        if len(named) == len(value):
+            return named
+        # Keys such as 1 and "1" would collide in a JSON object.
+        return {"pairs": [[value_json(name), value_json(item)] for name, item in value.items()]}
     if isinstance(value, set | frozenset):
         return sorted((value_json(item) for item in value), key=repr)
     if isinstance(value, list | tuple):
@@ -260,11 +263,19 @@ def draw(what: object, stderr: bool = False) -> None:
     stream.flush()
 
 
+def unbroken(command: str) -> str:
+    """Return a command line, and keep `wrapped` from breaking it."""
+    _commands.append(command)
+    return command
+
+
 def wrapped(text: str, stream: IO[str]) -> str:
     """`text` broken between words where it would run over the edge of a terminal."""
     if not stream.isatty():
         return text
     width = max(20, shutil.get_terminal_size().columns)
+    for command in sorted(_commands, key=len, reverse=True):
+        text = text.replace(command, command.replace(" ", "\0"))
     lines = []
     for line in text.split("\n"):
         indent = " " * (len(line) - len(line.lstrip()))
@@ -272,7 +283,7 @@ def wrapped(text: str, stream: IO[str]) -> str:
             width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
         )
         lines += fill.wrap(line) or [""]
-    return "\n".join(lines)
+    return "\n".join(lines).replace("\0", " ")
 
 
 def text(*parts: str | tuple[str, str]) -> Text:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import BUCKET, KEY, Level, Shell, command
 
 if TYPE_CHECKING:
@@ -176,5 +176,5 @@ def ways_out(key: str | bytes, bucket: str | None) -> str:
 
 def words(key: str | bytes, bucket: str | None) -> str:
     """Format a key and bucket as command-line arguments."""
-    word = show.shell_word(show.key_arg(key))
+    word = show.shell_word(suggest.key(key))
     return f"{word} -b {show.shell_word(bucket)}" if bucket else word

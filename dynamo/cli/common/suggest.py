@@ -1,0 +1,94 @@
+"""Builds every command that the CLI suggests, so that it can be pasted into a shell.
+
+    suggest.command("resolve", suggest.key(key), pick=1)
+    dynamo resolve 'cart 7' --pick 1 -b shop --url 'dynamo://db1:7001?key=admin.key'
+
+A suggestion keeps the ring, bucket and access key file of the running command. Settings from the
+environment are included, because they may have been set for that one command only.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from contextvars import ContextVar
+from typing import Protocol
+from urllib.parse import quote
+
+from dynamo.cli.common import show
+
+# Commands that do not use --url.
+OFFLINE = ("completion", "config", "demo", "node start", "node stop", "restore", "salvage", "sim")
+# Commands that inherit --bucket.
+IN_BUCKET = frozenset({
+    "add", "delete", "explain", "export", "get", "import", "put", "resolve", "rollback", "scan",
+    "siblings", "touch", "ttl",
+})  # fmt: skip
+_EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
+
+
+class Invocation(Protocol):
+    """The options of the running command."""
+
+    url: str | None
+    bucket_name: str | None
+
+
+running: ContextVar[Invocation | None] = ContextVar("running", default=None)
+
+
+def command(name: str, /, *arguments: object, **options: object) -> str:
+    """Return the command line `dynamo NAME ARGUMENTS --OPTIONS`, quoted for a POSIX shell.
+
+    An option is omitted if it is None or False, is a flag if it is True, and is repeated if it is a
+    tuple. `bucket` and `url` default to those of the running command. Pass keys through `key`.
+    """
+    current = running.get()
+    if current is not None:
+        if name in IN_BUCKET:
+            options.setdefault("bucket", current.bucket_name)
+        if not name.startswith(OFFLINE):
+            options["url"] = _url(current, options.pop("url", None))
+    flags: list[str] = []
+    for option, given in options.items():
+        flag = "b" if option == "bucket" else option.replace("_", "-")
+        flag = f"-{flag}" if flag in ("b", "c") else f"--{flag}"
+        for value in given if isinstance(given, tuple) else (given,):
+            if value is not None and value is not False:
+                flags += [flag] if value is True else [flag, str(value)]
+    words = [str(argument) for argument in arguments]
+    if any(word.startswith("-") and word != "-" for word in words):
+        words = [*flags, "--", *words]
+    else:
+        words += flags
+    return show.unbroken(" ".join(["dynamo", name, *map(show.shell_word, words)]))
+
+
+def key(name: str | bytes) -> str:
+    """Return a key or prefix as an argument, in base64 if it contains control characters."""
+    text = show.key_arg(name)
+    if show.escaped(text) == text:
+        return text
+    return show.BASE64 + base64.b64encode(os.fsencode(name)).decode()
+
+
+def from_node(text: str) -> str:
+    """Add the connection options to the commands in a node's message, which cannot know them.
+
+    Each command must extend to a punctuation mark or to the end of the text.
+    """
+    return _EMBEDDED.sub(lambda found: command(found[1]), text)
+
+
+def _url(current: Invocation, other: object) -> str | None:
+    """Return the URL of the ring, or `other` if given, with the access key file in use."""
+    from dynamo.client.options import DEFAULT_URL
+
+    own = current.url or os.environ.get("DYNAMO_URL") or DEFAULT_URL
+    address, _, query = own.partition("?")
+    file = os.environ.get("DYNAMO_KEY")
+    if file and not re.search(r"(^|&)key=", query):
+        query += f"{'&' if query else ''}key={quote(os.fsencode(file))}"
+    url = f"{other or address}{'?' if query else ''}{query}"
+    return None if url == DEFAULT_URL and not current.url else url
