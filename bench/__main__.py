@@ -11,8 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from bench import arguments, micro, quick
+from bench import arguments, quick
 from bench.figures import elsewhere_cpu_seconds
+from bench.micro import components as micro
 
 FINE, WRONG, USAGE, NOT_VALID = 0, 1, 2, 5
 EXITS = f"exit codes: {FINE} fine, {WRONG} wrong data or a real regression, {USAGE} usage, "

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from time import thread_time
 from typing import NamedTuple
 
-from bench import micro
-from bench.micro import BATCH, Trio, timed
+from bench.micro import components as micro
+from bench.micro.components import BATCH, Trio, timed
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 

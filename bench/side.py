@@ -52,7 +52,7 @@ async def answer_of_ring(trial: dict[str, Any]) -> None:
 def figures_of_pieces(trial: dict[str, Any]) -> dict[str, float]:
     """The best time of every piece that is asked for; a disk is too noisy for this."""
     # Not for rings: pieces are of the inside, which another checkout may not have like this one.
-    from bench import micro
+    from bench.micro import components as micro
 
     pieces = [
         piece

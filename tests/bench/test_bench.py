@@ -11,7 +11,8 @@ import sys
 import pytest
 
 from bench import __main__ as command
-from bench import figures, micro, quick, toll
+from bench import figures, quick, toll
+from bench.micro import components as micro
 from bench.quick import Load, WrongRead
 
 SHORT = Load(nodes=3, durability="memory", in_flight=8, size=100, seconds=None, ops=50, repeats=1)

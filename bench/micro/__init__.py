@@ -1,0 +1,1 @@
+"""Microbenchmarks: the cost of one component or feature in isolation."""
