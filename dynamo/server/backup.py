@@ -41,6 +41,7 @@ from dynamo.core.base.messages import INVALID, Message
 from dynamo.server.config import ConfigError, Settings
 from dynamo.storage import Store, StoreError
 from dynamo.storage.synced import sync, write_synced
+from dynamo.storage.textfile import read_text
 
 log = logging.getLogger("dynamo.server")
 
@@ -57,7 +58,7 @@ def secret_of(file: Path) -> Path:
     """The path of the secret file that a node's configuration file refers to."""
     import tomllib
 
-    named = tomllib.loads(file.read_text("utf-8")).get("cluster", {}).get("secret_file")
+    named = tomllib.loads(read_text(file)).get("cluster", {}).get("secret_file")
     named = os.environ.get("DYNAMO_CLUSTER_SECRET_FILE", named or SECRET)
     return file.resolve().parent / named
 

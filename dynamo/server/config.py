@@ -45,6 +45,7 @@ from dynamo.server.firstkeys import check_loopback, first_keys, is_loopback, own
 from dynamo.server.keyring import make_ring_secret, read_ring_secret
 from dynamo.storage import DURABILITIES
 from dynamo.storage.secretfile import KeyPair, SecretFileError
+from dynamo.storage.textfile import EncodingError, read_text
 
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")
@@ -242,12 +243,12 @@ def load(
 
 def _parse(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(path.read_text("utf-8"))
+        return tomllib.loads(read_text(path))
     except FileNotFoundError:
         raise ConfigError(f"there is no configuration file {path}") from None
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except (tomllib.TOMLDecodeError, EncodingError) as error:
         raise ConfigError(f"{path} is not TOML: {error}") from None
 
 

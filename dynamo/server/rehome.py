@@ -31,6 +31,7 @@ from dynamo.server.config import ConfigError, NodeSection, Settings, parse_addre
 from dynamo.server.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
 from dynamo.storage.offline import hand_over, look
 from dynamo.storage.secretfile import SecretFileError
+from dynamo.storage.textfile import read_text
 
 CONNECT_S = 1.0
 CONNECTS_MAX = 32  # at once
@@ -131,7 +132,7 @@ def _addresses(settings: Settings) -> list[Any]:
 def _addresses_in(file: Path) -> list[Any]:
     """The same of a node's file alone: what else it names is not in the backup."""
     try:
-        raw = tomllib.loads(file.read_text("utf-8"))
+        raw = tomllib.loads(read_text(file))
         node, usual = raw.get("node", {}), NodeSection()
         ours = [
             parse_address(key, node.get(key, getattr(usual, key))) for key in ("client", "peer")

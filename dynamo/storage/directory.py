@@ -20,6 +20,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import shlex
 import shutil
 from pathlib import Path
 from typing import NamedTuple
@@ -179,8 +180,8 @@ def opening_error(path: Path, found: str) -> StoreError:
     if found.startswith("Corruption") or "No such file" in words:
         return StoreDamaged(
             f"{path} is corrupt and cannot be repaired: {found}. Keep it, and run `dynamo salvage "
-            f"{path}` to see what is readable. If other replicas have the data, you can start the "
-            "node with an empty directory to restore it from them."
+            f"{shlex.quote(str(path))}` to see what is readable. If other replicas have the data, "
+            "you can start the node with an empty directory to restore it from them."
         )
     if "comparator" in words:
         return StoreMismatch(

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dynamo.storage.textfile import decode_text
+
 
 class SecretFileError(ValueError):
     """A secret file cannot be read, written or trusted. The message says what to do."""
@@ -58,7 +60,7 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     """
     try:
         mode = path.stat().st_mode
-        text = path.read_text("utf-8", "replace")
+        data = path.read_bytes()
     except OSError as error:
         raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}") from None
     if private and mode & 0o077:
@@ -68,7 +70,7 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
             "directory in your Linux home"
         )
     try:
-        found = json.loads(text)
+        found = json.loads(decode_text(data))
         chosen = {name: found[name] for name in names}
     except (ValueError, KeyError, TypeError):
         return None

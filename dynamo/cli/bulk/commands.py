@@ -11,7 +11,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.exits import Refused
 from dynamo.cli.common.shared import BUCKET, Level, Shell, command
 
@@ -76,12 +76,12 @@ def scan(
                 break
     except (DynamoError, KeyboardInterrupt) as error:
         if listing.count or isinstance(error, ScanUnavailable):
-            _end_scan(shell, listing, walk, prefix, kv.name, bucket, r)
+            _end_scan(shell, listing, walk, prefix, kv.name, r)
         if isinstance(error, ScanUnavailable):
             # The default hint describes the Python API. The resume command was just printed.
             error.hint = "Use --r 1 to continue without the unavailable nodes"
         raise
-    _end_scan(shell, listing, walk, prefix, kv.name, bucket, r)
+    _end_scan(shell, listing, walk, prefix, kv.name, r)
 
 
 def _level(shell: Shell, r: int | str | None) -> int | str | None:
@@ -107,7 +107,7 @@ class _Listing:
 
     def __init__(self, shell: Shell, values: bool) -> None:
         self._shell = shell
-        self._values = values
+        self.values = values
         self.count = 0
         self.keys: list[Any] = []
         self.entries: list[dict[str, Any]] = []
@@ -119,13 +119,13 @@ class _Listing:
             return
         key = show.key_json(entry.key)
         self.keys.append(key)
-        if self._values:
+        if self.values:
             siblings = [show.value_json(value) for value in entry.siblings]
             self.entries.append({"key": key, "siblings": siblings})
 
     def _line(self, entry: Entry[Any]) -> str:
         key = show.key_text(entry.key)
-        if not self._values:
+        if not self.values:
             return key
         if entry.conflict:
             found = " | ".join(show.value_text(value) for value in entry.siblings)
@@ -133,7 +133,7 @@ class _Listing:
         return f"{key}  {show.value_text(entry.siblings[0])}"
 
     def as_json(self) -> dict[str, Any]:
-        return {"keys": self.keys, **({"entries": self.entries} if self._values else {})}
+        return {"keys": self.keys, **({"entries": self.entries} if self.values else {})}
 
 
 def _end_scan(
@@ -142,7 +142,6 @@ def _end_scan(
     walk: Scan[Any],
     prefix: str | bytes,
     name: str,
-    bucket: str | None,
     r: int | str | None,
 ) -> None:
     complete = walk.complete
@@ -163,13 +162,11 @@ def _end_scan(
     if complete:
         shell.say(f"{show.plural(listing.count, 'key')}, scan complete.")
     else:
-        words = ["dynamo scan", *([show.shell_word(show.key_arg(prefix))] if prefix else [])]
-        words += [f"--bucket {show.shell_word(bucket)}"] if bucket is not None else []
-        words += [f"--r {r}"] if r is not None else []
+        words = [suggest.key(prefix)] if prefix else []
         _command(
             shell,
             f"{show.plural(listing.count, 'key')}, and there may be more. To continue:",
-            f"{' '.join(words)} --after {walk.cursor}",
+            suggest.command("scan", *words, after=walk.cursor, values=listing.values, r=r),
         )
 
 
@@ -227,10 +224,9 @@ def export(
     r = _level(shell, r)
     rest = r in (1, "one")
     subject, counts = Subject(ring.cluster, tag, ring.partitions, match, rest), Counts()
-    words = ["dynamo export", *([show.shell_word(file)] if file != STDIO else [])]
-    words += [f"--bucket {show.shell_word(bucket)}"] if bucket is not None else []
-    words += [f"--prefix {show.shell_word(show.key_arg(prefix))}"] if prefix else []
-    what_is_left = "" if rest else f"{' '.join(words)} --r 1"
+    words = [file] if file != STDIO else []
+    partial = suggest.command("export", *words, prefix=suggest.key(prefix) if prefix else None, r=1)
+    what_is_left = "" if rest else partial
     if file == STDIO:
         if restart:
             raise click.UsageError(

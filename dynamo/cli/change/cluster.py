@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.changing import (
     DRY_RUN,
     YES,
@@ -150,7 +150,8 @@ def replace(
     """
     if bool(newcomer) == bool(by):
         raise click.UsageError(
-            f"specify exactly one replacement: dynamo cluster replace {node} NEWCOMER"
+            "specify exactly one replacement: "
+            f"{suggest.command('cluster replace', node, 'NEWCOMER')}"
         )
     at = await_heard(shell, "" if dry_run else newcomer or by)
     body = {"verb": "replace", "node": node, "by": newcomer or by}
@@ -197,7 +198,7 @@ def _stage(shell: Shell, at: Contact, body: Mapping[str, Any], dry_run: bool) ->
         shell.emit({"staged": staged})
         return
     print_staged(shell, staged)
-    shell.say("\nNothing has changed yet. Next: dynamo cluster plan")
+    shell.say(f"\nNothing has changed yet. Next: {suggest.command('cluster plan')}")
 
 
 def _check_name(at: Contact, node: str) -> None:
@@ -240,8 +241,9 @@ def plan(shell: Shell) -> None:
         return
     planview.draw(shell, made)
     shell.say(
-        f"\nNothing has changed yet. Apply: dynamo cluster commit {made['plan']}\n"
-        "                         Clear: dynamo cluster clear"
+        "\nNothing has changed yet. Apply: "
+        f"{suggest.command('cluster commit', made['plan'])}\n                         Clear: "
+        f"{suggest.command('cluster clear')}"
     )
 
 
@@ -273,7 +275,7 @@ def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int
     if not made["plan"].startswith(plan):
         raise exits.Refused(
             f"the ring or the staged changes have changed since plan {plan}: nothing was committed",
-            then="dynamo cluster plan",
+            then=suggest.command("cluster plan"),
         )
     if not shell.json and (dry_run or not yes) and (dry_run or not plan or made.get("loss")):
         planview.draw(shell, made)
@@ -307,7 +309,11 @@ def _committed(shell: Shell, told: reports.Committed, wait: bool) -> int | None:
         f"Committed as task {task}: {show.plural(told['arcs'], 'partition')} will change owners, "
     )
     text += f"{show.plural(told['moves'], 'replica')} will move."
-    shell.tell(told, text, f"dynamo tasks {task} --wait, or dynamo transfers")
+    shell.tell(
+        told,
+        text,
+        f"{suggest.command('tasks', task, wait=True)}, or {suggest.command('transfers')}",
+    )
     return None
 
 

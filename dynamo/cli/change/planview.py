@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.changing import print_staged
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import STATE_STYLES
@@ -32,8 +32,8 @@ def draw(shell: Shell, plan: reports.Plan) -> None:
 
 def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     """Yield the styled label and text of each risk, warning and violation."""
-    found = [(("risk", "yellow"), text) for text in plan["risks"]]
-    found += [(("warn", "yellow"), text) for text in plan["warnings"]]
+    found = [(("risk", "yellow"), suggest.from_node(text)) for text in plan["risks"]]
+    found += [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
     found += [(("broken", "bold red"), text) for text in plan["violations"]]
     yield from found
     if plan.get("loss"):

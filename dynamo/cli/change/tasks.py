@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.changing import DRY_RUN, Contact, change, contact
 from dynamo.cli.common.shared import Shell, command
 from dynamo.core.base import reports
@@ -88,7 +88,7 @@ def listed(shell: Shell, at: Contact) -> list[Task]:
     told = [task for answer in answers.values() for task in answer.get("tasks", ())]
     for task in known:
         here = [x.get("waiting_here", ()) for x in told if x["task"] == task["task"]]
-        task["waiting"] = list(dict.fromkeys(chain(task["waiting"], *here)))
+        task["waiting"] = [*map(suggest.from_node, dict.fromkeys(chain(task["waiting"], *here)))]
         task.pop("waiting_here", None)
     return known
 
@@ -114,7 +114,7 @@ def _nothing_to_do(shell: Shell, resume: bool) -> int:
         shell.emit({"task": None})
     else:
         what = "No task was aborted" if resume else "No task is running"
-        shell.print(f"{what}. All tasks: dynamo tasks")
+        shell.print(f"{what}. All tasks: {suggest.command('tasks')}")
     return exits.OK
 
 
@@ -128,7 +128,9 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
         return
     if not known:
         shell.print("No ring changes are on record.")
-        shell.say("\nNext: dynamo cluster join NODE, or dynamo status")
+        shell.say(
+            f"\nNext: {suggest.command('cluster join', 'NODE')}, or {suggest.command('status')}"
+        )
         return
     rows = [
         (
@@ -151,7 +153,10 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
             shell.print(show.notes(((f"{task['task']} waiting", "yellow"), why) for why in whys))
     running = [task["task"] for task in known if task["state"] == RUNNING]
     if running:
-        shell.say(f"\nNext: dynamo tasks {running[0]} --wait, or dynamo transfers")
+        shell.say(
+            f"\nNext: {suggest.command('tasks', running[0], wait=True)}, or "
+            f"{suggest.command('transfers')}"
+        )
 
 
 def done_text(task: Task) -> str:
@@ -177,9 +182,15 @@ def _show_one(shell: Shell, task: Task) -> None:
     if task.get("waiting"):
         shell.print(show.notes((("waiting", "yellow"), str(why)) for why in task["waiting"]))
     if state == RUNNING:
-        shell.say(f"\nNext: dynamo tasks {task['task']} --wait, or --abort; dynamo transfers")
+        shell.say(
+            f"\nNext: {suggest.command('tasks', task['task'], wait=True)}, or --abort; "
+            f"{suggest.command('transfers')}"
+        )
     elif state == "aborted":
-        shell.say(f"\nNext: dynamo tasks {task['task']} --resume, or dynamo cluster plan")
+        shell.say(
+            f"\nNext: {suggest.command('tasks', task['task'], resume=True)}, or "
+            f"{suggest.command('cluster plan')}"
+        )
 
 
 # --- abort and resume -----------------------------------------------------------------------------
@@ -205,7 +216,7 @@ def _turn(shell: Shell, at: Contact, task: Task, verb: str, dry_run: bool, wait:
     if told.get("kept"):
         shell.print(show.notes((("stays", "yellow"), str(why)) for why in told["kept"]))
     if not wait:
-        shell.say(f"\nNext: dynamo tasks {then} --wait")
+        shell.say(f"\nNext: {suggest.command('tasks', then, wait=True)}")
     return then
 
 
@@ -229,8 +240,9 @@ def follow(shell: Shell, name: str) -> int:
         ended = _await(shell, name)
     except KeyboardInterrupt:
         shell.say(
-            f"Detached; the change continues in the background.\n"
-            f"Watch again: dynamo tasks {name} --wait\nStop it:     dynamo tasks {name} --abort"
+            "Detached; the change continues in the background.\nWatch again: "
+            f"{suggest.command('tasks', name, wait=True)}\nStop it:     "
+            f"{suggest.command('tasks', name, abort=True)}"
         )
         return exits.INTERRUPTED
     if shell.json:
@@ -239,7 +251,7 @@ def follow(shell: Shell, name: str) -> int:
         why = next(iter(ended.get("waiting", ())), "")
         raise exits.TaskEnded(
             f"{name} was {ended['state']} with {done_text(ended)} partitions in place",
-            hint=f"{why[:1].upper()}{why[1:]}" if why else "All tasks: dynamo tasks",
+            hint=f"{why[:1].upper()}{why[1:]}" if why else f"All tasks: {suggest.command('tasks')}",
         )
     if not shell.json:
         took = show.span(time.time() - ended["started_wall_ms"] / 1000)
@@ -258,7 +270,7 @@ def _after(changes: list[str]) -> str:
     leaves = [text.removesuffix(" leaves") for text in changes if text.endswith(" leaves")]
     left = [text.removesuffix(", which").split()[-1] for text in leaves]
     if not left:
-        return "dynamo status"
+        return suggest.command("status")
     holds = "it holds" if len(left) == 1 else "they hold"
     return f"dynamo node stop -c FILE for {show.listed(left)}: {holds} no data"
 
@@ -289,7 +301,7 @@ def _await(shell: Shell, name: str) -> Task:
             if now >= deadline:
                 raise exits.Unfinished(
                     f"{name} did not finish in time and is still running",
-                    hint=f"Watch it: dynamo tasks {name} --wait",
+                    hint=f"Watch it: {suggest.command('tasks', name, wait=True)}",
                 )
             time.sleep(max(0.0, min(POLL_S, deadline - now)))
             task = _latest(shell, name)

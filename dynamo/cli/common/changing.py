@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import FIRST_ROUND_S
 from dynamo.core.base import reports
@@ -110,13 +110,15 @@ def change(
         error = exits.Unfinished(
             f"{at.name} did not respond within {show.span(seconds)}: the change may have been "
             "applied",
-            hint="Check with dynamo cluster plan or dynamo tasks",
+            hint=f"Check with {suggest.command('cluster plan')} or {suggest.command('tasks')}",
         )
         error.maybe_applied = True
         raise error
     done, told = answer
     if not done:
-        raise exits.Refused(str(told.get("error", "refused")), then=str(told.get("try", "")))
+        raise exits.Refused(
+            str(told.get("error", "refused")), then=suggest.from_node(str(told.get("try", "")))
+        )
     return cast(reports.Reply, told)
 
 

@@ -376,8 +376,11 @@ def command(
                 path = click.get_current_context().command_path
                 shell.command = path.partition(" ")[2]
                 shell.bucket_name = given.get("bucket")
-                suggest.running.set(shell)
-                return function(shell, **given)
+                token = suggest.running.set(shell)
+                code = function(shell, **given)
+                # After an error, it stays set for the message that `dispatch` prints.
+                suggest.running.reset(token)
+                return code
 
         # As click's decorators leave them, last one first: the command's own options stand above
         # the common ones in its help.

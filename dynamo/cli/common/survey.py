@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.shared import Ring, Shell
 from dynamo.core.base import reports
 from dynamo.core.version import FIRST_VERSION
@@ -59,7 +59,8 @@ class Twin(NamedTuple):
             return f"{stop}; it has no unreplicated writes"
         writes = show.plural(self.alone, "key has a write", "keys have writes")
         fetch = (
-            f"dynamo aside --url dynamo://{self.address} > taken.jsonl, dynamo import taken.jsonl"
+            f"{suggest.command('aside', url=f'dynamo://{self.address}')} > taken.jsonl, "
+            f"{suggest.command('import', 'taken.jsonl')}"
         )
         return f"{writes} stored only on the duplicate: {fetch}; then {stop}"
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import Survey, survey
@@ -132,8 +132,9 @@ def _decide(shell: Shell, holders: list[Holder], what: str) -> int:
     for holder in holders:
         if not holder.decides:
             shell.say(
-                f"{holder.name} at {holder.address} is a duplicate process and can only export "
-                f"its keys: dynamo aside --url dynamo://{holder.address} > taken.jsonl"
+                f"{holder.name} at {holder.address} is a duplicate process and can only "
+                "export its keys: "
+                f"{suggest.command('aside', url=f'dynamo://{holder.address}')} > taken.jsonl"
             )
             continue
         more = True

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import survey
 from dynamo.cli.nodes.node import CONFIG
@@ -95,7 +95,7 @@ def _tell(shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[s
         return
     count = show.plural(len(notes), "node")
     shell.print(f"{count} backed up. Each backup is on its node's machine.")
-    shell.say(f"\nTo restore a node: dynamo restore {into}/NODE -c FILE")
+    shell.say(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
 
 
 @command(
@@ -125,7 +125,7 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
         secret = backups.secret_of(config)
         backups.check(backup, note, settings)
         settle = backups.own_ring(backup, settings, config)
-        _check_stopped(settings)
+        _check_stopped(settings, config)
         aside = None
         if not dry_run:
             size = backups.size_of(backup / backups.DATA)
@@ -157,11 +157,11 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     if aside:
         shell.print(f"The previous data directory was moved to {aside}.")
     if not dry_run:
-        shell.say(f"\nNext: dynamo node start -c {config}")
+        shell.say(f"\nNext: {suggest.command('node start', c=config)}")
     return exits.OK
 
 
-def _check_stopped(settings: Settings) -> None:
+def _check_stopped(settings: Settings, config: Path) -> None:
     from dynamo.cli.nodes.stopping import process_of
 
     # Check for the process, because a secured node ignores unauthenticated queries.
@@ -169,5 +169,5 @@ def _check_stopped(settings: Settings) -> None:
     if pid is not None:
         raise exits.Refused(
             f"{settings.name} is running (process {pid}): stop it before restoring its data",
-            then="dynamo node stop",
+            then=suggest.command("node stop", c=config),
         )

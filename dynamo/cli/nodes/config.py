@@ -13,6 +13,7 @@ import click
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command, error_json, group
 from dynamo.cli.nodes.node import CONFIG
+from dynamo.storage.textfile import read_text
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
@@ -91,7 +92,7 @@ def _settings(path: Path, settings: Settings) -> Iterator[Setting]:
     """Yield each setting of a validated file with its source."""
     from dynamo.server.config import ClusterSection, NodeSection, TuningSection
 
-    raw = tomllib.loads(path.read_text("utf-8"))
+    raw = tomllib.loads(read_text(path))
     kinds: dict[str, Any] = {"node": NodeSection, "cluster": ClusterSection}
     kinds["tuning"] = TuningSection
     for section, kind in kinds.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import Survey, survey
@@ -21,7 +21,7 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
         raise exits.Refused(f"there is no member {node!r}; members: {known}")
     if node not in found.answers:
         raise exits.Refused(
-            f"{node} is not responding, so it cannot be drained", then="dynamo status"
+            f"{node} is not responding, so it cannot be drained", then=suggest.command("status")
         )
     owed = sum(found.answers[node]["hints"].values())
     if dry_run:
@@ -44,7 +44,9 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
         )
     told = {"node": node, "draining": True, "hints": sum(stuck.values())}
     shell.tell(
-        told, text, f"dynamo node stop -c FILE for {node}, or dynamo node drain {node} --off"
+        told,
+        text,
+        f"dynamo node stop -c FILE for {node}, or {suggest.command('node drain', node, off=True)}",
     )
     return exits.OK
 
@@ -70,7 +72,7 @@ def _await(shell: Shell, found: Survey, node: str) -> dict[str, int]:
             raise exits.Unfinished(
                 f"{node} accepts no requests, but still has pending hints after "
                 f"{show.span(now - began)}",
-                hint="Delivery continues in the background: see dynamo hints",
+                hint=f"Delivery continues in the background: see {suggest.command('hints')}",
             )
         if now - said > SAY_EVERY_S and answer is not None:
             said = now

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes.firstkeys import SECRET, found_keys, join_keys, key_line
 from dynamo.server.firstkeys import FIRST_ADMIN
+from dynamo.storage.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
@@ -201,8 +202,8 @@ def _taken(
         for x in found
     ]
     for file in sorted(file for directory in directories for file in directory.glob("*.toml")):
-        with suppress(OSError, tomllib.TOMLDecodeError, UnicodeDecodeError):
-            section = tomllib.loads(file.read_text("utf-8")).get("node")
+        with suppress(OSError, tomllib.TOMLDecodeError, EncodingError):
+            section = tomllib.loads(read_text(file)).get("node")
             if isinstance(section, dict):
                 sections.append(section)
     names = [str(section.get("name", "")) for section in sections]
@@ -224,7 +225,7 @@ def _port(address: object) -> str:
 
 def _of_ring(known: Settings, join: Path, directory: Path) -> dict[str, Any]:
     """Return the settings that a joining node inherits from an existing node."""
-    raw = tomllib.loads(join.read_text("utf-8"))
+    raw = tomllib.loads(read_text(join))
     secret = join.parent / raw.get("cluster", {}).get("secret_file", "cluster.secret")
     pairs = [f"{key} = {value}" for key, value in raw.get("tuning", {}).items()]
     peers = [f"{known.peer}", *known.seeds][:SEEDS]
@@ -241,10 +242,10 @@ def _of_ring(known: Settings, join: Path, directory: Path) -> dict[str, Any]:
 
 def _tell_joiners(shell: Shell, files: dict[Path, Place], keys: bool) -> None:
     names = [member["name"] for member in files.values()]
-    commands = [f"dynamo keys admit {show.shell_word(str(f.with_suffix('.key')))}" for f in files]
+    commands = [suggest.command("keys admit", f.with_suffix(".key")) for f in files]
     commands = [*(commands if keys else []), *_starts(files)]
-    commands += [f"dynamo cluster join {name}" for name in names]
-    commands += ["dynamo cluster plan", "dynamo cluster commit"]
+    commands += [suggest.command("cluster join", name) for name in names]
+    commands += [suggest.command("cluster plan"), suggest.command("cluster commit")]
     if shell.json:
         shell.emit({"files": [str(file) for file in files], "next": commands})
         return
@@ -290,7 +291,7 @@ def _tell(shell: Shell, directory: Path, files: dict[Path, Place], keys: bool) -
     # Without a URL commands ask the first node alone, and look for others once it is down.
     url = f"dynamo://{','.join(clients)}"
     if clients != [f"{HOST}:{DEFAULT_PORT}"] or "DYNAMO_URL" in os.environ:
-        commands.append(f"export DYNAMO_URL={url}")
+        commands.append(f"export DYNAMO_URL={show.shell_word(url)}")
     commands += ["dynamo health --wait 30s", "dynamo put greeting hello", "dynamo explain greeting"]
     if shell.json:
         shell.emit({"files": [str(file) for file in files], "url": url, "next": commands})
@@ -315,9 +316,9 @@ def _starts(files: dict[Path, Place]) -> Iterator[str]:
             yield f"scp -p {listed} {host}:"
             yield f"ssh {host} 'nohup dynamo node start -c {file.name} > /dev/null 2> node.log &'"
             continue
-        option = "" if str(file) == "dynamo.toml" else f" -c {show.shell_word(str(file))}"
+        start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
         log = show.shell_word(str(file.with_suffix(".log")))
-        yield f"dynamo node start{option} 2> {log} &"
+        yield f"{start} 2> {log} &"
 
 
 def _warn_of_ports(shell: Shell, members: list[Place]) -> None:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import Survey, survey
 
@@ -106,7 +106,8 @@ def refuse_if_needed(found: Survey, name: str) -> None:
     raise exits.Refused(
         f"stopping {name} now would leave {part:.0f} % of the keys with fewer than W={found.w} "
         f"live replicas{because}",
-        hint="Bring the other nodes back first (see dynamo status), or override with --force",
+        hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
+        "with --force",
     )
 
 

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.simshared import LIMIT, PLANT, PROFILE, Live, Profile, commit
+from dynamo.storage.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
     from dynamo.sim.campaigns.jobs import Job, Outcome
@@ -55,8 +56,8 @@ def asked(what: int | Path, profile: str, plant: str) -> Job:
         entry = ENTRIES[plant]
         return Job(what, entry.within(profile), plant, entry.draw(what, profile))
     try:
-        found = regress.read(what.read_text("utf-8"), str(what))
-    except (regress.NotARegression, UnicodeDecodeError) as error:
+        found = regress.read(read_text(what), str(what))
+    except (regress.NotARegression, EncodingError) as error:
         raise click.UsageError(str(error)) from None
     return Job(found.draw.seed, found.draw.profile, plant or found.plant, found.draw)
 
@@ -356,7 +357,7 @@ def _shrunk_text(found: dict[str, Any]) -> str:
     return (
         f"\n{found['events_before']:,} events before, {found['events']:,} now: "
         f"{found['share']:.1%} ({found['tried']} runs tried, {ended}).\n"
-        f"Written to {found['file']}. Again: dynamo sim replay {show.shell_word(found['file'])}"
+        f"Written to {found['file']}. Again: {suggest.command('sim replay', found['file'])}"
     )
 
 

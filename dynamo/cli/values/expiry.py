@@ -6,9 +6,8 @@ import math
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import BUCKET, DURATION, KEY, Shell, command
-from dynamo.cli.values.reading import words
 from dynamo.client.errors import ConflictError, KeyMissing
 
 
@@ -50,7 +49,7 @@ def touch(
     try:
         found = shell.bucket(bucket).touch(key, ttl)
     except ConflictError as error:
-        error.hint = f"Resolve them first: dynamo siblings {words(key, bucket)}"
+        error.hint = f"Resolve them first: {suggest.command('siblings', suggest.key(key))}"
         raise
     if not found:
         raise KeyMissing(f"{key!r} has no value", op="put", key=key)

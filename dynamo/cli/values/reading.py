@@ -166,11 +166,11 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
 
 def ways_out(key: str | bytes, bucket: str | None) -> str:
     """Suggest commands that resolve a conflict."""
-    word = words(key, bucket)
+    word = suggest.key(key)
     return (
-        f"Keep one:      dynamo resolve {word} --pick 1\n"
-        f"Write another: dynamo resolve {word} --value VALUE\n"
-        f"See why:       dynamo explain {word}"
+        f"Keep one:      {suggest.command('resolve', word, pick=1, bucket=bucket)}\n"
+        f"Write another: {suggest.command('resolve', word, value='VALUE', bucket=bucket)}\n"
+        f"See why:       {suggest.command('explain', word, bucket=bucket)}"
     )
 
 

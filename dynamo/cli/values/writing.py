@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import BUCKET, DURATION, KEY, Level, Shell, command
 from dynamo.cli.values.reading import (
     EXPLAIN,
@@ -24,7 +24,6 @@ from dynamo.cli.values.reading import (
     sibling_table,
     traced,
     ways_out,
-    words,
 )
 
 if TYPE_CHECKING:
@@ -233,7 +232,7 @@ def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, cont
         raise exits.Refused(
             f"{name} has changed since that context was read, so sibling {pick} may be a "
             "different value",
-            hint=f"List the siblings again: dynamo siblings {words(key, bucket)}",
+            hint=f"List the siblings again: {suggest.command('siblings', suggest.key(key))}",
         )
     if entry.siblings and pick > len(entry.siblings):
         held = show.plural(len(entry.siblings), "value")
@@ -320,8 +319,8 @@ def _write(
         shell.print(_where(written))
         if written.siblings:
             shell.say(
-                f"The key now has {len(written.siblings)} siblings: dynamo siblings "
-                f"{words(key, bucket)}"
+                f"The key now has {len(written.siblings)} siblings: "
+                f"{suggest.command('siblings', suggest.key(key))}"
             )
         say_steps(shell, written.trace)
     return beside if written.siblings else exits.OK

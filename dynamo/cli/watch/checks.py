@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sized
 from typing import NamedTuple
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.survey import (
     ACCEPT,
     Answers,
@@ -72,12 +72,14 @@ def copies(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"the replication factor is N={wanted or ring.n}, but the ring has only "
             f"{show.plural(count, 'node')}",
-            "add nodes: dynamo config init --join FILE, dynamo node start, dynamo cluster join",
+            "add nodes: dynamo config init --join FILE, dynamo node start, "
+            f"{suggest.command('cluster join')}",
         )
     elif wanted == 1 and count > 1:
         yield Finding(
             "each key has only one replica (n = 1), so a disk failure loses data",
-            "n cannot be changed: run dynamo export, and import into a new ring with n = 3",
+            f"n cannot be changed: run {suggest.command('export')}, and import into a new "
+            "ring with n = 3",
         )
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
@@ -88,7 +90,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
             f"{show.listed(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, unlike "
             "the other nodes: replicas may share a failure domain",
             'set zone = "..." in the configuration file of each node (in [[members]] for an '
-            "initial member), restart it, then run dynamo cluster plan",
+            f"initial member), restart it, then run {suggest.command('cluster plan')}",
         )
     elif zones and len(zones) < min(ring.n, count):
         yield Finding(
@@ -115,7 +117,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
                 f"{show.span(age_s)}" + ("" if away else f", though {home} is up"),
                 _bring_back([home])
                 if away
-                else f"check the log and disk of {home}; dynamo hints shows progress",
+                else f"check the log and disk of {home}; {suggest.command('hints')} shows progress",
                 HINTED,
                 RECOVERING,
             )
@@ -125,7 +127,7 @@ def hints(facts: Facts) -> Iterator[Finding]:
         homes = f": {', '.join(f'{count:,} for {home}' for home, count in waiting.items())}"
         if len(waiting) == 1:
             homes = f" for {next(iter(waiting))}"
-        yield Finding(f"{total}{homes}", "dynamo hints", HINTED, RECOVERING, True)
+        yield Finding(f"{total}{homes}", suggest.command("hints"), HINTED, RECOVERING, True)
 
 
 def comparing(facts: Facts) -> Iterator[Finding]:
@@ -133,7 +135,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
     if unsure:
         yield Finding(
             f"{show.listed(unsure)} {_is(unsure)} still syncing with other replicas",
-            WAIT,
+            suggest.from_node(WAIT),
             "reads rely on the other replicas in the meantime",
             RECOVERING,
             True,
@@ -145,11 +147,12 @@ def comparing(facts: Facts) -> Iterator[Finding]:
                 f"{name} may lack keys in {show.plural(count, 'partition')}: it does not count "
                 f"toward their read quorums, and they cannot move, until it syncs with {peer}, "
                 "which is down",
-                f"bring {peer} back. Only if its disk is lost, run dynamo cluster remove {peer} "
-                "--force, which abandons its replicas",
+                f"bring {peer} back. Only if its disk is lost, run "
+                f"{suggest.command('cluster remove', peer, force=True)}, which abandons its "
+                "replicas",
             )
         if answer["paused"]:
-            yield Finding(f"anti-entropy is paused on {name}", "dynamo repair resume")
+            yield Finding(f"anti-entropy is paused on {name}", suggest.command("repair resume"))
             continue
         there = [pair for pair in answer["pairs"] if pair[1] not in facts.found.away]
         arc, peer, since_ms = max(there, key=lambda pair: pair[2], default=(0, "", 0))[:3]
@@ -158,7 +161,8 @@ def comparing(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{name} and {peer} have not confirmed partition {arc} in sync for "
                 f"{show.span(age_s)}",
-                "dynamo repair; if it does not finish, check dynamo repair status",
+                f"{suggest.command('repair')}; if it does not finish, check "
+                f"{suggest.command('repair status')}",
             )
 
 
@@ -169,7 +173,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
         yield Finding(
             f"{show.listed(behind)} may lack writes: {left:,} of {_its(behind)} {of:,} partitions "
             "are not yet confirmed in sync with other replicas",
-            f"{WAIT}; dynamo repair status shows progress",
+            f"{suggest.from_node(WAIT)}; {suggest.command('repair status')} shows progress",
             "reads with r = 1 may return stale values",
             RECOVERING,
             True,
@@ -179,7 +183,7 @@ def _behind(answers: Answers) -> Iterator[Finding]:
         yield Finding(
             f"{show.listed(counting)} {_is(counting)} still counting {_its(counting)} keys, in "
             f"{show.plural(sum(counting.values()), 'partition')}",
-            WAIT,
+            suggest.from_node(WAIT),
             "reads and writes continue, but missing data cannot be detected there yet",
             RECOVERING,
             True,
@@ -199,8 +203,8 @@ def damage(facts: Facts) -> Iterator[Finding]:
     for name, count in lost.items():
         yield Finding(
             f"{name} has {show.plural(count, 'corrupt key')} with no intact replica",
-            "list the keys with dynamo repair status and write each one again. Then replace the "
-            f"disk of {name}",
+            f"list the keys with {suggest.command('repair status')} and write each one again. "
+            f"Then replace the disk of {name}",
             "reads of these keys fail",
             DEGRADED,
         )
@@ -209,7 +213,8 @@ def damage(facts: Facts) -> Iterator[Finding]:
             damaged = show.plural(answer["corrupt"], "corrupt record")
             yield Finding(
                 f"{name} has quarantined {damaged}, awaiting repair from another replica",
-                f"{WAIT}; if this persists, dynamo repair status lists the keys",
+                f"{suggest.from_node(WAIT)}; if this persists, "
+                f"{suggest.command('repair status')} lists the keys",
                 "the other replicas serve reads of these keys",
                 RECOVERING,
                 True,
@@ -221,16 +226,16 @@ def losses(facts: Facts) -> Iterator[Finding]:
         if gone := gone_keys(answer):
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(gone)}, and no other node has them",
-                "restore them from a backup if you have one, then run dynamo repair accept. "
-                f"Replace the disk of {name}",
-                f"reads of these keys find nothing: {ACCEPT}",
+                "restore them from a backup if you have one, then run "
+                f"{suggest.command('repair accept')}. Replace the disk of {name}",
+                f"reads of these keys find nothing: {suggest.from_node(ACCEPT)}",
                 DEGRADED,
             )
         if (gaps := answer.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
                 f"the disk of {name} has lost {keys_lost(healing)}, and other replicas are "
                 "restoring them",
-                f"{WAIT}, then replace the disk of {name}",
+                f"{suggest.from_node(WAIT)}, then replace the disk of {name}",
                 "the other replicas serve reads of these keys",
                 RECOVERING,
             )
@@ -244,7 +249,9 @@ def tombstones(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"{show.plural(keys, 'tombstone')} cannot be purged, the oldest for "
             f"{show.span(age_s)}: {'; '.join(kept.values())}",
-            _bring_back(gone) if gone else "run dynamo repair, and check dynamo transfers",
+            _bring_back(gone)
+            if gone
+            else f"run {suggest.command('repair')}, and check {suggest.command('transfers')}",
         )
 
 
@@ -253,15 +260,16 @@ def aside(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             f"{kept_aside(name, count)}: it missed a tombstone purge, so it cannot distinguish "
             "live keys from deleted ones",
-            f"dynamo aside --node {name} > kept.jsonl exports them for review; then dynamo aside "
-            f"--node {name} --offer returns them to the ring, or --forget purges them",
+            f"{suggest.command('aside', node=name)} > kept.jsonl exports them for review; "
+            f"then {suggest.command('aside', node=name, offer=True)} returns them to the "
+            "ring, or --forget purges them",
             "these values are not readable unless an operator restores them",
             DEGRADED,
         )
 
 
 def _bring_back(away: list[str]) -> str:
-    return f"bring {show.listed(away)} back, or: dynamo cluster remove {away[0]}"
+    return f"bring {show.listed(away)} back, or: {suggest.command('cluster remove', away[0])}"
 
 
 def transfers(facts: Facts) -> Iterator[Finding]:
@@ -276,7 +284,7 @@ def transfers(facts: Facts) -> Iterator[Finding]:
             arcs = show.plural(len(stuck), "partition is stalled", "partitions are stalled")
             yield Finding(
                 f"{arcs} at {name}, for {show.span(first['since_ms'] / 1000)}: {first['why']}",
-                "dynamo tasks shows what blocks the change; --abort rolls it back",
+                f"{suggest.command('tasks')} shows what blocks the change; --abort rolls it back",
             )
 
 
@@ -287,8 +295,8 @@ def disks(facts: Facts) -> Iterator[Finding]:
     for name in facts.found.full:
         yield Finding(
             f"{name} is rejecting writes: its disk is full",
-            f"free disk space on {name}, and writes resume immediately; or move data off {name} "
-            "by adding a node: dynamo cluster join NODE",
+            f"free disk space on {name}, and writes resume immediately; or move data off "
+            f"{name} by adding a node: {suggest.command('cluster join', 'NODE')}",
             "all keys are readable, clients write through the other nodes, and missed writes are "
             "stored as hints",
             DEGRADED,
@@ -302,8 +310,8 @@ def disks(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{name} has {100 * free / whole:.0f} % of its disk left ({show.size(int(free))}), "
                 "and will reject writes once it is full",
-                f"free disk space, or move data off {name} by adding a node: dynamo cluster join "
-                "NODE",
+                f"free disk space, or move data off {name} by adding a node: "
+                f"{suggest.command('cluster join', 'NODE')}",
             )
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from statistics import fmean, median_low
 
+from dynamo.cli.common import suggest
 from dynamo.cli.common.survey import Survey
 from dynamo.cli.watch.findings import DEGRADED, Facts, Finding
 from dynamo.core.base import reports
@@ -128,15 +129,16 @@ def _node(name: str, late: bool) -> Finding:
     if late:
         return Finding(
             f"{name} is slow: its process stalls repeatedly",
-            f"run vmstat 1 on the machine of {name}: st is CPU steal and wa is I/O wait. Until "
-            f"this is fixed, dynamo node drain {name} keeps clients off the node",
+            f"run vmstat 1 on the machine of {name}: st is CPU steal and wa is I/O wait. "
+            f"Until this is fixed, {suggest.command('node drain', name)} keeps clients off "
+            "the node",
             means,
             DEGRADED,
         )
     return Finding(
         f"{name} is slow for all peers: its responses are delayed or lost",
-        f"check the network on the machine of {name}: ip -s link shows errors, and dynamo links "
-        "shows round-trip times",
+        f"check the network on the machine of {name}: ip -s link shows errors, and "
+        f"{suggest.command('links')} shows round-trip times",
         means,
         DEGRADED,
     )
@@ -169,8 +171,8 @@ def _links(found: Survey, names: list[str]) -> Iterator[Finding]:
         others = ", although other nodes reach both normally" if beside else ""
         yield Finding(
             f"the link between {one} and {other} {what}{others}",
-            f"check the network between them: run ping -c 100 from {one} to {other}, and dynamo "
-            "links",
+            f"check the network between them: run ping -c 100 from {one} to {other}, and "
+            f"{suggest.command('links')}",
             OPEN_TO_ALL.format("both"),
             DEGRADED,
         )

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import combinations
 from typing import Any
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.survey import (
     BEGAN_EMPTY,
     UNMOUNTED,
@@ -57,7 +57,7 @@ def keys(facts: Facts) -> Iterator[Finding]:
     elif live and len(drained) >= live:  # one undrained node can coordinate all requests
         yield Finding(
             f"no key can be read or written: every live node is drained ({show.listed(drained)})",
-            f"dynamo node drain {drained[0]} --off",
+            suggest.command("node drain", drained[0], off=True),
             level=CRITICAL,
         )
     elif len(found.sides()) < 2 and (unread := found.arcs_below(found.r)):
@@ -102,10 +102,10 @@ def why_away(found: Survey, name: str) -> str:
 def _bring_back(found: Survey, name: str) -> str:
     """What to do about a node that is down and does not answer."""
     address = found.ring.nodes[name]
-    start = f"dynamo node start -c FILE, then {WAIT}"
+    start = f"dynamo node start -c FILE, then {suggest.from_node(WAIT)}"
     lost = (
-        f"If it will not come back: dynamo cluster remove {name}, or dynamo cluster replace {name} "
-        "NODE"
+        f"If it will not come back: {suggest.command('cluster remove', name)}, or "
+        f"{suggest.command('cluster replace', name, 'NODE')}"
     )
     return {
         OPEN: (
@@ -123,13 +123,15 @@ def _bring_back(found: Survey, name: str) -> str:
 def _start(found: Survey) -> str:
     away = found.away
     if not away:  # the ring has become smaller than what a request needs
-        return "add nodes: dynamo cluster join NODE"
+        return f"add nodes: {suggest.command('cluster join', 'NODE')}"
     first = ""
     if off := [name for name in away if found.knocks.get(name) == SILENT]:
         first = f"restore the machines or network connections of {show.listed(off)}; "
     if hang := [name for name in away if found.knocks.get(name) == OPEN]:
         first += f"kill the hung processes of {show.listed(hang)}; "
-    return f"{first}dynamo node start -c FILE for {show.listed(away)}, then {WAIT}"
+    return (
+        f"{first}dynamo node start -c FILE for {show.listed(away)}, then {suggest.from_node(WAIT)}"
+    )
 
 
 def nodes(facts: Facts) -> Iterator[Finding]:
@@ -138,7 +140,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
     if len(sides) > 1:
         yield Finding(
             f"network partition: {show.split(sides)}",
-            f"fix the network between them, then {WAIT}",
+            f"fix the network between them, then {suggest.from_node(WAIT)}",
             "each side serves the requests it can, and writes to the same key on both sides "
             "become siblings",
             DEGRADED,
@@ -151,7 +153,9 @@ def nodes(facts: Facts) -> Iterator[Finding]:
         goes = facts.known.wish(name) in GONE  # expected once its partitions have moved
         fix = f"retry in a few seconds; if this persists, check the load and network of {name}"
         if goes:
-            fix = f"dynamo tasks shows the progress of moving the partitions of {name}"
+            fix = (
+                f"{suggest.command('tasks')} shows the progress of moving the partitions of {name}"
+            )
         elif state == "down" and not answers:
             fix = _bring_back(found, name)
         elif not answers and found.knocks.get(name) == SILENT and found.heard(name):
@@ -160,7 +164,10 @@ def nodes(facts: Facts) -> Iterator[Finding]:
                 "or run the command on a member's machine"
             )
         elif state == "down":
-            fix = f"dynamo links {name} shows which nodes can reach it; check its network"
+            fix = (
+                f"{suggest.command('links', name)} shows which nodes can reach it; check its "
+                "network"
+            )
         yield Finding(
             f"{name} responds to this command, but most nodes consider it {state}"
             if answers
@@ -182,7 +189,8 @@ def links(facts: Facts) -> Iterator[Finding]:
             if not found.see_each_other(one, other) or one_way(found, one, other):
                 yield Finding(
                     f"{one} and {other} cannot reach each other, although other nodes reach both",
-                    "check routes, firewalls and MTU between them; dynamo links shows connectivity",
+                    "check routes, firewalls and MTU between them; "
+                    f"{suggest.command('links')} shows connectivity",
                     "all keys are readable and writable, and writes between the two are stored "
                     "as hints",
                     DEGRADED,
@@ -208,7 +216,7 @@ def requests(facts: Facts) -> Iterator[Finding]:
     for name in drained:
         yield Finding(
             f"{name} is drained and accepts no requests",
-            f"stop it, or: dynamo node drain {name} --off",
+            f"stop it, or: {suggest.command('node drain', name, off=True)}",
             "clients use the other nodes",
             RECOVERING,
         )
@@ -217,7 +225,7 @@ def requests(facts: Facts) -> Iterator[Finding]:
         if name not in drained:
             yield Finding(
                 text,
-                f"{WAIT}; if this persists, check the log of {name}",
+                f"{suggest.from_node(WAIT)}; if this persists, check the log of {name}",
                 "clients use the other nodes",
                 RECOVERING,
             )
@@ -225,7 +233,12 @@ def requests(facts: Facts) -> Iterator[Finding]:
 
 def changes(facts: Facts) -> Iterator[Finding]:
     running = facts.known.running
-    fix = f"dynamo tasks {running[0]['task']} --wait, or dynamo transfers" if running else WAIT
+    fix = (
+        f"{suggest.command('tasks', running[0]['task'], wait=True)}, or "
+        f"{suggest.command('transfers')}"
+        if running
+        else suggest.from_node(WAIT)
+    )
     for text in facts.known.changes():
         yield Finding(text, fix, "all keys are readable and writable", CHANGING, True)
 
@@ -247,8 +260,8 @@ def versions(facts: Facts) -> Iterator[Finding]:
         told = "; ".join(f"{show.listed(names)}: {version}" for version, names in runs.items())
         yield Finding(
             f"the nodes run different versions: {told}",
-            "finish the rolling upgrade one node at a time, running dynamo health --wait 60s "
-            "after each",
+            "finish the rolling upgrade one node at a time, running "
+            f"{suggest.command('health', wait='60s')} after each",
         )
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import BUCKET, Shell, command
 from dynamo.cli.common.survey import (
     ACCEPT,
@@ -195,7 +195,7 @@ def _dry_run(shell: Shell, found: Survey, arcs: list[int]) -> int:
                 f" out of {len(arcs):,}: {_named(found, differing)}.",
             )
         )
-        shell.say("\nNext: dynamo repair")
+        shell.say(f"\nNext: {suggest.command('repair')}")
     else:
         shell.print(f"All {len(arcs):,} partitions are in sync on all replicas.")
     return exits.UNHEALTHY if differing else exits.OK
@@ -327,7 +327,7 @@ def _read_all(shell: Shell, found: Survey) -> None:
         if not _until(shell.timeout or WAIT_S, look):
             raise exits.Unfinished(
                 "the scrub did not finish in time and continues in the background",
-                hint="See dynamo repair status",
+                hint=f"See {suggest.command('repair status')}",
             )
 
 
@@ -374,7 +374,7 @@ def _all_gone(found: Survey) -> dict[str, reports.Loss]:
 def _tell_gone(shell: Shell, gone: dict[str, reports.Loss]) -> None:
     for name, gap in gone.items():
         text = f": {keys_lost(gap)}, which the disk of {name} has lost. No other node has them"
-        shell.print(show.text(("LOST", "bold red"), f"{text}: {ACCEPT}."))
+        shell.print(show.text(("LOST", "bold red"), f"{text}: {suggest.from_node(ACCEPT)}."))
 
 
 def _accept(shell: Shell, found: Survey) -> int:

@@ -11,7 +11,7 @@ import sys
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.shared import Ring, Shell
 from dynamo.cli.common.survey import STATE_STYLES, Survey
 from dynamo.cli.watch.membership import Membership
@@ -181,7 +181,9 @@ def _draw_arcs(shell: Shell, made: Picture) -> None:
         if marks:
             shell.print(show.text(" " * LABEL_COLUMNS, (marks, "bold cyan")))
     if made.moving:
-        shell.print(show.text(("^", "bold cyan"), " moving to other nodes: dynamo transfers"))
+        shell.print(
+            show.text(("^", "bold cyan"), f" moving to other nodes: {suggest.command('transfers')}")
+        )
 
 
 def _row_cells() -> int:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.changing import words
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import (
@@ -242,8 +242,8 @@ def print_verdict(shell: Shell, judged: Verdict, then: str = "") -> None:
 def _next_step(known: Membership) -> str:
     """Suggest the next command for a healthy ring."""
     if known.staged:
-        return "dynamo cluster plan"
-    return f"dynamo cluster join {known.outside[0]}" if known.outside else ""
+        return suggest.command("cluster plan")
+    return suggest.command("cluster join", known.outside[0]) if known.outside else ""
 
 
 # --- hints --------------------------------------------------------------------------------------
