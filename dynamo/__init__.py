@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from dynamo.client import merge as merge
     from dynamo.client.api.aio import AsyncBucket, AsyncClient, connect_async
     from dynamo.client.api.blocking import Bucket, Client, connect
+    from dynamo.client.api.range_iterators import AsyncRange, Range
     from dynamo.client.api.scan_iterators import AsyncScan, Scan
     from dynamo.client.api.together import AsyncBatch, Batch
     from dynamo.client.calls.buckets import Properties
@@ -93,6 +94,7 @@ __all__ = [
     "AsyncBatch",
     "AsyncBucket",
     "AsyncClient",
+    "AsyncRange",
     "AsyncScan",
     "BadContext",
     "Batch",
@@ -125,6 +127,7 @@ __all__ = [
     "ProtocolError",
     "QuorumTimeout",
     "QuorumUnavailable",
+    "Range",
     "Results",
     "Scan",
     "ScanUnavailable",
@@ -152,6 +155,7 @@ _HOMES = {
     "AsyncBatch": "dynamo.client.api.together",
     "AsyncBucket": "dynamo.client.api.aio",
     "AsyncClient": "dynamo.client.api.aio",
+    "AsyncRange": "dynamo.client.api.range_iterators",
     "AsyncScan": "dynamo.client.api.scan_iterators",
     "Batch": "dynamo.client.api.together",
     "Bucket": "dynamo.client.api.blocking",
@@ -161,6 +165,7 @@ _HOMES = {
     "Context": "dynamo.client.causality.context",
     "Entry": "dynamo.client.calls.results",
     "Properties": "dynamo.client.calls.buckets",
+    "Range": "dynamo.client.api.range_iterators",
     "Results": "dynamo.client.calls.results",
     "Scan": "dynamo.client.api.scan_iterators",
     "Session": "dynamo.client.calls.guarantees",

@@ -172,7 +172,7 @@ class OperationError(DynamoError):
         message: str,
         *,
         op: str = "",
-        key: str | bytes = "",
+        key: Any = "",
         required: int = 0,
         received: int = 0,
         asked: int = 0,
@@ -311,7 +311,7 @@ class ConflictError(DynamoError):
         self,
         message: str,
         *,
-        key: str | bytes = "",
+        key: Any = "",
         siblings: Sequence[Any] = (),
         context: Context | None = None,
         resolve: Callable[[Any, float | None], Any] | None = None,
@@ -368,9 +368,7 @@ class BatchError(DynamoError, ExceptionGroup[Exception]):
 class CodecError(DynamoError, ValueError):
     """A value that cannot be encoded, or stored bytes that cannot be decoded."""
 
-    def __init__(
-        self, message: str, *, key: str | bytes = "", codec: str = "", **more: Any
-    ) -> None:
+    def __init__(self, message: str, *, key: Any = "", codec: str = "", **more: Any) -> None:
         super().__init__(message, **more)
         self.key = key
         self.codec = codec

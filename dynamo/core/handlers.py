@@ -15,6 +15,7 @@ from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.epoch_check import EpochCheck
 from dynamo.core.coordinator.forwarding import Forwarding
+from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
@@ -34,6 +35,9 @@ Handler = Callable[[Any, Any, int], None]
 _REQUESTS = {
     m.Put,
     m.Get,
+    m.Range,
+    m.ListRange,
+    m.RangeListed,
     m.Replicate,
     m.ReplicateOk,
     m.Fetch,
@@ -64,6 +68,7 @@ OF_ROWS = {
     m.Bury,
     m.AskDeleted,
     m.RelayScan,
+    m.ListRange,
 }
 
 # What a step does with a message of some kind: who handles it, whether it has a time to live, and
@@ -88,6 +93,7 @@ class Components(Protocol):
     gossip: Gossip
     inspection: Inspection
     moves: Moves
+    ranges: Ranges
     reads: Reads
     returning: Returning
     row_handover: RowHandover
@@ -116,6 +122,7 @@ def for_clients(node: Components) -> dict[type[m.Message], Handled]:
             m.Ring: node.inspection.on_ring,
             m.Status: node.inspection.on_status,
             m.Scan: node.scanning.on_scan,
+            m.Range: node.ranges.on_range,
             m.Change: node.changes.on_change,
         }
     )
@@ -136,6 +143,8 @@ def for_peers(node: Components) -> dict[type[m.Message], Handled]:
             m.Forwarded: node.forwarding.on_forwarded,
             m.RelayScan: node.scanning.on_relay,
             m.RelayedScan: node.scanning.on_relayed,
+            m.ListRange: node.ranges.on_list,
+            m.RangeListed: node.ranges.on_listed,
             m.Ping: node.detector.on_ping,
             m.Pong: node.detector.on_pong,
             m.PingFor: node.detector.on_ping_for,

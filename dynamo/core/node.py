@@ -65,8 +65,10 @@ from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.epoch_check import EpochCheck
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
+from dynamo.core.coordinator.group_pages import GroupPages
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.pacing import Pacer
+from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations, Requests
@@ -219,6 +221,11 @@ class Node:
             self.reads,
             Pacer(config, cluster, routing, operations, replies, copy),
         )
+        self.scanning = Scanning(config, cluster, replica, replies, visibility, self.hints, store)
+        pages = GroupPages(store, replica, self.scanning)
+        self.ranges = Ranges(
+            config, cluster, replica, routing, operations, replies, self.dispatch, pages
+        )
 
     def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
         """What works in the background, for rows and for the ring."""
@@ -286,9 +293,6 @@ class Node:
         replica.begin_step(now_ms)
         exchange, deletions = self.exchange, self.deletions
         self.gaps = Gaps(self.cluster, replica, hints, exchange, deletions, store)
-        self.scanning = Scanning(
-            config, self.cluster, replica, self.replies, self.visibility, hints, store
-        )
         repair = Repair(exchange, self.scrub, self.gaps, replica, self.name, self.table)
         self.changes = Changes(
             self.cluster,

@@ -46,7 +46,7 @@ MODULES = {
     "core/cluster": "failure_detector ring ringtime",
     "core/coordinator": (
         "dispatch fanout forwarding local_copy pacing put_state "
-        "reads replies requests routing serving "
+        "ranges reads replies requests routing serving "
         "visibility writes"
     ),
     "core/quorum": "levels write_quorum",

@@ -43,7 +43,7 @@ PAUSE_MS = 5  # between turns where it holds clients back: they go in small batc
 WAITING_BYTES_MAX = 64 << 20
 TURN_BYTES = 8 << 20
 
-LIMITED: m.Kinds = frozenset((m.Put, m.Get, m.Scan))
+LIMITED: m.Kinds = frozenset((m.Put, m.Get, m.Scan, m.Range))
 
 Request = tuple[Any, m.Request, int]  # client, message, born_ms
 

@@ -19,10 +19,10 @@ from dynamo.core.base import messages as m
 
 Kind = type[m.Message]
 
-KINDS: dict[Kind, str] = {m.Put: "put", m.Get: "get", m.Scan: "scan"}
+KINDS: dict[Kind, str] = {m.Put: "put", m.Get: "get", m.Scan: "scan", m.Range: "range"}
 # By the kind of an answer, or by the code of one that says FAILED.
 OK = "ok"
-_OUTCOMES: dict[Kind, str] = {m.ScanIs: OK, m.Conflict: "conflict"}
+_OUTCOMES: dict[Kind, str] = {m.ScanIs: OK, m.RangeIs: OK, m.Conflict: "conflict"}
 _FAILURES = {
     m.INVALID: "invalid",
     m.UNAVAILABLE: "unavailable",

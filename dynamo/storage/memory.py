@@ -130,21 +130,33 @@ class MemoryStore:
             self._refuse()
         return pages(partial(self._page, space, end), start, limit)
 
-    def _page(self, space: int, end: bytes | None, start: bytes, rows_max: int) -> Page:
+    def scan_reverse(
+        self, space: int, start: bytes, end: bytes, limit: int | None = None
+    ) -> Iterator[Row]:
+        if not self._open:
+            self._refuse()
+        return pages(partial(self._page_reverse, space, start), end, limit)
+
+    def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
+        return self._page(space, end, start, rows_max, True)
+
+    def _page(
+        self, space: int, end: bytes | None, start: bytes, rows_max: int, reverse: bool = False
+    ) -> Page:
         if not self._open:
             self._refuse()
         page: list[Row] = []
         if not check_range(start, end):
             return page, None
         rows, size = self._rows[space], 0
-        for key in self._keys(space).irange(start, end, inclusive=(True, False)):
+        for key in self._keys(space).irange(start, end, inclusive=(True, False), reverse=reverse):
             value = rows[key]
             if self._damaged and self._meets(space, key, value):
-                return self._page(space, end, start, rows_max)
+                return self._page(space, end, start, rows_max, reverse)
             page.append((key, value))
             size += len(key) + len(value)
             if len(page) >= rows_max or size >= PAGE_BYTES:
-                return page, key + b"\0"
+                return page, key if reverse else key + b"\0"
         return page, None
 
     def _keys(self, space: int) -> SortedList:

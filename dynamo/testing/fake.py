@@ -39,7 +39,7 @@ D = TypeVar("D")
 __all__ = ["Call", "FakeAsyncBucket", "FakeAsyncClient", "FakeBucket", "FakeClient"]
 
 TURNS_MAX = 6
-_OPS = ("", "get", "put", "delete")
+_OPS = ("", "get", "put", "delete", "range")
 
 
 class Told(Operations[T]):
@@ -62,7 +62,7 @@ class Told(Operations[T]):
         act: Callable[[Op], Any],
     ) -> None:  # fmt: skip
         if op is not None and op not in _OPS:
-            raise ConfigurationError(f"op must be 'get', 'put' or 'delete', not {op!r}")
+            raise ConfigurationError(f"op must be 'get', 'put', 'delete' or 'range', not {op!r}")
         if times is not None and (type(times) is not int or times < 1):
             raise ConfigurationError(
                 f"times must be a whole number of at least 1, or None for always, not {times!r}"
@@ -198,6 +198,10 @@ class FakeBucket(Told[T], VirtualBucket[T]):
         """Another bucket of the same fake."""
         return cast(FakeBucket[Any], self._bucket(name, type, codec, merge))
 
+    def group(self, name: str | bytes) -> FakeBucket[T]:
+        """One group of this bucket."""
+        return cast(FakeBucket[T], self._grouped(name))
+
     def with_options(self, **options: Any) -> FakeBucket[T]:
         """The same bucket with other defaults for its calls."""
         return cast(FakeBucket[T], self._with_options(options))
@@ -280,6 +284,10 @@ class FakeAsyncBucket(Told[T], VirtualAsyncBucket[T]):
     ) -> FakeAsyncBucket[Any]:
         """Another bucket of the same fake."""
         return cast(FakeAsyncBucket[Any], self._bucket(name, type, codec, merge))
+
+    def group(self, name: str | bytes) -> FakeAsyncBucket[T]:
+        """One group of this bucket."""
+        return cast(FakeAsyncBucket[T], self._grouped(name))
 
     def with_options(self, **options: Any) -> FakeAsyncBucket[T]:
         """The same bucket with other defaults for its calls."""

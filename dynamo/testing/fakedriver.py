@@ -19,8 +19,9 @@ from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.figures import Figures
 from dynamo.client.protocol.op import CLIENT, PAUSE, TAIL_PAYLOAD, Op
 from dynamo.client.protocol.routing import Node, Ring
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.ring import split_key
+from dynamo.core.base.sort_keys import SortKey
 from dynamo.testing.fakestore import (
     ADDRESSES,
     CONFIG,
@@ -57,12 +58,12 @@ class Call(NamedTuple):
 
     `op` is "get", "put" or "delete". `value` is the value written, or a description of a CRDT
     update. `mode` is how a write treats existing values: "auto", "causal" or "blind". `error` is
-    the exception raised, or None.
+    the exception raised, or None. Each page of a range read is a "range" whose `key` is the group.
     """
 
     op: str
     bucket: str
-    key: str | bytes
+    key: SortKey
     value: Any
     mode: str
     error: BaseException | None
@@ -105,7 +106,7 @@ def verb(op: Op) -> str:
     """Return the name of an operation, as used in rules and recorded calls."""
     if op.kind is m.Put:
         return "delete" if op.flags & m.DELETE else "put"
-    return "get" if op.kind is m.Get else "ping"
+    return {m.Get: "get", m.Range: "range"}.get(op.kind, "ping")
 
 
 class FakeDriver:
@@ -119,7 +120,7 @@ class FakeDriver:
         self.store = FakeStore()
         self.rules: list[Rule] = []
         self.calls: list[Call] = []
-        self.decoders: dict[str, Callable[[str | bytes, bytes], Any]] = {}
+        self.decoders: dict[str, Callable[[SortKey, bytes], Any]] = {}
         self.coin = random.Random(f"{seed}/fake")
         self._nodes = {address: Node(address) for address in ADDRESSES}
         self._ring = Ring(_RING_IS, self._nodes)
@@ -194,9 +195,9 @@ class FakeDriver:
             op.error = self.refused(op, refusal.code, str(refusal))
 
     def _note(self, op: Op) -> None:
-        if op.kind not in (m.Put, m.Get):
+        if op.kind not in (m.Put, m.Get, m.Range):
             return
-        bucket, _ = split_key(op.key)
+        bucket = groups.split(op.key).bucket
         name, key = bucket.decode(), outcomes.shown_key(op.key)
         payload = op.tail[TAIL_PAYLOAD] if op.kind is m.Put else b""
         if payload and op.flags & m.UPDATE:

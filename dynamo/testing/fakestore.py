@@ -7,12 +7,13 @@ replication: a single dict holds the data, and responses name the replicas of a 
 from __future__ import annotations
 
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from typing import Any
 
 import msgspec
 
 from dynamo.client.protocol.op import Op
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
@@ -59,6 +60,8 @@ class FakeStore:
             return self._change(op)
         if op.kind is m.Scan:
             return self._scan(op, wall_ms)
+        if op.kind is m.Range:
+            return self._range(op.key, op.tail[1], wall_ms)
         held = buckets.properties_of(self._properties, op.key)
         if op.kind is m.Put and not op.put_id:
             op.put_id = self._next_id()
@@ -101,15 +104,23 @@ class FakeStore:
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
-        _, _, _, match, start, limit, *relayed_to = op.tail
+        _, _, _, match, start, limit, relayed_to, _ = op.tail
         rows = sorted((storage_key(key, PARTITIONS), key) for key in self._rows)
         page = [(skey, key) for skey, key in rows if skey > start]
         upto = page[limit - 1][0] if len(page) > limit else b""
         keys = [
             key for _, key in page[:limit]
-            if key.startswith(match) and self._live(key, self._rows[key], wall_ms)
+            if groups.matches(key, match) and self._live(key, self._rows[key], wall_ms)
         ]  # fmt: skip
-        return m.ScanIs(0, keys, upto, 1, *relayed_to)
+        return m.ScanIs(0, keys, upto, 1, relayed_to)
+
+    def _range(self, head: bytes, span: m.Span, wall_ms: int) -> Message:
+        """One page of a group's keys with a value, in order."""
+        low, high = head + span.low, head + span.high
+        rows = sorted((key for key in self._rows if low <= key < high), reverse=span.reverse)
+        live = (key[len(head) :] for key in rows if self._live(key, self._rows[key], wall_ms))
+        keys = list(islice(live, span.limit))
+        return m.RangeIs(0, keys, keys[-1] if len(keys) == span.limit else b"")
 
     def _put(self, asked: m.Put, wall_ms: int) -> Message:
         key, mode, put_id, w = asked.key, asked.mode, asked.put_id, asked.w

@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from dynamo.client.api.arrivals import AsyncArrival, Traveller
+from dynamo.client.api.range_iterators import AsyncRange
 from dynamo.client.api.reflexes import (
     A_COUNTER,
     A_FLAG,
@@ -28,6 +29,7 @@ from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
 from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, checked_merge
@@ -354,6 +356,33 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         Do not await this call. See `Bucket.scan` for the options and guarantees.
         """
         return AsyncScan(self, self._walk(prefix, after, r, partial))
+
+    def group(self, name: str | bytes) -> AsyncBucket[T]:
+        """Return a view of one group of this bucket: keys that are stored together, in order.
+
+        The view has all the usual calls, and `range`. Its keys can also be integers or datetimes
+        with a time zone.
+        """
+        return cast(AsyncBucket[T], self._grouped(name))
+
+    def range(
+        self,
+        start: Key | None = None,
+        stop: Key | None = None,
+        *,
+        prefix: str | bytes = "",
+        after: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        r: Level | None = None,
+        timeout: Seconds | None = None,
+    ) -> AsyncRange[T]:
+        """Iterate with `async for` over this group's keys in order, yielding entries.
+
+        Do not await this call. See `Bucket.range` for the options and guarantees.
+        """
+        span = span_of(start, stop, prefix, after, reverse)
+        return AsyncRange(self, self._range(span, limit, r, timeout))
 
     @overload
     def bucket(

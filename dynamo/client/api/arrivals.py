@@ -55,6 +55,7 @@ class Traveller:
     if TYPE_CHECKING:
         _core: Any
         _session: Any
+        _group: bytes
         _options: Options
         _coder: Coder
         _merge: Any
@@ -88,7 +89,7 @@ class Traveller:
             seen = session.to_token(), self._session._limit
         codec = self._coder._custom or self._coder.name
         parts = type(self), ident, given, codec, self._coder.type, self._merge, self.name, seen
-        return _arrived, parts, getattr(self, "__dict__", None) or None
+        return _arrived, (*parts, self._group), getattr(self, "__dict__", None) or None
 
     def __copy__(self) -> Any:
         twin = object.__new__(type(self))
@@ -104,12 +105,13 @@ class Traveller:
 
 def _arrived(
     kind: Any, ident: bytes, given: dict[str, Any], codec: Any, type_: Any, merge: Any, name: str,
-    seen: tuple[str, int] | None,
+    seen: tuple[str, int] | None, group: bytes = b"",
 ) -> Any:  # fmt: skip
     """Rebuild a pickled client or bucket."""
     options = Options(**given)
     view = object.__new__(kind)
     View.__init__(view, kind._arrival(ident, options), options, Coder(codec, type_), merge, name)
+    view._group = group
     if seen is not None:
         from dynamo.client.calls.guarantees import Session
 

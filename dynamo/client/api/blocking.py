@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from dynamo.client.api.arrivals import Arrival, Traveller
+from dynamo.client.api.range_iterators import Range
 from dynamo.client.api.reflexes import (
     A_COUNTER,
     A_FLAG,
@@ -27,6 +28,7 @@ from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
 from dynamo.client.calls.buckets import Properties
 from dynamo.client.calls.operations import Operations, refuse_scan
+from dynamo.client.calls.ranges import span_of
 from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, checked_merge
@@ -361,8 +363,44 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         If more replicas are down, it raises ScanUnavailable, which names the partition. With
         `partial=True` it continues instead, and lists the skipped nodes in `.missing`. To resume a
         scan of the same prefix, pass its `.cursor` as `after`.
+
+        A scan visits every partition, whatever the prefix; to list related keys, use a `group`.
+        It includes the groups whose names start with `prefix`; their entries have `.group` set.
         """
         return Scan(self, self._walk(prefix, after, r, partial))
+
+    def group(self, name: str | bytes) -> Bucket[T]:
+        """Return a view of one group of this bucket: keys that are stored together, in order.
+
+        The view has all the usual calls, and `range`. Its keys can also be integers or datetimes
+        with a time zone.
+        """
+        return cast(Bucket[T], self._grouped(name))
+
+    def range(
+        self,
+        start: Key | None = None,
+        stop: Key | None = None,
+        *,
+        prefix: str | bytes = "",
+        after: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        r: Level | None = None,
+        timeout: Seconds | None = None,
+    ) -> Range[T]:
+        """Iterate over this group's keys in order, yielding an Entry for each.
+
+            latest = list(orders.group("ada").range(reverse=True, limit=20))
+
+        The range is `start <= key < stop` in either direction, and `prefix` narrows it to text
+        keys that start with it. For the next page, pass the last entry's key as `after`.
+
+        Each key has the guarantees of a read at `r`, but the result is not a snapshot. The iterator
+        is lazy, and `timeout` applies to each of its requests.
+        """
+        span = span_of(start, stop, prefix, after, reverse)
+        return Range(self, self._range(span, limit, r, timeout))
 
     @overload
     def bucket(

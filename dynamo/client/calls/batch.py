@@ -14,9 +14,10 @@ from dynamo.client.calls.results import Results
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base.messages import OVERLOADED
+from dynamo.core.base.sort_keys import SortKey
 
 R = TypeVar("R")
-Key = str | bytes
+Key = SortKey
 Flow = Generator[Op, Op, R]
 BatchFlow = Generator[list[Op], list[Op], Results]
 Progress = Callable[[int], Any]  # receives the number of finished keys

@@ -19,6 +19,7 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import writing
 from dynamo.client.calls.answers import Identical, answered, left_ms
 from dynamo.client.calls.batch import MISSING, BatchFlow, Flow, Progress, batch, later
+from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.calls.trace import summary
@@ -34,7 +35,7 @@ from dynamo.client.errors import (
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Seconds, level, seconds_ms
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.outcomes import shown_group, shown_key
 from dynamo.core.base import messages as m
 
 T = TypeVar("T")
@@ -222,6 +223,7 @@ class Operations(View[T]):
             summary(op, answer.acked),
             lambda: self._conflict(key, siblings, context, False, left_ms(values)),
             expiry_of(op.answer.values),
+            shown_group(full),
         )
 
     # --- scans --------------------------------------------------------------------------------
@@ -230,7 +232,9 @@ class Operations(View[T]):
         """A scan of this bucket's keys that begin with `prefix`."""
         if after is not None and not isinstance(after, str):
             raise WrongType(f"after= must be a cursor string, not {type(after).__name__}")
-        match = self._prefix if prefix in ("", b"") else self._full(prefix)
+        if self._group and not isinstance(prefix, str | bytes):
+            raise WrongType(f"prefix must be str or bytes, not {type(prefix).__name__}")
+        match = (self._group or self._prefix) if prefix in ("", b"") else self._full(prefix)
         return self._walk_from(match, after or None, r, partial)
 
     def _walk_from(
@@ -248,6 +252,33 @@ class Operations(View[T]):
             ),
             clock=moment,
             partial=partial,
+        )
+
+    def _range(
+        self, span: m.Span, limit: int | None, r: Level | None, timeout: Seconds | None
+    ) -> RangeWalk:
+        """A range read of this view's group."""
+        if not self._group:
+            raise WrongType(
+                "range() needs a group, because a bucket's other keys have no order",
+                hint="Use bucket.group(name).range(), or scan() for the whole bucket",
+            )
+
+        def get(full: bytes) -> Flow[Op]:
+            op = self._get_op(full, self._until(timeout), r, None, None)
+            yield op
+            return (yield from self._fresh(full, op))
+
+        return RangeWalk(
+            self._group,
+            span,
+            limit,
+            self._options.r if r is None else level("r", r),
+            self._options,
+            until=partial(self._until, timeout),
+            get=get,
+            clock=moment,
+            expected=list(getattr(self._session, "floors", ())),
         )
 
     def _found(self, found: Found) -> Entry[T]:

@@ -40,7 +40,8 @@ class Entry(Generic[T]):
 
     `siblings` lists all values, newest first, and `stamps` their Unix timestamps. Pass `context` to
     `put` to replace exactly these values. `trace` describes how the read was served. `expires_at`
-    is the Unix time at which the last value expires, or None if there is no expiry.
+    is the Unix time at which the last value expires, or None if there is no expiry. `group` is the
+    name of the key's group, or None. `key` is a str or bytes, or in a group an int or a datetime.
     """
 
     __slots__ = (
@@ -48,6 +49,7 @@ class Entry(Generic[T]):
         "_identical",
         "context",
         "expires_at",
+        "group",
         "key",
         "siblings",
         "stamps",
@@ -56,14 +58,16 @@ class Entry(Generic[T]):
 
     def __init__(
         self,
-        key: str | bytes,
+        key: Any,
         siblings: list[T],
         stamps: list[float],
         context: Context,
         trace: Trace,
         conflict: Callable[[], ConflictError] | None,
         expires_at: float | None = None,
+        group: str | bytes | None = None,
     ) -> None:
+        self.group = group
         self.expires_at = expires_at
         self.key = key
         self._identical = isinstance(siblings, Identical)
@@ -109,10 +113,11 @@ class Entry(Generic[T]):
         conflict = None if self._conflict is None else Here(self._conflict)
         siblings = Identical(self.siblings) if self._identical else self.siblings
         parts = self.key, siblings, self.stamps, self.context, self.trace, conflict
-        return type(self), (*parts, self.expires_at)
+        return type(self), (*parts, self.expires_at, self.group)
 
     def __repr__(self) -> str:
-        return f"<Entry {self.key!r}: {self.siblings!r}>"
+        group = "" if self.group is None else f" in group {self.group!r}"
+        return f"<Entry {self.key!r}{group}: {self.siblings!r}>"
 
 
 class Written:

@@ -55,6 +55,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.routing import Ring
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import skey_arc, skey_key, skey_leaf
@@ -221,6 +222,8 @@ class Walk:
                 f"{ring.cluster!r} has {ring.partitions}: restart the scan without it"
             )
         self._ring, self._partitions = ring, ring.partitions
+        if groups.is_grouped(self.match):  # a group is in one partition
+            self._front = max(self._front, (rings.arc_of(self.match, ring.partitions), b""))
 
     def _owners(self, arc: int) -> list[str]:
         """The names of a partition's replicas."""
@@ -340,14 +343,14 @@ class Walk:
         until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
         tail = (arc, self._ring.version, 0, self.match, start, rows)
         if via := self._options.via:  # that node relays the request
-            return Op(m.Scan, b"", until_ms, (*tail, name), tries=TRIES, pin=via)
-        return Op(m.Scan, b"", until_ms, tail, tries=TRIES, pin=name)
+            return Op(m.Scan, b"", until_ms, (*tail, name, 1), tries=TRIES, pin=via)
+        return Op(m.Scan, b"", until_ms, (*tail, "", 1), tries=TRIES, pin=name)
 
     def _checked(self, keys: list[Any], arc: int) -> list[bytes]:
         found = []
         for key in keys:
             skey = rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
-            if not skey or skey_arc(skey) != arc or not key.startswith(self.match):
+            if not skey or skey_arc(skey) != arc or not groups.matches(key, self.match):
                 raise Malformed(f"a replica of partition {arc} listed a key outside the scan")
             found.append(skey)
         return found
@@ -370,7 +373,8 @@ class Walk:
             end = min((made.upto for made in lists if made.upto), default=b"")
             named = {skey for made in lists for skey in made.keys if not end or skey <= end}
             self._keys.extend(sorted(named))
-            self._front = (arc, end) if end else (arc + 1, b"")
+            following = self._partitions if groups.is_grouped(self.match) else arc + 1
+            self._front = (arc, end) if end else (following, b"")
             if end:
                 break
             through += 1

@@ -1,6 +1,7 @@
 """A view is one bucket of a client, with its options, codec and merge function.
 
-Views are cheap: `with_options`, `with_session` and `bucket` each return one that shares the client.
+Views are cheap: `with_options`, `with_session`, `bucket` and `group` each return one that shares
+the client.
 """
 
 from __future__ import annotations
@@ -11,29 +12,33 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dynamo.client import merge as merges
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
+from dynamo.client.calls.ranges import encoded
 from dynamo.client.causality.memory import Memory
 from dynamo.client.deadlines import now_ms, until_ms
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import (
     ConfigurationError,
     KeyInvalid,
+    KeyTooLong,
     WrongType,
 )
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, bucket_name, for_view, seconds_ms
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
+from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
     from dynamo.client.calls.guarantees import Session
 
 T = TypeVar("T")
-Key = str | bytes
+Key = SortKey  # integers and datetimes only in a group
 
 
 class View(Generic[T]):
     """One bucket of a client with its options. It validates and converts call arguments."""
 
-    __slots__ = ("_coder", "_core", "_merge", "_options", "_prefix", "_session", "name")
+    __slots__ = ("_coder", "_core", "_group", "_merge", "_options", "_prefix", "_session", "name")
 
     def __init__(
         self, core: Any, options: Options, coder: Coder, merge: Merge | None, name: str
@@ -45,11 +50,14 @@ class View(Generic[T]):
         self._coder = coder
         self._merge = merge
         self.name = name
+        self._group = b""  # the group prefix, if this is a view of one group
         raw = bucket_name("bucket", name).encode()
         self._prefix = bytes([len(raw)]) + raw
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r}>"
+        name = sort_keys.text(groups.split(self._group).group)
+        group = f", group {name!r}" if name else ""
+        return f"<{type(self).__name__} {self.name!r}{group}>"
 
     def metrics(self) -> dict[str, Any]:
         """Return this client's metrics since its creation, for all buckets. Sends no request.
@@ -79,12 +87,32 @@ class View(Generic[T]):
     def _derived(self, options: Options, coder: Coder, merge: Merge | None, name: str) -> Any:
         view = self._view()(self._core, options, coder, merge, name)
         view._session = self._session
+        view._group = self._group
         return view
 
     def _bucket(self, name: str, type_: Any, codec: str | Codec | None, merge: Merge | None) -> Any:
         coder = Coder(codec if codec is not None else self._options.codec, type_)
         chosen = merge if merge is not None else self._merge
-        return self._derived(self._options, coder, checked_merge(chosen), name)
+        view = self._derived(self._options, coder, checked_merge(chosen), name)
+        view._group = b""
+        return view
+
+    def _grouped(self, name: str | bytes) -> Any:
+        if self._group:
+            raise WrongType("groups cannot be nested: call group() on the bucket")
+        if not isinstance(name, str | bytes):
+            raise WrongType(f"group names must be str or bytes, not {type(name).__name__}")
+        if not name:
+            raise KeyInvalid("the group name must not be empty", key=name)
+        bucket, _, raw = groups.split(self._full(name))
+        if len(raw) > groups.GROUP_BYTES_MAX:
+            raise KeyTooLong(
+                f"the group name has {len(raw):,} bytes; the limit is {groups.GROUP_BYTES_MAX}",
+                key=name,
+            )
+        view = self._derived(self._options, self._coder, self._merge, self.name)
+        view._group = groups.prefix(bucket, raw)
+        return view
 
     def _view(self) -> Callable[..., Any]:
         raise AssertionError("implemented by each driver")
@@ -113,6 +141,8 @@ class View(Generic[T]):
     # --- checks -------------------------------------------------------------------------------
 
     def _full(self, key: Key) -> bytes:
+        if self._group:
+            return self._group + encoded(key)
         if type(key) is bytes:
             raw = key
         elif isinstance(key, str):

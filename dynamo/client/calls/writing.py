@@ -30,8 +30,9 @@ from dynamo.client.protocol.op import PAUSE, TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Place
 from dynamo.core.base import messages as m
+from dynamo.core.base.sort_keys import SortKey
 
-Key = str | bytes
+Key = SortKey
 Tail = tuple[int, int, int, int]  # w, pw, flags and ttl of a put
 CHANGEABLE = (list, dict, set)
 

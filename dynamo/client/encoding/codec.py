@@ -27,6 +27,7 @@ import msgspec
 from dynamo.client.encoding import values
 from dynamo.client.encoding.models import models_of
 from dynamo.client.errors import CodecError, ConfigurationError
+from dynamo.core.base.sort_keys import SortKey
 
 AUTO, RAW, JSON, UTF8, CONVERGENT, PICKLE = 1, 2, 3, 4, 5, 6
 CUSTOM_TAG_MIN, CUSTOM_TAG_MAX = 128, 255
@@ -269,7 +270,7 @@ class Coder:
         """Whether the bucket uses a custom codec."""
         return self._custom is not None
 
-    def encode(self, key: str | bytes, value: Any) -> bytes:
+    def encode(self, key: SortKey, value: Any) -> bytes:
         """The payload that stores `value`. Raises CodecError, which names the key."""
         try:
             return self._tag + self._encode(value)
@@ -278,7 +279,7 @@ class Coder:
                 f"the value for {key!r} cannot be encoded: {error}", key=key, codec=self.name
             ) from error
 
-    def decode(self, key: str | bytes, payload: bytes) -> Any:
+    def decode(self, key: SortKey, payload: bytes) -> Any:
         """Decode a payload. Raises CodecError if it is invalid or does not match the type."""
         try:
             value = self._decoder(payload)(payload[1:])

@@ -25,8 +25,9 @@ ANSWERS = {
     NUMBERS[m.PutOk]: ("put", "ok"),
     NUMBERS[m.Conflict]: ("put", "conflict"),
     NUMBERS[m.ScanIs]: ("scan", "ok"),
+    NUMBERS[m.RangeIs]: ("range", "ok"),
 }
-KINDS: dict[type[m.Message], str] = {m.Get: "get", m.Put: "put", m.Scan: "scan"}
+KINDS: dict[type[m.Message], str] = {m.Get: "get", m.Put: "put", m.Scan: "scan", m.Range: "range"}
 # Upper bounds of the buckets in ms, those of the nodes.
 BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 ANSWER_BITS = 8  # a key of `took` is the ms above so many bits with the number of the answer

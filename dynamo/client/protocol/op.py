@@ -42,6 +42,7 @@ ANSWERS = {
     m.Ring: (m.RingIs,),
     m.Status: (m.StatusIs,),
     m.Scan: (m.ScanIs,),
+    m.Range: (m.RangeIs,),
     m.Change: (m.Changed,),
 }
 
@@ -56,8 +57,8 @@ class Op:
     """One logical request, and what became of it.
 
     `tail` holds the last fields of its message: PUT (w, pw, flags, ttl_ms, value), GET (r, pr,
-    flags), RING (known_version,), STATUS (what,), SCAN (arc, ver, phase, match, start, limit),
-    CHANGE (verb, json). A relayed SCAN adds the replica's name.
+    flags), RING (known_version,), STATUS (what,), SCAN (arc, ver, phase, match, start, limit,
+    node, groups), RANGE (r, span), CHANGE (verb, json).
     `pin` names the only node, by name or address, that may be asked.
     """
 
@@ -181,6 +182,8 @@ class Op:
     @property
     def levels(self) -> tuple[int, ...]:
         """The consistency levels: (w, pw) for a put, (r, pr) for a get."""
+        if self.kind is m.Range:
+            return self.tail[0], 0
         return self.tail[:_FLAGS] if self.key else ()
 
     @property
@@ -256,4 +259,6 @@ class Try:
         if op.kind is m.Get:
             r, pr, flags = op.tail
             return m.Get(self.req, left_ms, op.key, version, 0, r, pr, flags | self.flags)
+        if op.kind is m.Range:
+            return m.Range(self.req, left_ms, op.key, *op.tail)
         return op.kind(self.req, left_ms, *op.tail)

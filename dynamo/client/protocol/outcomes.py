@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from dynamo.client import errors
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.ring import split_key
+from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
     from dynamo.client.protocol.op import Op
@@ -35,19 +36,25 @@ _NOTHING_DONE: dict[int, type[errors.OperationError]] = {
 RETRIED = frozenset((m.TIMED_OUT, *_NOTHING_DONE))
 # About the node and not about the request: another one answers instead.
 ELSEWHERE = frozenset((m.NOT_READY, m.NOT_A_MEMBER))
+_NO_GROUPS = "not a full key"  # how releases before 0.4.0 reject a grouped key
 NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
 STALLED_MS_MIN = 200  # shorter delays are ordinary scheduling noise
 
 
-def shown_key(full: bytes) -> str | bytes:
-    """The key as its user most likely wrote it."""
-    if not full:
-        return ""
-    key = split_key(full)[1]
-    try:
-        return key.decode()
-    except UnicodeDecodeError:
-        return key
+def shown_key(full: bytes) -> SortKey:
+    """The key as its user most likely wrote it. For a group prefix, the group's name."""
+    _, group, key = groups.split(full)
+    return sort_keys.decode(key) if group and key else sort_keys.text(key or group)
+
+
+def shown_group(full: bytes) -> str | bytes | None:
+    """The name of the key's group, or None for a plain key."""
+    return sort_keys.text(groups.split(full).group) if groups.is_grouped(full) else None
+
+
+def _shortened(full: bytes, length: int) -> SortKey:
+    key = shown_key(full)
+    return key[:length] if isinstance(key, str | bytes) else key
 
 
 def required(op: Op, ring: Ring | None) -> int:
@@ -65,7 +72,7 @@ def required(op: Op, ring: Ring | None) -> int:
 def _verb(op: Op) -> str:
     if op.kind is m.Put:
         return "delete" if op.flags & m.DELETE else "write"
-    return {m.Get: "read", m.Scan: "scan"}.get(op.kind, "request")
+    return {m.Get: "read", m.Scan: "scan", m.Range: "range"}.get(op.kind, "request")
 
 
 def _subject(op: Op) -> str:
@@ -73,6 +80,9 @@ def _subject(op: Op) -> str:
         partition, *_ = op.tail
         return f"scan of partition {partition}"
     link = "to" if _verb(op) == "write" else "of"
+    if (group := shown_group(op.key)) is not None:
+        key = f"{shown_key(op.key)!r} in " if groups.is_key(op.key) else ""
+        return f"{_verb(op)} {link} {key}group {group!r}"
     return f"{_verb(op)} {link} {shown_key(op.key)!r}" if op.key else "request"
 
 
@@ -97,19 +107,19 @@ def _hint(op: Op) -> str | None:
             f"{errors.MAYBE_APPLIED}, or may still appear later; retrying the same value is safe. "
             f"Try {_lower(op)}a longer timeout"
         )
-    return f"Try {_lower(op)}a longer timeout" if op.kind is m.Get else None
+    return f"Try {_lower(op)}a longer timeout" if op.kind in (m.Get, m.Range) else None
 
 
 def _lower(op: Op) -> str:
     """Suggest the lowest consistency level, unless the operation already uses it."""
     if op.levels[:1] == (1,):
         return ""
-    return "r=1 or " if op.kind is m.Get else "w=1 or "
+    return "r=1 or " if op.kind in (m.Get, m.Range) else "w=1 or "
 
 
 def _elsewhere(op: Op) -> str:
     """The hint for when too few replicas are reachable."""
-    if op.kind is m.Get:
+    if op.kind in (m.Get, m.Range):
         return f"Only replicas of the key can serve a read: try {_lower(op)}again later"
     return f"Try {_lower(op)}again later"
 
@@ -118,6 +128,11 @@ def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoE
     """The error for a FAILED answer."""
     code, text = failed.code, failed.text
     if code == m.INVALID:
+        if groups.is_grouped(op.key) and text.startswith(_NO_GROUPS):
+            text = (
+                f"a key group needs 0.4.0 or later on every node, and {node.name} runs an older "
+                "version: upgrade first"
+            )
         return errors.ConfigurationError(f"{_subject(op)} was refused by {node.name}: {text}")
     facts = _facts(op, now_ms)
     facts.update(required=failed.required, received=failed.received)
@@ -247,7 +262,7 @@ def oversized(op: Op, now_ms: int, limit: int) -> errors.OperationError:
     """The error for an operation that exceeds the client's whole send queue."""
     kind = errors.KeyTooLong if len(op.key) > op.value_bytes else errors.ValueTooLarge
     return kind(
-        f"the request for {shown_key(op.key)[:100]!r} is too large: {op.size:,} bytes exceed this "
+        f"the request for {_shortened(op.key, 100)!r} is too large: {op.size:,} bytes exceed this "
         f"client's max_queued_bytes of {limit:,}",
         hint="The ring's value_bytes_max and key_bytes_max also apply",
         **_facts(op, now_ms),
@@ -273,9 +288,9 @@ def impossible(op: Op, ring: Ring, now_ms: int) -> errors.DynamoError | None:
                 f"{_subject(op)} requires {level} responses, but the ring keeps {ring.n} "
                 f"replicas: choose 1 to {ring.n}, 'one', 'quorum' or 'all'"
             )
-    key_bytes = len(op.key) - 1 - op.key[0] if op.key else 0
+    key_bytes = groups.key_bytes(op.key) if op.key else 0
     if key_bytes > ring.key_bytes_max:
-        shown = shown_key(op.key)[:20]
+        shown = _shortened(op.key, 20)
         return errors.KeyTooLong(
             f"the key {shown!r}... has {key_bytes:,} bytes; the limit is {ring.key_bytes_max:,}",
             **_facts(op, now_ms),

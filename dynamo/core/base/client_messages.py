@@ -151,6 +151,24 @@ class Scan(Request, tag=6):
     start: bytes
     limit: int
     node: str = ""  # the replica to relay this to; "" for the receiver itself
+    groups: int = 0  # 1: the client understands grouped keys; otherwise meeting one is an error
+
+
+class Span(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Up to `limit` of a group's keys with low <= encoded sort key < high."""
+
+    low: bytes
+    high: bytes
+    reverse: bool
+    limit: int
+
+
+class Range(Request, tag=9):
+    """Request one page of a group's keys, in order (see `ranges`)."""
+
+    key: bytes  # the group prefix
+    r: int
+    span: Span
 
 
 class Change(Request, tag=7):
@@ -247,6 +265,11 @@ class ScanIs(Answer, tag=22):
     node: str = ""  # echoes `Scan.node`; releases before 0.4.0 ignore that and omit this
 
 
+class RangeIs(Answer, tag=24):
+    keys: list[bytes]  # encoded sort keys
+    upto: bytes  # the sort key to continue after; b"" at the end of the span
+
+
 class Changed(Answer, tag=23):
     """The result of a `Change`, or the reason it was rejected."""
 
@@ -256,5 +279,7 @@ class Changed(Answer, tag=23):
 
 Kinds = frozenset[type[Message]]
 
-FROM_CLIENT: Kinds = frozenset((Put, Get, Ring, Status, Faults, Scan, Change, Backup))
-TO_CLIENT: Kinds = frozenset((PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, Changed))
+FROM_CLIENT: Kinds = frozenset((Put, Get, Ring, Status, Faults, Scan, Range, Change, Backup))
+TO_CLIENT: Kinds = frozenset(
+    (PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, Changed)
+)

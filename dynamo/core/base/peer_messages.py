@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo.core.base.client_messages import Kinds, Message, Request
+from dynamo.core.base.client_messages import Kinds, Message, Request, Span
 
 # --- peer -> peer: requests of clients ------------------------------------------------------------
 
@@ -368,6 +368,22 @@ class RelayedScan(Message, tag=78):
 
     req: int
     answer: msgspec.Raw
+
+
+class ListRange(Request, tag=80):
+    """Ask a replica for one page of a group's keys (see `ranges`)."""
+
+    key: bytes  # the group prefix
+    ver: int
+    phase: int
+    span: Span
+
+
+class RangeListed(Message, tag=81):
+    req: int
+    keys: list[bytes]
+    upto: bytes
+    synced: bool  # whether the page counts toward R
 
 
 # What a node that does not belong to the ring may say: a joiner, or one that was removed.

@@ -50,6 +50,12 @@ class Store(Protocol):
         """
         ...
 
+    def scan_reverse(
+        self, space: int, start: bytes, end: bytes, limit: int | None = None
+    ) -> Iterator[Row]:
+        """Like `scan`, in descending order."""
+        ...
+
     def delete_range(self, space: int, start: bytes, end: bytes | None) -> None:
         """Delete every key with start <= key < end (None: to the last one)."""
         ...

@@ -48,6 +48,8 @@ _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
 
 def properties_of(held: Known, key: bytes) -> Properties:
     """Return the properties of a full key's bucket, or NO_PROPERTIES."""
+    if not key[0]:  # in a group
+        key = key[1:]
     return held.get(key[1 : key[0] + 1].hex(), NO_PROPERTIES)
 
 

@@ -30,6 +30,7 @@ LEVEL = 2
 SINCE = (FIRST_VERSION, "0.2.0", "0.4.0")
 
 ENDING = 1  # CRDTs can have a TTL
+GROUPS = 2  # keys can be in ordered groups
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

@@ -20,7 +20,8 @@ Every request between nodes carries `(ver, phase)` and is served only if both no
 Otherwise, the outdated node first receives the newer register.
 
 A storage key is `arc u16 | leaf u16 | full key`, so each partition and each Merkle leaf is a
-contiguous range of the store. The leaf bits are below the partition bits for every Q.
+contiguous range of the store. The leaf bits are below the partition bits for every Q. For a key in
+a group, only the group prefix is hashed (see `groups`).
 
 Invariants
   R1  The first table depends only on the initial members, n and Q, so every initial member computes
@@ -39,9 +40,10 @@ from typing import NamedTuple
 
 import mmh3
 
+from dynamo.core.base import groups
 from dynamo.core.cluster import planner
 
-BUCKET_BYTES_MAX = 128
+BUCKET_BYTES_MAX = groups.BUCKET_BYTES_MAX
 LEAVES = 4096
 
 _digest = mmh3.mmh3_x64_128_digest
@@ -119,7 +121,10 @@ def full_key(bucket: bytes, key: bytes) -> bytes:
 
 
 def split_key(full: bytes) -> tuple[bytes, bytes]:
-    """The (bucket, key) of a full key. Raises ValueError if it is not one."""
+    """The bucket and the key, or encoded sort key, of a full key. Raises ValueError if invalid."""
+    if full and not full[0] and groups.is_key(full):
+        parts = groups.split(full)
+        return parts.bucket, parts.key
     end = 1 + full[0] if full else 0
     if not 1 < end < len(full) or end > 1 + BUCKET_BYTES_MAX:
         raise ValueError("not a full key: the bucket and the key must each have at least one byte")
@@ -128,13 +133,13 @@ def split_key(full: bytes) -> tuple[bytes, bytes]:
 
 def arc_of(full: bytes, partitions: int) -> int:
     """The arc, 0..partitions-1, that holds this full key."""
-    digest = _digest(full)
+    digest = _digest(groups.prefix_of(full) if full and not full[0] else full)
     return ((digest[0] << 8) | digest[1]) * partitions >> 16
 
 
 def storage_key(full: bytes, partitions: int) -> bytes:
     """Where the key lies in a store: arc, leaf, full key."""
-    digest = _digest(full)
+    digest = _digest(groups.prefix_of(full) if full and not full[0] else full)
     # The arc of `arc_of`, in the upper half.
     arc = (digest[0] << 8 | digest[1]) * partitions & 0xFFFF_0000
     return (arc | digest[2] << 4 | digest[3] >> 4).to_bytes(4, "big") + full

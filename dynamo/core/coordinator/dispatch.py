@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
@@ -15,7 +16,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import completed, mismatch, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NO_PROPERTIES
-from dynamo.core.cluster.releases import Releases
+from dynamo.core.cluster.releases import GROUPS, Releases
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
@@ -124,7 +125,8 @@ class Dispatch:
                 client, asked.req, refusal.code, refusal.text, refusal.required, refusal.received
             )
 
-    def _admit(self, key: bytes) -> None:
+    def check_load(self) -> None:
+        """Raise `Refused` if this node has too many operations in flight."""
         config, pending = self._config, len(self._operations.pending)
         if (
             pending >= config.pending_ops_max
@@ -132,13 +134,25 @@ class Dispatch:
         ):
             self._stats["overloaded"] += 1
             raise Refused(OVERLOADED, f"{self._me} has {pending} operations in flight")
+
+    def check_groups(self) -> None:
+        """Raise `Refused` unless every member supports groups."""
+        if why := self._releases.lack(GROUPS, "a key group"):
+            raise Refused(INVALID, why)
+
+    def _admit(self, key: bytes) -> None:
+        self.check_load()
+        config = self._config
         try:
-            name = ring.split_key(key)[1]
+            size = len(ring.split_key(key)[1])
         except ValueError as error:
             raise Refused(INVALID, str(error)) from None
-        if len(name) > config.key_bytes_max:
+        if not key[0]:
+            self.check_groups()
+            size = groups.key_bytes(key)
+        if size > config.key_bytes_max:
             raise Refused(
-                KEY_TOO_LONG, f"the key has {len(name)} bytes; the limit is {config.key_bytes_max}"
+                KEY_TOO_LONG, f"the key has {size} bytes; the limit is {config.key_bytes_max}"
             )
 
     def _as_of_bucket(self, asked: m.Put | m.Get) -> m.Put | m.Get:

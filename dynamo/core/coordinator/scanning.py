@@ -29,6 +29,7 @@ from itertools import groupby
 from typing import Any
 from zlib import crc32
 
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import pack, unpack
@@ -186,7 +187,11 @@ class Scanning:
             examined, read, answer = self._page(message)
             rows += examined
             size += read
-            self._respond(client, answer)
+            if message.groups or not any(map(groups.is_grouped, answer.keys)):
+                self._respond(client, answer)
+            else:  # an old export must fail rather than omit them
+                text = "the scan includes key groups, which need client 0.4.0 or later"
+                self._fail(client, message.req, INVALID, text)
             self._stats["scan_pages"] += 1
         self._stats["scan_rows"] += rows
 
@@ -200,6 +205,9 @@ class Scanning:
         """The answer, and what it cost: rows and bytes examined."""
         arc, start = asked.arc, asked.start
         low, high = ring.arc_range(arc)
+        if groups.is_prefix(head := groups.prefix_of(asked.match)):
+            first = ring.storage_key(head, self._table.partitions)
+            low, high = max(low, first), min(high, first + sort_keys.END)
         limit = min(asked.limit, ROWS_MAX)
         keys: list[bytes] = []
         examined = size = answer = 0
@@ -212,7 +220,11 @@ class Scanning:
                 examined += 1
                 size += len(record)
                 named = bool(keys) and keys[-1] == key
-                if not named and key.startswith(asked.match) and self._shows(skey, space, record):
+                if (
+                    not named
+                    and groups.matches(key, asked.match)
+                    and self.shows(skey, space, record)
+                ):
                     keys.append(key)
                     answer += len(key)
             limit -= 1
@@ -230,7 +242,7 @@ class Scanning:
 
         return merge(tagged(OBJECTS), tagged(HINTS))
 
-    def _shows(self, skey: bytes, space: int, record: bytes) -> bool:
+    def shows(self, skey: bytes, space: int, record: bytes) -> bool:
         """Whether a reader of this row alone would see a value."""
         if space == HINTS:
             obj = self._hints.peek(skey)

@@ -1,0 +1,54 @@
+"""The blocking and asyncio iterators that a group's `range` returns. Both wrap a `RangeWalk`."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from dynamo.client.calls.operations import Operations
+from dynamo.client.calls.ranges import RangeWalk
+from dynamo.client.calls.results import Entry
+
+T = TypeVar("T")
+
+
+class _Range(Generic[T]):
+    __slots__ = ("_group", "_walk")
+
+    def __init__(self, group: Operations[T], walk: RangeWalk) -> None:
+        self._group = group
+        self._walk = walk
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._group!r}>"
+
+
+class Range(_Range[T]):
+    """An iterator of entries in key order. After an error, `next` resumes where it stopped."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Range[T]:
+        return self
+
+    def __next__(self) -> Entry[T]:
+        while (found := self._walk.take()) is None:
+            if self._walk.complete:
+                raise StopIteration
+            self._group._core.run_batch(self._walk.fetch())
+        return self._group._found(found)
+
+
+class AsyncRange(_Range[T]):
+    """The asyncio version of `Range`. Use it with `async for`, from one task at a time."""
+
+    __slots__ = ()
+
+    def __aiter__(self) -> AsyncRange[T]:
+        return self
+
+    async def __anext__(self) -> Entry[T]:
+        while (found := self._walk.take()) is None:
+            if self._walk.complete:
+                raise StopAsyncIteration
+            await self._group._core.run_batch(self._walk.fetch())
+        return self._group._found(found)

@@ -1,0 +1,183 @@
+"""The state machine of a range read over one group. It does no I/O.
+
+    list    a coordinator returns the next keys that any of R replicas has (see core `ranges`)
+    read    each of them is read at R, and yielded if it has a value
+
+The limit counts entries after they are read, so tombstones and stale replicas cannot shorten the
+result. A page may be empty and still have a successor. Nothing is in flight between fetches.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from msgspec.structs import replace
+
+from dynamo.client.calls.answers import answered
+from dynamo.client.calls.batch import Flow, batch
+from dynamo.client.calls.scan import READ_BYTES, READ_KEYS_MIN, Fetch, Found
+from dynamo.client.errors import ConfigurationError, KeyInvalid, QuorumTimeout, WrongType
+from dynamo.client.options import Options
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.outcomes import refused
+from dynamo.core.base import messages as m
+from dynamo.core.base import sort_keys
+from dynamo.core.base.sort_keys import SortKey
+
+PAGE_KEYS = 256  # listed per request
+FIRST_READ_KEYS = 32  # read together while the size of the values is unknown
+
+
+def encoded(key: SortKey) -> bytes:
+    """Encode a caller's sort key, or raise WrongType or KeyInvalid."""
+    try:
+        return sort_keys.encode(key)
+    except TypeError as error:
+        raise WrongType(str(error)) from None
+    except ValueError as error:
+        raise KeyInvalid(str(error), key=key) from None
+
+
+def span_of(
+    start: SortKey | None = None,
+    stop: SortKey | None = None,
+    prefix: str | bytes = "",
+    after: SortKey | None = None,
+    reverse: bool = False,
+) -> m.Span:
+    """Intersect the bounds of a `range` call."""
+    if type(reverse) is not bool:
+        raise ConfigurationError(f"reverse must be True or False, not {reverse!r}")
+    if not isinstance(prefix, str | bytes):
+        raise WrongType(
+            f"prefix must be str or bytes, not {type(prefix).__name__}",
+            hint="Use start and stop for integers and datetimes",
+        )
+    low = b"" if start is None else _bound(start)
+    high = sort_keys.END if stop is None else _bound(stop)
+    if reverse and low > high:
+        raise ConfigurationError(
+            f"start={start!r} is above stop={stop!r}: start is the lower bound, also with reverse"
+        )
+    if prefix:
+        low, high = max(low, encoded(prefix)), min(high, sort_keys.after_prefix(encoded(prefix)))
+    span = m.Span(low, high, reverse, PAGE_KEYS)
+    return span if after is None else _beyond(span, _bound(after))
+
+
+def _bound(key: SortKey) -> bytes:
+    return sort_keys.TEXT if isinstance(key, str | bytes) and not key else encoded(key)
+
+
+def _beyond(span: m.Span, key: bytes) -> m.Span:
+    """Return the part of a span that follows `key` in its direction."""
+    if span.reverse:
+        return replace(span, high=min(span.high, key))
+    return replace(span, low=max(span.low, key + b"\0"))
+
+
+class RangeWalk:
+    """One range read. Like `scan.Walk`, it alternates between `fetch` and `take`."""
+
+    def __init__(
+        self,
+        head: bytes,
+        span: m.Span,
+        limit: int | None,
+        level: int,
+        options: Options,
+        until: Callable[[], int],
+        get: Callable[[bytes], Flow[Op]],
+        clock: Callable[[], int],
+        expected: Iterable[bytes] = (),
+    ) -> None:
+        """`head` is the group prefix, `level` the wire value of r, `clock` a `moment` source.
+
+        `until` returns a request's deadline, and `get` reads a full key. The full keys in
+        `expected` are read even if no replica lists them, for a session's read-your-writes.
+        """
+        if limit is not None and (type(limit) is not int or limit < 0):
+            raise ConfigurationError(f"limit must be a whole number, 0 or more, not {limit!r}")
+        self._head = head
+        self._span = span  # not listed yet
+        self._left = limit
+        self._level = level
+        self._options = options
+        self._until = until
+        self._get = get
+        self._clock = clock
+        self._expected = [full[len(head) :] for full in expected if full.startswith(head)]
+        self._keys: deque[bytes] = deque()  # listed and not read
+        self._ready: deque[Found] = deque()
+        self._affordable = FIRST_READ_KEYS
+        self._absent = 0  # listed keys without a value; later pages allow for as many again
+
+    @property
+    def complete(self) -> bool:
+        """Whether every entry has been taken."""
+        exhausted = not self._keys and self._span.low >= self._span.high
+        return not self._ready and (exhausted or self._left == 0)
+
+    def take(self) -> Found | None:
+        """Return the next key, or None if `fetch` must run first."""
+        return self._ready.popleft() if self._ready else None
+
+    def fetch(self) -> Fetch:
+        """Fetch until a key is ready or the range is complete. It can be repeated after errors."""
+        while not self._ready and not self.complete:
+            yield from self._read() if self._keys else self._list()
+
+    def _wanted(self) -> int:
+        return PAGE_KEYS if self._left is None else min(self._left + self._absent, PAGE_KEYS)
+
+    def _list(self) -> Fetch:
+        span = replace(self._span, limit=self._wanted())
+        op = Op(m.Range, self._head, self._until(), (self._level, span), tries=self._options.tries)
+        yield [op]
+        if isinstance(op.error, QuorumTimeout) and op.failure is None:
+            yield from self._check_release(op)
+        page: m.RangeIs = answered(op)
+        named = [*page.keys, page.upto] if page.upto else page.keys
+        if not all(span.low <= key < span.high for key in named):
+            raise m.Malformed(f"{op.coordinator} listed a key outside the range")
+        rest = self._span = _beyond(span, page.upto) if page.upto else replace(span, high=b"")
+        expected = [
+            key
+            for key in self._expected
+            if span.low <= key < span.high and not rest.low <= key < rest.high
+        ]
+        self._keys.extend(sorted({*page.keys, *expected}, reverse=span.reverse))
+
+    def _check_release(self, unanswered: Op) -> Fetch:
+        """Raise the reason if the nodes predate groups. They ignore RANGE, but reject a get."""
+        until = unanswered.ended_ms + (unanswered.deadline_ms - unanswered.started_ms) // 8
+        probe = Op(m.Get, self._head + encoded(0), min(until, self._until()), (1, 0, 0))
+        yield [probe]
+        if isinstance(probe.error, ConfigurationError) and probe.failure is not None:
+            raise refused(unanswered, *probe.failure, probe.ended_ms)
+
+    def _read(self) -> Fetch:
+        keys = list(islice(self._keys, min(self._wanted(), self._affordable)))
+        began = self._clock()
+        reads = ((key, self._get(self._head + key)) for key in keys)
+        results = yield from batch(reads, False, self._options)
+        largest = 0
+        for key in keys:
+            error = results.failed.get(key) or results.found[key].error
+            if self._left == 0 or (error is not None and self._ready):
+                break
+            if error is not None:
+                raise error
+            self._keys.popleft()
+            found = Found(self._head + key, results.found[key], began)
+            if not found.answer.values:
+                self._absent += 1
+                continue
+            self._ready.append(found)
+            largest = max(largest, sum(len(v[m.VALUE_PAYLOAD]) for v in found.answer.values))
+            if self._left is not None:
+                self._left -= 1
+        if largest:
+            self._affordable = max(READ_BYTES // largest, READ_KEYS_MIN)

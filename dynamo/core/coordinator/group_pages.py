@@ -1,0 +1,75 @@
+"""Lists one page of a group's keys from this node's store, for `ranges`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge
+from itertools import groupby
+from operator import itemgetter
+from typing import NamedTuple
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
+from dynamo.core.base.store import Store
+from dynamo.core.coordinator.scanning import ANSWER_BYTES, PAGE_BYTES, ROWS_MAX, Row, Scanning
+from dynamo.core.rows.replica import Replica
+
+
+class Page(NamedTuple):
+    """Sort keys in the requested order. `upto` is the last one examined, or b"" at the end."""
+
+    keys: list[bytes]
+    upto: bytes
+
+
+class GroupPages:
+    """Reads pages of up to ROWS_MAX rows, including the tombstones that it skips."""
+
+    __slots__ = ("_replica", "_scanning", "_store")
+
+    def __init__(self, store: Store, replica: Replica, scanning: Scanning) -> None:
+        self._store = store
+        self._replica = replica
+        self._scanning = scanning
+
+    def read(self, head: bytes, span: m.Span) -> Page:
+        """List the keys that may have a value. `head` is the storage key of the group prefix."""
+        # A quarantined row is unknown rather than absent, so its key is listed.
+        spaces = (OBJECTS, HINTS, QUARANTINE) if self._replica.missing else (OBJECTS, HINTS)
+        rows = merge(*[self._rows(space, head, span) for space in spaces], reverse=span.reverse)
+        keys: list[bytes] = []
+        size = listed = 0
+        for examined, (skey, same) in enumerate(groupby(rows, key=itemgetter(0)), 1):
+            key, live = skey[len(head) :], False
+            for _, space, record in same:
+                size += len(record)
+                live = live or (space != QUARANTINE and self._scanning.shows(skey, space, record))
+            if live or skey in self._replica.missing:
+                keys.append(key)
+                listed += len(key)
+            costly = examined >= ROWS_MAX or size >= PAGE_BYTES or listed >= ANSWER_BYTES
+            if costly or len(keys) >= span.limit:
+                return Page(keys, key)
+        return Page(keys, b"")
+
+    def _rows(self, space: int, head: bytes, span: m.Span) -> Iterator[Row]:
+        """Yield a space's rows. The first read is small, because it usually fills the page."""
+        scan = self._store.scan_reverse if span.reverse else self._store.scan
+        low, high, first = head + span.low, head + span.high, min(span.limit, ROWS_MAX) + 1
+        for skey, record in scan(space, low, high, first):
+            yield skey, space, record
+            first -= 1
+        if not first:
+            low, high = (low, skey) if span.reverse else (skey + b"\0", high)
+            for skey, record in scan(space, low, high):
+                yield skey, space, record
+
+
+def merged(pages: list[Page], span: m.Span) -> Page:
+    """Combine replicas' pages as far as all of them reach: beyond that, there is no quorum."""
+    ends = sorted([page.upto for page in pages if page.upto], reverse=span.reverse)
+    keys = sorted({key for page in pages for key in page.keys}, reverse=span.reverse)
+    if not ends:
+        return Page(keys, b"")
+    upto = ends[0]
+    return Page([key for key in keys if (key >= upto if span.reverse else key <= upto)], upto)

@@ -1,0 +1,204 @@
+"""Coordinates the listing half of a range read: which keys of a group may have a value.
+
+    client -> a   RANGE group span       a lists a page of its own rows
+    a -> b        LIST_RANGE group span  and asks R-1 other replicas, or more if one is slow
+    b -> a        RANGE_LISTED keys upto
+    a -> client   RANGE_IS keys upto     the union, as far as every page reaches
+
+The client then reads each key at R. A key is omitted only if R synced replicas have no value for it
+under one ownership record (F1), in which case a quorum read of those replicas finds none either.
+Fallback nodes are not asked, because hints cannot show that a key is absent.
+"""
+
+from __future__ import annotations
+
+from dynamo.core.base import groups
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
+from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.buckets import properties_of
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.coordinator import group_pages
+from dynamo.core.coordinator.dispatch import Dispatch
+from dynamo.core.coordinator.group_pages import GroupPages, Page
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import (
+    Operation,
+    Operations,
+    Refused,
+    check_levels,
+    unavailable,
+)
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.quorum.levels import level
+from dynamo.core.rows.replica import Replica
+
+
+class Listing(Operation):
+    """One RANGE request in flight. `acked` has the replicas whose pages count toward R."""
+
+    __slots__ = ("asked", "left", "pages", "patience_ms", "r", "ranges")
+
+    asked: m.Range
+    left: list[str]  # replicas that have not been asked yet
+    pages: list[Page]
+    patience_ms: int
+    r: int
+    ranges: Ranges
+
+    def silent(self, now_ms: int) -> int:
+        self.ranges.retry(self, [name for name in self.owners if name not in self.acked])
+        self.patience_ms *= 2
+        return now_ms + self.patience_ms
+
+    def again(self, peer: str) -> None:
+        self.ranges.retry(self, [peer])
+
+    def expired(self) -> None:
+        text = "too few synced replicas listed the group"
+        self.ranges.fail(self, Refused(m.TIMED_OUT, text, self.r, len(self.acked)))
+
+
+class Ranges:
+    """Handles RANGE as a coordinator, and LIST_RANGE as a replica."""
+
+    def __init__(
+        self,
+        config: Config,
+        cluster: ClusterState,
+        replica: Replica,
+        routing: Routing,
+        operations: Operations,
+        replies: Replies,
+        dispatch: Dispatch,
+        pages: GroupPages,
+    ) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._replica = replica
+        self._routing = routing
+        self._operations = operations
+        self._replies = replies
+        self._dispatch = dispatch
+        self._pages = pages
+        self._table = cluster.table
+        self._me = cluster.name
+
+    def on_range(self, client: bytes, asked: m.Range, born_ms: int) -> None:
+        """Start a listing, or reject it."""
+        head = ring.storage_key(asked.key, self._table.partitions)
+        register = self._table.registers[skey_arc(head)]
+        deadline_ms = born_ms + min(asked.timeout_ms, self._config.timeout_ms_max)
+        size = len(asked.span.low) + len(asked.span.high)
+        op = Listing(client, asked.req, asked.key, head, register, (), deadline_ms, 0, size)
+        op.asked, op.ranges = asked, self
+        try:
+            if self._cluster.closed is not None:
+                raise Refused(*self._cluster.closed)
+            if not _is_valid(asked):
+                raise Refused(m.INVALID, "a range needs a group and a limit of 1 or more")
+            self._dispatch.check_load()
+            self._dispatch.check_groups()
+            if not register.ver:
+                raise self._routing.unheard()
+            check_levels(register, r=asked.r)
+        except Refused as refusal:
+            self._cluster.stats["refused"] += 1
+            self.fail(op, refusal)
+        else:
+            self._start(op)
+
+    def _start(self, op: Listing) -> None:
+        """Ask the current replicas, under a new request number so that earlier pages are void."""
+        self._operations.close(op)
+        op.register = self._table.registers[op.arc]
+        op.owners = op.register.readers
+        wanted = op.asked.r or properties_of(self._cluster.properties, op.key).r
+        op.r = level(wanted, self._config.r, len(op.owners))
+        op.acked, op.pages, op.waiting = [], [], {}
+        reachable = [self._me] if self._me in op.owners else []
+        reachable += self._routing.detector.in_order(self._table.others(op.arc, self._me))
+        if len(reachable) < op.r:
+            self.fail(op, unavailable(f"r={op.r}", op.r, len(reachable), reachable))
+            return
+        op.left = reachable[op.r :]
+        op.patience_ms = max(2, self._operations.turn_ms(op, self._config.hedge_ms_max, 1))
+        self._operations.enter(op, self._cluster.turn.now_ms + op.patience_ms)
+        for name in reachable[: op.r]:
+            self._ask(op, name)
+
+    def retry(self, op: Listing, names: list[str]) -> None:
+        """Ask these replicas again, or start over if the partition's ownership has changed."""
+        if op.register is not self._table.registers[op.arc]:
+            self._start(op)
+            return
+        op.left = [name for name in op.left if name not in names]
+        for name in names:
+            if op.open:
+                self._ask(op, name)
+
+    def _ask(self, op: Listing, name: str) -> None:
+        op.waiting[name] = ""
+        if name == self._me:
+            self._count(op, name, self._page(op.skey, op.asked.span))
+            return
+        left_ms = self._operations.remaining_ms(op)
+        request = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.asked.span)
+        self._replies.ahead.append((name, request))
+
+    def _page(self, head: bytes, span: m.Span) -> Page | None:
+        """Return this node's page, or None if its omissions do not count toward R (R4)."""
+        arc = skey_arc(head)
+        page = self._pages.read(head, span)
+        if self._replica.torn:  # the store dropped unreadable rows during that read
+            self._replica.mend()
+        counts = self._me in self._table.owners(arc) and self._replica.identity.counts(arc)
+        return page if counts else None
+
+    def on_list(self, sender: str, asked: m.ListRange, born_ms: int) -> None:
+        """List a page for another coordinator."""
+        if not _is_valid(asked):
+            raise m.Malformed("LIST_RANGE needs a group and a limit of 1 or more")
+        head = ring.storage_key(asked.key, self._table.partitions)
+        if not self._routing.stale(sender, asked.req, skey_arc(head), asked.ver, asked.phase):
+            page = self._page(head, asked.span)
+            keys, upto = page or Page([], b"")
+            self._replies.outbox.append((sender, m.RangeListed(asked.req, keys, upto, bool(page))))
+
+    def on_listed(self, sender: str, listed: m.RangeListed, born_ms: int) -> None:
+        """Record a replica's page."""
+        op = self._operations.pending.get(listed.req)
+        if isinstance(op, Listing) and sender in op.waiting:
+            self._count(op, sender, Page(listed.keys, listed.upto) if listed.synced else None)
+
+    def _count(self, op: Listing, name: str, page: Page | None) -> None:
+        if page is None:
+            if op.left:
+                self._ask(op, op.left.pop(0))
+            return
+        del op.waiting[name]
+        op.acked.append(name)
+        op.pages.append(page)
+        if len(op.acked) >= op.r:
+            self._operations.close(op)
+            keys, upto = group_pages.merged(op.pages, op.asked.span)
+            self._replies.reply(op.client, m.RangeIs(op.creq, keys, upto))
+
+    def fail(self, op: Listing, why: Refused) -> None:
+        """End a listing with an error."""
+        self._operations.close(op)
+        self._replies.fail(
+            op.client,
+            op.creq,
+            why.code,
+            why.text,
+            why.required,
+            why.received,
+            op.acked,
+            list(op.waiting),
+        )
+
+
+def _is_valid(asked: m.Range | m.ListRange) -> bool:
+    return groups.is_prefix(asked.key) and asked.span.limit > 0
