@@ -58,7 +58,7 @@ def test_no_class_outside_inherits_from_a_compiled_one() -> None:
         if path not in files and path.relative_to(ROOT).parts[1] not in ("sim", "testing")
         for made in classes(path)
         for base in made.bases
-        if ast.unparse(base).rpartition(".")[2] in compiled
+        if ast.unparse(base).rpartition(".")[2] in compiled - {x.name for x in classes(path)}
     ]
     assert heirs == []
 

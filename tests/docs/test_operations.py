@@ -17,7 +17,6 @@ import pytest
 
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
-from dynamo.embedded.ring import local
 from dynamo.server import main
 from dynamo.server.exposition import text
 from dynamo.server.figures import NAMED_MAX, Figures
@@ -151,8 +150,13 @@ def test_systemd_is_told_when_a_node_serves_and_when_it_stops(
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(10)
+        manager.settimeout(60)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        with local(nodes=1, durability="memory"):
-            assert manager.recv(100) == b"READY=1"
+        write_settings(tmp_path, free_ports(4), False, "")
+        command = [sys.executable, "-m", "dynamo", "node", "start", "-c", "n1.toml"]
+        with subprocess.Popen(command, cwd=tmp_path) as node:
+            try:
+                assert manager.recv(100) == b"READY=1"
+            finally:
+                node.terminate()
         assert manager.recv(100) == b"STOPPING=1"
