@@ -25,6 +25,7 @@ COMMANDS = {
     "explain": "dynamo.cli.values.explain:explain",
     "bucket": "dynamo.cli.bulk.buckets:bucket",
     "scan": "dynamo.cli.bulk.commands:scan",
+    "top": "dynamo.cli.bulk.top:top",
     "import": "dynamo.cli.bulk.commands:import_",
     "export": "dynamo.cli.bulk.commands:export",
     "status": "dynamo.cli.watch.status:status",
@@ -69,6 +70,7 @@ SECTIONS = {
     "Many keys": {
         "bucket": "Show or set bucket properties, or empty a bucket",
         "scan": "List keys",
+        "top": "List the largest keys, the keys with most siblings, or the hottest keys",
         "import": "Import keys and values from JSON lines",
         "export": "Export keys and values as JSON lines",
     },
@@ -88,7 +90,7 @@ SECTIONS = {
         "transfers": "Show partition transfers between nodes",
     },
     "Nodes": {
-        "node": "Start, drain or stop a node",
+        "node": "Start, drain, compact or stop a node",
         "backup": "Back up the data of every node",
         "restore": "Restore a node's data from a backup",
         "aside": "Export, restore or purge keys held for operator review",

@@ -77,6 +77,17 @@ class Admin:
         """
         return self._json(self.ask(nodes, m.Status(REQ, _ms(timeout), str(what)), timeout, enough))
 
+    def status_each(
+        self,
+        nodes: Mapping[str, Address],
+        queries: Mapping[str, reports.Query[reports.Reply]],
+        timeout: float,
+    ) -> dict[str, reports.Reply]:
+        """Like `status`, with a different query for each node named in `queries`."""
+        messages = {name: m.Status(REQ, _ms(timeout), str(what)) for name, what in queries.items()}
+        answers = self.ask_each({name: nodes[name] for name in queries}, messages, timeout)
+        return cast("dict[str, reports.Reply]", self._json(answers))
+
     def faults(
         self, blocked: Mapping[str, list[str]], nodes: Mapping[str, Address], timeout: float
     ) -> list[str]:

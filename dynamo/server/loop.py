@@ -22,6 +22,7 @@ the core can drop messages that are past their deadline.
 from __future__ import annotations
 
 import logging
+import random
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -49,6 +50,7 @@ from dynamo.server.backup import Finish, Saver, no_backup
 from dynamo.server.config import Address, Settings
 from dynamo.server.connection_limit import CLIENTS_SHARE, PEERS_SHARE, ConnectionLimit
 from dynamo.server.guard import Guard, sent_by
+from dynamo.server.hot_keys import HotKeys
 from dynamo.server.keyring import CLIENT, PEER
 from dynamo.server.log_events import SENTENCES, LogEvents
 from dynamo.server.logs import Quiet
@@ -136,6 +138,7 @@ class Server:
         self._watch = dict(watch or {})
         self._saver = Saver(backup)
         self._timing = timing or Timing(settings.config.timeout_ms_max)
+        self.hot_keys = HotKeys(random.Random(), monotonic_ms())
         self._stats = node.stats
         self._quiet = Quiet(log.warning)
         self._hourly = Quiet(log.warning, 3_600_000) if settings.door == "open" else None
@@ -414,6 +417,7 @@ class Server:
         self._timing.asked(client, messages, born_ms, now_ms)
         if self._guard is not None:
             messages = self._permitted(self._guard, client, public, messages, now_ms)
+        self.hot_keys.sample(messages, now_ms)
         for message in messages:
             if isinstance(message, m.Faults):
                 self._on_faults(client, message)

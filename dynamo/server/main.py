@@ -36,12 +36,14 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
+from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
 from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports
 from dynamo.server.config import ConfigError, Settings, load
 from dynamo.server.figures import Figures
 from dynamo.server.loop import Server, StartError, monotonic_ms
+from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.scrapes import Scrapes
 from dynamo.server.timing import Timing
 from dynamo.server.troubles import (
@@ -157,12 +159,7 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
         raise
     if settings.key is not None:
         logs.keep_audit(settings.data_dir / "audit.log", settings.name)
-    _settle_memory()
-    server.turn(0)
-    _announce(settings)
-    is_over = node.duplicates.is_over
-    server.run(is_over)
-    outlasted = is_over(monotonic_ms())
+    outlasted = _loop(settings, store, node, server)
     log.info(
         "the other process with this node's name has stopped: exiting; restart this node to "
         "resume service"
@@ -176,6 +173,31 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
     node.close()
     store.close(clean=True)
     return FAILED if outlasted else STOPPED
+
+
+def _loop(settings: Settings, store: Store, node: Node, server: Server) -> bool:
+    """Serve until stopped. Return True if this process was a duplicate and must now restart."""
+    replica = node.replica
+    reclaimer = Reclaimer(
+        store, lambda: Volume(replica.net_bytes + sum(node.hints.sizes().values()), replica.keys)
+    )
+    usage = Usage(node.cluster, store, replica, node.visibility)
+    node.inspection.answers |= {"compact": reclaimer.request, "compaction": reclaimer.report}
+    node.inspection.queries |= {
+        "usage": usage.buckets,
+        "top": usage.top,
+        "hot": lambda match: server.hot_keys.report(bytes.fromhex(match), monotonic_ms()),
+    }
+
+    def between_turns(now_ms: int) -> bool:
+        reclaimer.poll(now_ms)
+        return node.duplicates.is_over(now_ms)
+
+    _settle_memory()
+    server.turn(0)
+    _announce(settings)
+    server.run(between_turns)
+    return node.duplicates.is_over(monotonic_ms())
 
 
 def _make_node(settings: Settings, store: Store) -> Node:

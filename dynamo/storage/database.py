@@ -29,6 +29,8 @@ MEMTABLE_BYTES = 32 << 20
 BLOCK_CACHE_BYTES = 32 << 20
 # Tables kept open; 64 MiB each, so a store of 30 GiB never closes one. Bounds descriptors.
 OPEN_FILES_MAX = 512
+# The input of one compaction job. Its output must fit into the store's free-space reserve.
+COMPACTION_BYTES_MAX = 512 << 20
 
 # As many tables of the newest level as RocksDB takes writes with, at its usual pace.
 _NEW_TABLES_MAX = 20
@@ -115,6 +117,7 @@ def tuned() -> Options:
     options.set_max_write_buffer_number(3)
     options.set_max_background_jobs(2)
     options.set_max_open_files(OPEN_FILES_MAX)
+    options.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     options.set_level_compaction_dynamic_level_bytes(True)
     # Halves what is half compressible, and costs neither gets nor commits (it runs in the flush).
     options.set_compression_type(DBCompressionType.lz4())

@@ -34,6 +34,7 @@ from rocksdict import Checkpoint, Rdict, ReadOptions, WriteBatch, WriteOptions
 
 from dynamo.core.base import spaces
 from dynamo.storage import failures
+from dynamo.storage.compaction import Compaction, disk_bytes
 from dynamo.storage.contract import (
     PAGE_BYTES,
     Page,
@@ -93,6 +94,7 @@ class RocksStore:
         self._reserve_bytes = reserve_bytes
         self._free: bool | None = None
         self._failure = ""
+        self._compaction: Compaction | None = None
         self._dirty: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
         self._cuts: list[tuple[int, bytes, bytes | None]] = []
         self._synced, self._unsynced = WriteOptions(), WriteOptions()
@@ -367,6 +369,17 @@ class RocksStore:
         except Exception as error:
             raise StoreError(f"cannot copy {self._path} to {path}: {error}") from error
 
+    def compact(self) -> Compaction:
+        """Start a full compaction in the background, or return the one that is running."""
+        if not self._open:
+            self._refuse()
+        if self._compaction is None or not self._compaction.running:
+            self._compaction = Compaction(self._db, self._path)
+        return self._compaction
+
+    def disk_bytes(self) -> int:
+        return disk_bytes(self._path)
+
     def free_ok(self) -> bool:
         # Asked per put, looked up once per batch (1.5 us); while it says no, every time.
         if not self._free:
@@ -472,6 +485,9 @@ class RocksStore:
         self._detach()
 
     def _detach(self) -> None:
+        if self._compaction is not None:
+            self._compaction.cancel()
+            self._compaction = None
         for name in ("_rows", "_db"):
             handle = self.__dict__.pop(name, None)
             # After a failed commit RocksDB refuses its last flush, too. What was confirmed is in

@@ -10,6 +10,7 @@ import click
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, change, confirm, contact
 from dynamo.cli.common.shared import DURATION, UNITS_S, Level, Shell, command, group
+from dynamo.cli.common.usage import bucket_usage
 from dynamo.client.calls.clearing import RATE
 from dynamo.core.base import reports
 
@@ -119,23 +120,58 @@ def _raw(name: str | bytes) -> bytes:
 @NAME
 def show_(shell: Shell, name: str | bytes) -> None:
     """Show the properties of the bucket NAME."""
-    wanted = _raw(name).hex()
-    none = dict.fromkeys(NAMES.values()) | {"bucket": wanted, "conflicts": CONFLICTS[0]}
-    _tell(shell, next((held for held in _all(shell) if held["bucket"] == wanted), none))
+    held = {bytes.fromhex(one["bucket"]): one for one in _all(shell)}
+    _tell(shell, held.get(_raw(name)) or _defaults(_raw(name)))
 
 
-@command("list", examples="dynamo bucket list")
-def list_(shell: Shell) -> None:
-    """List the buckets that have properties. Other buckets use the ring defaults."""
+def _defaults(name: bytes) -> Properties:
+    return dict.fromkeys(NAMES.values()) | {"bucket": name.hex(), "conflicts": CONFLICTS[0]}
+
+
+@command(
+    "list",
+    examples="""
+    dynamo bucket list
+    dynamo bucket list --all           with key counts and sizes
+    """,
+)
+@click.option(
+    "--all",
+    "with_data",
+    is_flag=True,
+    help="Also list every bucket that holds data, with key counts and sizes. This reads one "
+    "replica of every key.",
+)
+def list_(shell: Shell, with_data: bool = False) -> None:
+    """List the buckets that have properties, or all that hold data."""
     held = _all(shell)
+    if with_data:
+        _list_usage(shell, {bytes.fromhex(one["bucket"]): one for one in held})
+        return
     if shell.json:
         shell.emit({"buckets": [as_json(one) for one in held]})
         return
     if not held:
         shell.print("No bucket has properties: all use the ring defaults.")
+        shell.say("Add --all to list the buckets that hold data.")
         return
     rows = [(_name(one), *(_value(one, field) for field in NAMES)) for one in held]
     shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
+
+
+def _list_usage(shell: Shell, held: Mapping[bytes, Properties]) -> None:
+    usage = bucket_usage(shell)
+    buckets: list[Properties] = [
+        {**held.get(name, _defaults(name)), **usage.get(name, {"keys": 0, "bytes": 0})}
+        for name in sorted({*held, *usage})
+    ]
+    if shell.json:
+        shell.emit({"buckets": [as_json(one) for one in buckets]})
+    elif buckets:
+        rows = [(_name(x), f"{x['keys']:,}", show.size(x["bytes"]), words(x)) for x in buckets]
+        shell.print(show.table(("BUCKET", ">KEYS", ">SIZE", "PROPERTIES"), rows))
+    else:
+        shell.print("No bucket holds data or has properties.")
 
 
 def _all(shell: Shell) -> list[reports.Bucket]:

@@ -1,4 +1,4 @@
-"""`dynamo node`: start, drain and stop a node."""
+"""`dynamo node`: start, drain, compact and stop a node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CONFIG = click.option(
     """
 )
 def node() -> None:
-    """Start, drain or stop a node."""
+    """Start, drain, compact or stop a node."""
 
 
 @command(
@@ -127,5 +127,23 @@ def drain(shell: Shell, name: str, off: bool, dry_run: bool) -> int:
     return run(shell, name, off, dry_run)
 
 
-for verb in (start, drain, stop):
+@command(
+    examples="""
+    dynamo node compact                every node, one after another
+    dynamo node compact n3
+    """
+)
+@click.argument("names", nargs=-1, metavar="[NODE]...")
+def compact(shell: Shell, names: tuple[str, ...]) -> int:
+    """Reclaim the disk space of deleted and overwritten values now.
+
+    Nodes also do this automatically when their data shrinks. They keep serving requests while they
+    compact. Interrupting this command does not stop a compaction that has started.
+    """
+    from dynamo.cli.nodes.compact import compact as run
+
+    return run(shell, names)
+
+
+for verb in (start, drain, compact, stop):
     node.add_command(verb)

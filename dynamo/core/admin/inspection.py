@@ -19,6 +19,8 @@ handoff). STATUS.what is one of:
 - "buckets": bucket properties.
 - "aside PLACE": a page of the keys held for operator review (see `aside`).
 - "metrics": all metrics (see `server/figures`).
+- "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/hot_keys`).
+- "compaction": the state of compaction. "compact" also starts one (see `server/reclaim`).
 - "exchange": not a query; starts anti-entropy with all peers and returns {}.
 
 Any other query returns {}. The reply types are in `base/reports`.
@@ -115,6 +117,8 @@ class Inspection:
         self.build = ""  # the build id, set by the server
         # Every client polls once a second, so cache (table change count, names, packed owners).
         self._packed: tuple[int, list[str], bytes] = (-1, [], b"")
+        # Queries with an argument. They raise ValueError if it is malformed.
+        self.queries: dict[str, Callable[[str], object]] = {}
         self.answers: dict[str, Callable[[], object]] = {
             "status": self.status,
             "roots": self.roots,
@@ -165,10 +169,16 @@ class Inspection:
     def on_status(self, client: bytes, message: m.Status, born_ms: int) -> None:
         what = message.what
         answer: object
-        if what.startswith("key "):
+        name, _, argument = what.partition(" ")
+        if name in self.queries:
+            try:
+                answer = self.queries[name](argument)
+            except ValueError as error:
+                answer = reports.Error(error=str(error))
+        elif what.startswith("key "):
             answer = self._named_key(what[4:])
-        elif what.partition(" ")[0] == "aside":
-            answer = self._others.aside(what.partition(" ")[2])
+        elif name == "aside":
+            answer = self._others.aside(argument)
         elif what.startswith("bucket "):
             answer = self._bucket(*what.split(" ")[1:3])
         else:

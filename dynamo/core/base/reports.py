@@ -561,6 +561,43 @@ class Key(TypedDict):
     equal_ms: dict[str, int]
 
 
+class PartitionPage(TypedDict):
+    """Progress through partitions: the next cursor of each, or "" if it is complete."""
+
+    cursors: dict[str, str]
+    unsynced: list[int]  # partitions that another replica must report
+
+
+class BucketUsage(TypedDict):
+    keys: int
+    bytes: int
+
+
+class UsagePage(PartitionPage):
+    buckets: dict[str, BucketUsage]  # by hex-encoded name
+
+
+class KeyUsage(TypedDict):
+    key: str  # the hex-encoded full key
+    bytes: int
+    siblings: int
+
+
+class TopPage(PartitionPage):
+    keys: list[KeyUsage]
+
+
+class HotKeys(TypedDict):
+    rates: dict[str, float]  # requests per second, by hex-encoded full key
+
+
+class Compaction(TypedDict):
+    running: bool
+    finished: int  # since startup
+    disk_bytes: int | None  # None for an in-memory store
+    error: str  # of the most recent compaction
+
+
 # --- STATUS queries -------------------------------------------------------------------------------
 
 STATUS = Query[Status]("status")
@@ -577,6 +614,11 @@ GOSSIP = Query[Gossip]("gossip")
 ACCESS_KEYS = Query[AccessKeys]("keys")
 BUCKETS = Query[Buckets]("buckets")
 KEY = Query[Key]("key")
+USAGE = Query[UsagePage]("usage")
+TOP = Query[TopPage]("top")
+HOT = Query[HotKeys]("hot")
+COMPACT = Query[Compaction]("compact")
+COMPACTION = Query[Compaction]("compaction")
 EXCHANGE = Query[object]("exchange")
 
 # --- CHANGE operations ----------------------------------------------------------------------------

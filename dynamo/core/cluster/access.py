@@ -4,7 +4,7 @@ Operators create, rotate and revoke access keys. Each is an item of the cluster 
 and spreads by gossip. `server.guard` authenticates connections; this module decides what an
 authenticated key may do.
 
-    read      GET, SCAN; STATUS of a data key and of quarantined data
+    read      GET, SCAN; STATUS of a data key, of top keys and of quarantined data
     write     PUT; includes read, because the response to a write contains its siblings
     delete    PUT of a tombstone; includes read, for the same reason
     metrics   STATUS of nodes and the ring, without data keys or values
@@ -51,7 +51,7 @@ Body = dict[str, Any]
 Grant = tuple[str, str, str]
 
 _INCLUDED = {READ: (READ, WRITE, DELETE), METRICS: (METRICS, ADMIN)}
-_ADMIN_ASKS = ("keys", "exchange")
+_ADMIN_ASKS = ("keys", "exchange", "compact")
 
 
 class Rights:
@@ -91,6 +91,8 @@ class Rights:
             return ""  # how buckets are served is every client's business
         elif asked.startswith("key "):
             role, full = READ, _from_hex(asked[4:])
+        elif asked.partition(" ")[0] in ("top", "hot"):
+            role, full = READ, _from_hex(asked[4:].partition(" ")[0])
         elif asked.startswith("aside"):
             role, full = READ, b""
         else:

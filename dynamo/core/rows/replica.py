@@ -53,6 +53,7 @@ class Replica:
         "ids",
         "mend",
         "missing",
+        "net_bytes",
         "stats",
         "torn",
         "trees",
@@ -80,6 +81,7 @@ class Replica:
         self.dead = self.ids.dead  # the same dict: every read and merge consults it
         self.identity = Identity(config, store, rng, events, stats, turn, self.ids)
         self.trust = self.identity.trust
+        self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.torn = False  # the disk has lost rows, and `mend` is to conclude what follows
         self.mend: Callable[[], None] = lambda: None  # see `gaps`
         self._find_fading()
@@ -167,6 +169,7 @@ class Replica:
     def _write(self, skey: bytes, old: bytes, obj: bytes) -> bytes:
         check = digest(obj, seed(skey))[:CHECK_BYTES]
         self._store.put(OBJECTS, skey, check + obj)
+        self.net_bytes += CHECK_BYTES + len(obj) - len(old)
         if not self.trust.grown:
             self.trust.grown = self.identity.stirred = self.turn.awake = True
         if self.missing and self.missing.pop(skey, self) is None:
@@ -190,6 +193,7 @@ class Replica:
 
     def _remove(self, skey: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, skey)
+        self.net_bytes -= len(record)
         self.trees.change(skey, counted(record), -1)
         self.expiry_index.drop(skey)
 

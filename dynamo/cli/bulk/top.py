@@ -1,0 +1,102 @@
+"""`dynamo top`: the largest keys, the keys with most siblings, and the hottest keys."""
+
+from __future__ import annotations
+
+import click
+
+from dynamo.cli.common import show, usage
+from dynamo.cli.common.shared import Shell, command
+from dynamo.core.admin.usage import TOP_MAX
+from dynamo.core.cluster.ring import full_key, split_key
+
+_NOTHING = {
+    "size": "No keys.",
+    "siblings": "No key has siblings.",
+    "requests": "No requests were sampled in the last 30 seconds.",
+}
+
+
+@command(
+    examples="""
+    dynamo top                           the largest keys
+    dynamo top --by siblings -b carts    the keys with most siblings
+    dynamo top --by requests             the hottest keys
+    """
+)
+@click.option(
+    "--by",
+    type=click.Choice(list(_NOTHING)),
+    default="size",
+    show_default=True,
+    help="What to rank the keys by.",
+)
+@click.option("-b", "--bucket", metavar="NAME", help="Rank only this bucket. Default: all buckets.")
+@click.option(
+    "--prefix", type=show.KeyText(), metavar="TEXT", help="Rank only keys that start with TEXT."
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, TOP_MAX),
+    default=20,
+    show_default=True,
+    metavar="N",
+    help="List at most N keys.",
+)
+def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, limit: int) -> None:
+    """List the largest keys, the keys with most siblings, or the hottest keys.
+
+    Ranking by size or siblings reads one replica of every key. Request rates are estimated from a
+    sample of the last 30 to 60 seconds. You need read access to all the ranked keys, so pass
+    --bucket and --prefix if your access key is restricted.
+    """
+    match = _match(bucket, prefix)
+    missing: dict[str, str] = {}
+    figures: dict[bytes, dict[str, float]]
+    if by == "requests":
+        rates, missing = usage.hot_keys(shell, match)
+        figures = {key: {"requests_per_s": round(rates[key], 1)} for key in list(rates)[:limit]}
+        columns = [">REQUESTS/S"]
+    else:
+        found = usage.top_keys(shell, match, "bytes" if by == "size" else "siblings", limit)
+        figures = {
+            bytes.fromhex(key["key"]): {"bytes": key["bytes"], "siblings": key["siblings"]}
+            for key in found
+        }
+        columns = [">SIZE", ">SIBLINGS"]
+    if shell.json:
+        keys = [{**_key_json(full), **values} for full, values in figures.items()]
+        shell.emit({"by": by, "keys": keys, "missing": list(missing)})
+        return
+    rows = [
+        (*_key_cells(full), *(_cell(*figure) for figure in values.items()))
+        for full, values in figures.items()
+    ]
+    shell.print(show.table(["BUCKET", "KEY", *columns], rows) if rows else _NOTHING[by])
+    if missing:
+        shell.say(f"The rates are incomplete: {usage.reasons(missing)}.")
+
+
+def _match(bucket: str | None, prefix: str | bytes | None) -> bytes:
+    if bucket is None:
+        if prefix:
+            raise click.UsageError("--prefix requires --bucket")
+        return b""
+    try:
+        start = prefix.encode() if isinstance(prefix, str) else prefix or b""
+        return full_key(bucket.encode(), start)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _key_json(full: bytes) -> dict[str, object]:
+    bucket, key = split_key(full)
+    return {"bucket": show.key_json(bucket), "key": show.key_json(key)}
+
+
+def _key_cells(full: bytes) -> tuple[str, str]:
+    bucket, key = split_key(full)
+    return show.key_text(bucket), show.key_text(key)
+
+
+def _cell(name: str, value: float) -> str:
+    return show.size(int(value)) if name == "bytes" else f"{value:,}"

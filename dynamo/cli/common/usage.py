@@ -1,0 +1,97 @@
+"""Collects bucket sizes and top keys from the nodes (see `core.admin.usage`).
+
+Each partition is read from one synced replica, so the results describe one copy of the data.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from heapq import nlargest
+from typing import Literal, TypeVar
+
+from dynamo.cli.common import exits, show
+from dynamo.cli.common.shared import Shell
+from dynamo.core.admin.usage import CURSORS_MAX
+from dynamo.core.base import reports
+from dynamo.core.cluster.ring import arc_range
+
+Page = TypeVar("Page", bound=reports.PartitionPage)
+
+ATTEMPTS = 2  # consecutive unanswered queries after which a node is skipped
+TOO_OLD = "runs a version before 0.4.0"
+SILENT = "did not respond"
+
+
+def bucket_usage(shell: Shell) -> dict[bytes, reports.BucketUsage]:
+    """Return the key count and size of every bucket that holds data. This reads every row."""
+    totals: dict[bytes, reports.BucketUsage] = {}
+    for page in _pages(shell, reports.USAGE):
+        for name, part in page["buckets"].items():
+            total = totals.setdefault(bytes.fromhex(name), {"keys": 0, "bytes": 0})
+            total["keys"] += part["keys"]
+            total["bytes"] += part["bytes"]
+    return dict(sorted(totals.items()))
+
+
+def top_keys(
+    shell: Shell, match: bytes, by: Literal["bytes", "siblings"], limit: int
+) -> list[reports.KeyUsage]:
+    """Return the largest keys, or those with most siblings, that a full-key prefix selects."""
+    top: list[reports.KeyUsage] = []
+    for page in _pages(shell, reports.TOP.about(match.hex())):
+        top = nlargest(limit, top + page["keys"], key=lambda key: (key[by], key["key"]))
+    return [key for key in top if by == "bytes" or key["siblings"] > 1]
+
+
+def hot_keys(shell: Shell, match: bytes) -> tuple[dict[bytes, float], dict[str, str]]:
+    """Return requests per second by full key, highest first, and why any node is left out."""
+    nodes = shell.nodes()
+    answers = shell.admin.status(nodes, reports.HOT.about(match.hex()), shell.ask_s)
+    missing = {n: TOO_OLD if n in answers else SILENT for n in nodes if not answers.get(n)}
+    if len(missing) == len(nodes):
+        raise exits.Unhealthy(f"no node reported its hottest keys: {reasons(missing)}")
+    rates: dict[bytes, float] = defaultdict(float)
+    for answer in answers.values():
+        for key, rate in answer.get("rates", {}).items():
+            rates[bytes.fromhex(key)] += rate
+    return dict(sorted(rates.items(), key=lambda item: -item[1])), missing
+
+
+def reasons(nodes: dict[str, str]) -> str:
+    return show.listed([f"{name} {why}" for name, why in nodes.items()])
+
+
+def _pages(shell: Shell, query: reports.Query[Page]) -> Iterator[Page]:
+    """Page through every partition once, on all nodes in parallel, failing over as needed."""
+    ring = shell.ring()
+    cursors = {arc: arc_range(arc)[0].hex() for arc in range(ring.partitions)}
+    skipped: dict[str, str] = {}
+    unsynced: set[tuple[str, int]] = set()
+    failures: Counter[str] = Counter()
+    with shell.progress(ring.partitions, "Reading partitions") as bar:
+        while cursors:
+            work: dict[str, list[str]] = defaultdict(list)
+            for arc, cursor in cursors.items():
+                owners = ring.owners[arc]
+                usable = [x for x in owners if x not in skipped and (x, arc) not in unsynced]
+                if not usable:
+                    why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
+                    raise exits.Unhealthy(f"partition {arc} cannot be read: {why}")
+                work[usable[arc % len(usable)]].append(cursor)
+            queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
+            answers = shell.admin.status_each(ring.nodes, queries, shell.ask_s)
+            for name in work:
+                page = answers.get(name)
+                failures[name] = failures[name] + 1 if page is None else 0
+                if page is None:
+                    if failures[name] >= ATTEMPTS:
+                        skipped[name] = SILENT
+                elif not page.get("cursors") and not page.get("unsynced"):
+                    skipped[name] = TOO_OLD
+                else:
+                    unsynced.update((name, arc) for arc in page["unsynced"])
+                    cursors |= {int(arc): cursor for arc, cursor in page["cursors"].items()}
+                    yield page
+            cursors = {arc: cursor for arc, cursor in cursors.items() if cursor}
+            bar.advance(ring.partitions - len(cursors) - bar.done)

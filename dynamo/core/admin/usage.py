@@ -1,0 +1,105 @@
+"""Summarizes this node's live keys, one bounded page per query and without side effects.
+
+    usage CURSOR,CURSOR          key counts and sizes by bucket; needs the metrics role
+    top MATCH CURSOR,CURSOR      the largest keys and those with most siblings; needs read access
+
+Both arguments are hexadecimal. MATCH is a full-key prefix. A cursor is the storage key at which to
+continue within its partition, so another replica can take over a partition at any point.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import nlargest
+from typing import NamedTuple
+
+from dynamo.core.base import reports
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.store import Store
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECK_BYTES, intact
+
+CURSORS_MAX = 128
+PAGE_ROWS = 1_000
+PAGE_BYTES = 4 << 20
+TOP_MAX = 100
+
+
+class LiveKey(NamedTuple):
+    full: bytes
+    size: int
+    siblings: int
+
+
+def matches(full: bytes, match: bytes) -> bool:
+    """Whether a full key is valid and selected by a full-key prefix."""
+    try:
+        ring.split_key(full)
+    except ValueError:
+        return False
+    return full.startswith(match)
+
+
+class Usage:
+    """Serves the "usage" and "top" queries. Both raise ValueError for a malformed argument."""
+
+    def __init__(
+        self, cluster: ClusterState, store: Store, replica: Replica, visibility: Visibility
+    ) -> None:
+        self._cluster = cluster
+        self._store = store
+        self._replica = replica
+        self._visibility = visibility
+
+    def buckets(self, cursors: str) -> reports.UsagePage:
+        page: reports.UsagePage = {"cursors": {}, "unsynced": [], "buckets": {}}
+        for key in self._walk(cursors, b"", page):
+            name = ring.split_key(key.full)[0].hex()
+            total = page["buckets"].setdefault(name, {"keys": 0, "bytes": 0})
+            total["keys"] += 1
+            total["bytes"] += key.size
+        return page
+
+    def top(self, argument: str) -> reports.TopPage:
+        match, _, cursors = argument.partition(" ")
+        page: reports.TopPage = {"cursors": {}, "unsynced": [], "keys": []}
+        keys = list(self._walk(cursors, bytes.fromhex(match), page))
+        chosen = nlargest(TOP_MAX, keys, key=lambda key: key.size)
+        conflicts = [key for key in keys if key.siblings > 1]
+        chosen += nlargest(TOP_MAX, conflicts, key=lambda key: key.siblings)
+        page["keys"] = [
+            {"key": key.full.hex(), "bytes": key.size, "siblings": key.siblings}
+            for key in dict.fromkeys(chosen)
+        ]
+        return page
+
+    def _walk(self, cursors: str, match: bytes, page: reports.PartitionPage) -> Iterator[LiveKey]:
+        """Yield one page of live keys, and record the progress in `page`."""
+        table = self._cluster.table
+        rows = size = 0
+        for cursor in cursors.split(",", CURSORS_MAX)[:CURSORS_MAX]:
+            start = bytes.fromhex(cursor)
+            arc = skey_arc(start)
+            if len(start) < 2 or arc >= table.partitions:
+                raise ValueError(f"cursor {cursor[:16]!r} is in no partition")
+            is_replica = self._cluster.name in table.registers[arc].readers
+            if not is_replica or not self._replica.identity.counts(arc):
+                page["unsynced"].append(arc)
+                continue
+            for skey, record in self._store.scan(OBJECTS, start, ring.arc_range(arc)[1]):
+                if rows >= PAGE_ROWS or size >= PAGE_BYTES:
+                    page["cursors"][str(arc)] = skey.hex()
+                    return
+                rows += 1
+                size += len(record)
+                full = skey_key(skey)
+                if matches(full, match) and intact(skey, record):
+                    clock = dvv.decode(record[CHECK_BYTES:])
+                    if live := self._visibility.told(clock, self._visibility.keeps_newest(full)):
+                        yield LiveKey(full, len(skey) + len(record), len(live))
+            page["cursors"][str(arc)] = ""

@@ -1,0 +1,118 @@
+"""Decides when to compact the store, so that disk space returns after deletes and expiry.
+
+While writes continue, RocksDB's own compactions bound the obsolete data. This module covers a data
+set that shrinks: it compacts once the stored bytes or rows are well below their peak since the
+previous compaction. The row count also covers partitions that moved to another node, and tombstones
+from before a restart.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from dynamo.core.base import reports
+
+log = logging.getLogger("dynamo.server")
+
+CHECK_MS = 1_000
+OBSOLETE_SHARE = 0.25  # of the size on disk
+OBSOLETE_BYTES_MIN = 4 << 20
+# The pause after a compaction, as a multiple of its duration.
+PAUSE_FACTOR = 4
+
+
+class Job(Protocol):
+    error: str
+
+    @property
+    def running(self) -> bool: ...
+
+
+@runtime_checkable
+class Compactable(Protocol):
+    """A store that keeps its data on disk."""
+
+    def disk_bytes(self) -> int: ...
+
+    def free_ok(self) -> bool: ...
+
+    def compact(self) -> Job: ...
+
+
+class Volume(NamedTuple):
+    """The amount of stored data. `size` is in bytes, relative to any fixed baseline."""
+
+    size: int
+    rows: int
+
+
+class Reclaimer:
+    """Starts compactions, automatically or on request, one at a time."""
+
+    def __init__(self, store: object, volume: Callable[[], Volume]) -> None:
+        self._store = store if isinstance(store, Compactable) else None
+        self._volume = volume
+        self._peak = volume()
+        self._job: Job | None = None
+        self._requested = False
+        self._was_full = False
+        self._check_ms = self._began_ms = self._resume_ms = 0
+        self._bytes_before = 0
+        self._finished = 0
+        self._error = ""
+
+    def request(self) -> reports.Compaction:
+        """Schedule a compaction. It follows a running one, which may miss recent deletes."""
+        self._requested = self._store is not None
+        self._check_ms = 0
+        return self.report()
+
+    def report(self) -> reports.Compaction:
+        return {
+            "running": self._requested or self._job is not None,
+            "finished": self._finished,
+            "disk_bytes": self._store.disk_bytes() if self._store is not None else None,
+            "error": self._error,
+        }
+
+    def poll(self, now_ms: int) -> None:
+        """Start or finish a compaction if it is due. Call this between steps."""
+        if now_ms < self._check_ms or (store := self._store) is None:
+            return
+        self._check_ms = now_ms + CHECK_MS
+        volume = self._volume()
+        self._peak = Volume(max(self._peak.size, volume.size), max(self._peak.rows, volume.rows))
+        if self._job is not None:
+            if self._job.running:
+                return
+            self._finish(store, self._job.error, now_ms)
+        if self._requested or (now_ms >= self._resume_ms and self._is_due(store, volume)):
+            self._requested = False
+            self._peak, self._began_ms, self._bytes_before = volume, now_ms, store.disk_bytes()
+            self._job = store.compact()
+
+    def _is_due(self, store: Compactable, volume: Volume) -> bool:
+        peak, full = self._peak, not store.free_ok()
+        was_full, self._was_full = self._was_full, full
+        if full and (not was_full or volume != peak):
+            return True
+        if was_full and not full and self._error:  # there may be enough space now
+            return True
+        if volume == peak:
+            return False
+        size = store.disk_bytes()
+        by_rows = size * (peak.rows - volume.rows) / max(peak.rows, 1)
+        obsolete = max(peak.size - volume.size, by_rows)
+        return obsolete >= max(OBSOLETE_BYTES_MIN, size * OBSOLETE_SHARE)
+
+    def _finish(self, store: Compactable, error: str, now_ms: int) -> None:
+        self._job, self._error = None, error
+        self._finished += 1
+        self._resume_ms = now_ms + PAUSE_FACTOR * (now_ms - self._began_ms)
+        if error:
+            log.warning("compaction failed", extra={"data": {"why": error}})
+        else:
+            sizes = {"bytes_before": self._bytes_before, "bytes_after": store.disk_bytes()}
+            log.info("compaction finished", extra={"data": sizes})

@@ -1,0 +1,99 @@
+"""A full compaction of a RocksDB database, in a background thread.
+
+RocksDB compacts in response to the volume of writes. Deletes are small, so without a manual
+compaction the values they replace can stay on disk indefinitely.
+
+A compaction writes its output before it deletes its input, and running out of space would stop the
+node. It therefore starts only if the output is known to fit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import time
+from pathlib import Path
+from threading import Thread
+
+from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, ReadOptions
+
+from dynamo.storage.database import COMPACTION_BYTES_MAX
+
+SPARE_BYTES = 1 << 20  # for the manifest, the logs and concurrent deletes
+ROW_OVERHEAD_BYTES = 16
+_ROWS_PER_PAUSE = 256
+
+
+def disk_bytes(path: Path) -> int:
+    """Return the size of a database's tables and write-ahead logs."""
+    total = 0
+    with contextlib.suppress(OSError), os.scandir(path) as files:
+        for file in files:
+            if file.name[0].isdigit() and file.name.endswith((".sst", ".log")):
+                with contextlib.suppress(FileNotFoundError):  # deleted by a compaction
+                    total += file.stat().st_size
+    return total
+
+
+class Compaction:
+    """One compaction, started on construction. If it fails, `error` says why."""
+
+    def __init__(self, database: Rdict, path: Path) -> None:
+        self.error = ""
+        self._database = database
+        self._path = path
+        self._cancelled = False
+        self._thread = Thread(target=self._run, name="compaction", daemon=True)
+        self._thread.start()
+
+    @property
+    def running(self) -> bool:
+        return self._thread.is_alive()
+
+    def cancel(self) -> None:
+        """Stop the compaction and wait for its thread. The database must be closed afterwards."""
+        if self.running:
+            self._cancelled = True
+            self._database.cancel_all_background(False)
+            self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            free = shutil.disk_usage(self._path).free
+            if not self._fits(free - SPARE_BYTES):
+                self.error = (
+                    f"the remaining data does not fit into the {free >> 20} MiB of free disk "
+                    "space: delete more keys, or free other space on the disk"
+                )
+                return
+            options = CompactOptions()
+            options.set_exclusive_manual_compaction(False)
+            options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+            errors = self._errors()
+            self._database.compact_range(None, None, options)
+            if self._cancelled or self._errors() > errors:  # the call itself reports nothing
+                self.error = f"RocksDB did not complete it; see {self._path / 'LOG'}"
+        except Exception as error:
+            self.error = str(error)
+
+    def _errors(self) -> int:
+        return self._database.property_int_value("rocksdb.background-errors") or 0
+
+    def _fits(self, room: int) -> bool:
+        """Whether `room` bytes can hold one compaction job, or else all live rows."""
+        if room >= min(disk_bytes(self._path), COMPACTION_BYTES_MAX * 3 // 2):
+            return True
+        options = ReadOptions()
+        options.fill_cache(False)  # type: ignore[call-arg]  # the stub omits the argument
+        rows = self._database.iter(options)
+        rows.seek_to_first()
+        count = 0
+        while rows.valid() and room >= 0 and not self._cancelled:
+            room -= len(rows.key()) + len(rows.value()) + ROW_OVERHEAD_BYTES
+            rows.next()
+            count += 1
+            if count % _ROWS_PER_PAUSE == 0:
+                time.sleep(0.001)  # yield the GIL to the event loop
+        rows.status()
+        return room >= 0

@@ -1,0 +1,180 @@
+"""Disk space returns after deletes: the policy, the compaction, and real nodes."""
+
+import os
+import subprocess
+import time
+from types import SimpleNamespace
+
+import pytest
+
+import dynamo
+from dynamo.cli.common import exits
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.server.reclaim import Reclaimer, Volume
+from dynamo.storage import open_store
+from tests.support.commands import run_json, run_text
+
+MIB = 1 << 20
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 100
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+class FakeStore:
+    def __init__(self):
+        self.volume, self.has_space, self.jobs = Volume(0, 1000), True, []
+        self.reclaimer = Reclaimer(self, lambda: self.volume)
+
+    def disk_bytes(self):
+        return 100 * MIB
+
+    def free_ok(self):
+        return self.has_space
+
+    def compact(self):
+        self.jobs.append(SimpleNamespace(running=True, error=""))
+        return self.jobs[-1]
+
+    def started_by(self, second):
+        self.reclaimer.poll(second * 1000)
+        return len(self.jobs)
+
+
+@pytest.mark.parametrize(
+    ("volume", "started"),
+    [
+        (Volume(500 * MIB, 9000), 0),
+        (Volume(-24 * MIB, 1000), 0),
+        (Volume(-25 * MIB, 1000), 1),
+        (Volume(0, 751), 0),
+        (Volume(0, 750), 1),
+    ],
+)
+def test_a_store_is_compacted_when_it_has_shrunk_by_a_quarter(volume, started):
+    store = FakeStore()
+    store.volume = volume
+    assert store.started_by(0) == started
+
+
+def test_deletes_during_a_compaction_cause_another_after_a_pause():
+    store = FakeStore()
+    store.volume = Volume(-30 * MIB, 1000)
+    assert store.started_by(0) == 1
+    store.volume = Volume(-60 * MIB, 1000)
+    assert store.started_by(5) == 1
+    store.jobs[0].running = False
+    assert [store.started_by(second) for second in (10, 49, 50)] == [1, 1, 2]
+
+
+def test_a_full_disk_is_compacted_once_and_then_after_any_delete():
+    store = FakeStore()
+    store.has_space = False
+    assert store.started_by(0) == 1
+    store.jobs[0].running = False
+    assert [store.started_by(second) for second in (1, 100)] == [1, 1]
+    store.volume = Volume(-10, 1000)
+    assert store.started_by(101) == 2
+
+
+def filled(path, deleted):
+    store = open_store(path, "fsync", "ring", "n1")
+    rows = {b"%03d" % i: os.urandom(100_000) for i in range(100)}
+    for key, value in rows.items():
+        store.put(OBJECTS, key, value)
+    store.commit()
+    for key in list(rows)[:deleted]:
+        store.delete(OBJECTS, key)
+        del rows[key]
+    store.commit()
+    return store, rows
+
+
+@pytest.mark.parametrize(("deleted", "fits"), [(90, True), (50, False)])
+def test_a_compaction_starts_only_if_its_output_fits(tmp_path, monkeypatch, deleted, fits):
+    store, rows = filled(tmp_path, deleted)
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=4 * MIB))
+    job = store.compact()
+    wait_until(lambda: not job.running)
+    assert (not job.error, store.disk_bytes() < 9 * MIB) == (fits, fits)
+    assert dict(store.scan(OBJECTS)) == rows
+    store.close()
+
+
+@pytest.mark.parametrize("delay", [0, 0.002, 0.02])
+def test_closing_during_a_compaction_loses_nothing(tmp_path, delay):
+    store, rows = filled(tmp_path, 10)
+    job = store.compact()
+    time.sleep(delay)
+    store.close()
+    assert not job.running
+    store = open_store(tmp_path, "fsync", "ring", "n1")
+    assert (dict(store.scan(OBJECTS)), store.unclean) == (rows, False)
+    store.close()
+
+
+def size_of(path):
+    return int(subprocess.run(["du", "-sb", path], capture_output=True).stdout.split()[0])
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_space_returns_with_a_member_down_and_on_request(tmp_path, capsys):
+    with dynamo.local(3, tmp_path, partitions=8) as ring, ring.client(timeout=10) as kv:
+        keys = [f"k{i}" for i in range(100)]
+        kv.put_many({key: os.urandom(100_000) for key in keys}, w="all").check()
+        ring.kill("n3")
+        kv.delete_many(keys).check()
+        wait_until(lambda: size_of(tmp_path / "n1") < 5 * MIB)
+        for _ in range(30):
+            kv["overwritten"] = value = os.urandom(100_000)
+        done = run_json(capsys, "node", "compact", "--url", ring.url, code=exits.FAILED)
+        assert list(done["failed"]) == ["n3"]
+        assert done["nodes"]["n1"]["bytes_after"] < MIB < done["nodes"]["n1"]["bytes_before"]
+        assert kv["overwritten"] == value
+        run_text(capsys, "node", "compact", "n9", "--url", ring.url, code=exits.REFUSED)
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_space_returns_after_expiry(tmp_path):
+    with dynamo.local(1, tmp_path, timeout_ms_max=2000) as ring, ring.client() as kv:
+        for i in range(100):
+            kv.put(f"k{i}", os.urandom(100_000), ttl=3)
+        assert size_of(tmp_path) > 9 * MIB
+        wait_until(lambda: size_of(tmp_path) < 5 * MIB)
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    command = ["mount", "-t", "tmpfs", "-o", "size=400m", "none", tmp_path]
+    if subprocess.run(command, capture_output=True).returncode:
+        pytest.skip("cannot mount a file system")
+    yield tmp_path
+    subprocess.run(["umount", "-l", tmp_path], check=True)
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
+    def writable():
+        try:
+            kv["probe"] = bytes(10_000)
+        except dynamo.DiskFull:
+            return False
+        return True
+
+    with dynamo.local(1, small_disk / "ring") as ring, ring.client(timeout=10) as kv:
+        for i in range(90):
+            kv[f"k{i}"] = os.urandom(MIB)
+        time.sleep(1)  # let the last flush finish
+        disk = os.statvfs(small_disk)
+        (small_disk / "other").write_bytes(bytes(disk.f_bavail * disk.f_frsize - 10 * MIB))
+        wait_until(lambda: not writable())
+        pid = ring.pid("n1")
+        kv.delete_all()
+        wait_until(writable)
+        assert ring.pid("n1") == pid
