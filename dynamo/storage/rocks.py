@@ -23,8 +23,10 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import operator
 import os
 import shutil
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -230,6 +232,32 @@ class RocksStore:
             self._refuse()
         return pages(partial(self._page, space, end), start, limit)
 
+    def scan_reverse(
+        self, space: int, start: bytes, end: bytes, limit: int | None = None
+    ) -> Iterator[Row]:
+        if not self._open:
+            self._refuse()
+        return pages(partial(self._page_reverse, space, start), end, limit)
+
+    def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
+        """Up to `rows_max` rows before `end`, last first."""
+        if not self._open:
+            self._refuse()
+        if not check_range(start, end):
+            return [], None
+        bound, floor = _bound(space, end), _PREFIX[space] + start  # held here: see `_page`
+        with contextlib.suppress(Exception):
+            return self._merge(space, start, end, bound, rows_max, floor)
+        # Corruption is located and repaired by a forward scan, which also raises any other error.
+        last: deque[Row] = deque()
+        size = 0
+        for row in self.scan(space, start, end):
+            last.appendleft(row)
+            size += len(row[1])
+            while len(last) > rows_max or size - len(last[-1][1]) >= PAGE_BYTES:
+                size -= len(last.pop()[1])
+        return list(last), last[-1][0] if last else None
+
     def _page(self, space: int, end: bytes | None, start: bytes, rows_max: int) -> Page:
         """Up to `rows_max` rows from `start` on, the open batch laid over the database.
 
@@ -253,21 +281,35 @@ class RocksStore:
         return self._page(space, end, start, rows_max)
 
     def _merge(
-        self, space: int, start: bytes, end: bytes | None, bound: bytes, rows_max: int
+        self,
+        space: int,
+        start: bytes,
+        end: bytes | None,
+        bound: bytes,
+        rows_max: int,
+        floor: bytes = b"",
     ) -> Page:
+        """Read one page. With `floor`, the range's first key on disk, read it in reverse."""
         options = ReadOptions()
         options.set_iterate_upper_bound(bound)
+        if floor:
+            options.set_iterate_lower_bound(floor)
         below = self._rows.iter(options)
-        below.seek(_PREFIX[space] + start)
         above = self._dirty_between(space, start, end)
+        if floor:
+            below.seek_to_last()
+            above.reverse()
+        else:
+            below.seek(_PREFIX[space] + start)
+        advance, precedes = (below.prev, operator.ge) if floor else (below.next, operator.le)
         page: list[Row] = []
         size = 0
         while len(page) < rows_max and size < PAGE_BYTES:
             key = _key_at(below)
-            if above and (key is None or above[-1][0] <= key):
+            if above and (key is None or precedes(above[-1][0], key)):
                 own, value = above.pop()
                 if own == key:
-                    below.next()
+                    advance()
                 if value is None:
                     continue
                 key = own
@@ -275,12 +317,12 @@ class RocksStore:
                 return page, None
             else:
                 value = below.value()
-                below.next()
+                advance()
                 if self._cuts and self._is_cut(space, key):
                     continue
             page.append((key, value))
             size += len(key) + len(value)
-        return page, page[-1][0] + b"\0"
+        return page, page[-1][0] + (b"" if floor else b"\0")
 
     def _dirty_between(
         self, space: int, start: bytes, end: bytes | None

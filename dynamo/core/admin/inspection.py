@@ -37,11 +37,11 @@ import msgspec
 from dynamo.core.admin.changes import Changes
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
@@ -283,7 +283,7 @@ class Inspection:
             total = 0
             for skey, record in self._store.scan(OBJECTS, *ring.arc_range(arc)):
                 left -= 1
-                if skey.startswith(head, 4):
+                if groups.matches(skey_key(skey), head):
                     total ^= counted(record)
             found[str(arc)] = f"{total:016x}"
         return found

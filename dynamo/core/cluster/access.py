@@ -4,15 +4,16 @@ Operators create, rotate and revoke access keys. Each is an item of the cluster 
 and spreads by gossip. `server.guard` authenticates connections; this module decides what an
 authenticated key may do.
 
-    read      GET, SCAN; STATUS of a data key, of top keys and of quarantined data
+    read      GET, SCAN, RANGE; STATUS of a data key, of top keys and of quarantined data
     write     PUT; includes read, because the response to a write contains its siblings
     delete    PUT of a tombstone; includes read, for the same reason
     metrics   STATUS of nodes and the ring, without data keys or values
     admin     CHANGE, FAULTS, listing access keys; includes metrics, but no access to data
     node      node-to-node traffic under the key's name; includes no other role
 
-The first three can be granted globally, for a bucket, or for a key prefix in a bucket. Anything not
-granted is denied. A ring without authentication performs no checks.
+The first three can be granted globally, for a bucket, or for a key prefix in a bucket. The prefix
+applies to the names of groups, not to their sort keys. Anything not granted is denied.
+A ring without authentication performs no checks.
 
 Invariants
   A1  Each access key has one holder, whose name no other key can use.
@@ -24,8 +25,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base import reports
 from dynamo.core.base.messages import DELETE as TOMBSTONE
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -81,7 +82,7 @@ class Rights:
     def lacks(self, message: Message) -> str:
         """Return the missing role for a client request, or "" if it is allowed."""
         asked = message.what if isinstance(message, m.Status) else ""
-        if isinstance(message, m.Get):
+        if isinstance(message, m.Get | m.Range):
             role, full = READ, message.key
         elif isinstance(message, m.Put):
             role, full = DELETE if message.flags & TOMBSTONE else WRITE, message.key
@@ -99,7 +100,7 @@ class Rights:
             status = isinstance(message, m.Status)
             role = METRICS if status and asked not in _ADMIN_ASKS else ADMIN
             return "" if self.may(role) else role
-        return "" if full.startswith(self._begin[role]) else role
+        return "" if groups.as_plain(full).startswith(self._begin[role]) else role
 
 
 class Access:
