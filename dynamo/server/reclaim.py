@@ -16,6 +16,7 @@ from dynamo.core.base import reports
 
 log = logging.getLogger("dynamo.server")
 
+SAMPLE_MS = 50  # short, so that the peak of a burst is not missed
 CHECK_MS = 1_000
 OBSOLETE_SHARE = 0.25  # of the size on disk
 OBSOLETE_BYTES_MIN = 4 << 20
@@ -58,7 +59,7 @@ class Reclaimer:
         self._job: Job | None = None
         self._requested = False
         self._was_full = False
-        self._check_ms = self._began_ms = self._resume_ms = 0
+        self._sample_ms = self._check_ms = self._began_ms = self._resume_ms = 0
         self._bytes_before = 0
         self._finished = 0
         self._error = ""
@@ -79,11 +80,14 @@ class Reclaimer:
 
     def poll(self, now_ms: int) -> None:
         """Start or finish a compaction if it is due. Call this between steps."""
-        if now_ms < self._check_ms or (store := self._store) is None:
+        if now_ms < self._sample_ms or (store := self._store) is None:
             return
-        self._check_ms = now_ms + CHECK_MS
+        self._sample_ms = now_ms + SAMPLE_MS
         volume = self._volume()
         self._peak = Volume(max(self._peak.size, volume.size), max(self._peak.rows, volume.rows))
+        if now_ms < self._check_ms:
+            return
+        self._check_ms = now_ms + CHECK_MS
         if self._job is not None:
             if self._job.running:
                 return

@@ -43,7 +43,7 @@ def ring():
         del shop["gone"]
         shop.put("expired", bytes(20_000), ttl=0.001)
         for i in range(3):
-            shop.put("conflict", i, context=None)
+            shop.group("g").put("conflict", i, context=None)
         ring.wait_converged()
         yield ring
 
@@ -56,7 +56,9 @@ class TestOnARing:
             return run_json(capsys, "top", *options, "--url", ring.url)["keys"]
 
         assert [key["bytes"] // 1000 for key in top("--limit", "2")] == [9, 5]
-        assert [(x["key"], x["siblings"]) for x in top("--by", "siblings")] == [("conflict", 3)]
+        assert [
+            (x["group"], x["key"], x["siblings"]) for x in top("--by", "siblings", "-b", "shop")
+        ] == [("g", "conflict", 3)]
         assert [key["key"] for key in top("-b", "shop", "--prefix", "s")] == ["second"]
         with ring.client(timeout=10) as kv:
             for _ in range(400):

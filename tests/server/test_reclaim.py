@@ -60,6 +60,14 @@ def test_a_store_is_compacted_when_it_has_shrunk_by_a_quarter(volume, started):
     assert store.started_by(0) == started
 
 
+def test_a_burst_between_two_checks_is_noticed():
+    store = FakeStore()
+    for second, size in ((0, 0), (0.2, 50 * MIB), (0.4, 0)):
+        store.volume = Volume(size, 1000)
+        store.started_by(second)
+    assert store.started_by(1) == 1
+
+
 def test_deletes_during_a_compaction_cause_another_after_a_pause():
     store = FakeStore()
     store.volume = Volume(-30 * MIB, 1000)
@@ -174,7 +182,7 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
         disk = os.statvfs(small_disk)
         (small_disk / "other").write_bytes(bytes(disk.f_bavail * disk.f_frsize - 10 * MIB))
         wait_until(lambda: not writable())
-        pid = ring.pid("n1")
+        pid = (ring.path / "n1/node.pid").read_text()
         kv.delete_all()
         wait_until(writable)
-        assert ring.pid("n1") == pid
+        assert (ring.path / "n1/node.pid").read_text() == pid

@@ -7,7 +7,8 @@ import click
 from dynamo.cli.common import show, usage
 from dynamo.cli.common.shared import Shell, command
 from dynamo.core.admin.usage import TOP_MAX
-from dynamo.core.cluster.ring import full_key, split_key
+from dynamo.core.base import groups, sort_keys
+from dynamo.core.cluster.ring import full_key
 
 _NOTHING = {
     "size": "No keys.",
@@ -89,12 +90,16 @@ def _match(bucket: str | None, prefix: str | bytes | None) -> bytes:
 
 
 def _key_json(full: bytes) -> dict[str, object]:
-    bucket, key = split_key(full)
-    return {"bucket": show.key_json(bucket), "key": show.key_json(key)}
+    bucket, group, key = groups.split(full)
+    named = {"group": group, "key": sort_keys.decode(key)} if group else {"key": key}
+    return {name: show.key_json(part) for name, part in ({"bucket": bucket} | named).items()}
 
 
 def _key_cells(full: bytes) -> tuple[str, str]:
-    bucket, key = split_key(full)
+    bucket, group, key = groups.split(full)
+    if group:
+        where = f"{show.key_text(bucket)} (group {show.key_text(group)})"
+        return where, show.key_text(sort_keys.decode(key))
     return show.key_text(bucket), show.key_text(key)
 
 

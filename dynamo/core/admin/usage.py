@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from heapq import nlargest
 from typing import NamedTuple
 
-from dynamo.core.base import reports
+from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
@@ -42,7 +42,7 @@ def matches(full: bytes, match: bytes) -> bool:
         ring.split_key(full)
     except ValueError:
         return False
-    return full.startswith(match)
+    return groups.matches(full, match)
 
 
 class Usage:
