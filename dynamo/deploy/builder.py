@@ -54,7 +54,9 @@ MODULES = {
     "core/values": "context dvv records",
     "storage": "memory",
     "server": "admission loop peers send_queues timing",
-    "client/protocol": "budget direct_reads engine finder op outbox queues routing wheel",
+    "client/protocol": (
+        "budget direct_reads engine finder op outbox queues recent_writes routing wheel"
+    ),
 }
 
 Options = dict[str, Any] | None

@@ -14,10 +14,11 @@ report to arrive. A read is hedged after 8 times the node's usual latency. To av
 overload, only one read in sixteen is hedged, and only one request in ten is retried after load
 shedding or while the node is serving other requests. Batches wait instead (see `batch`).
 
-Routing. All operations on a key go to the first healthy replica in its preference list, for
-read-your-writes; then to the other replicas; then to any node. Quorum reads go to several replicas
-at once (see `direct_reads`). A node that has left the ring gets no new requests, and is forgotten
-when no response from it is outstanding (`let_go`).
+Routing. An operation goes to the first healthy replica in its key's preference list, then to the
+other replicas, then to any node. If one node is first in every list, reads are spread over all
+replicas instead (but see `recent_writes`). Quorum reads go to several replicas at once (see
+`direct_reads`). A node that has left the ring gets no new requests, and is forgotten when no
+response from it is outstanding (`let_go`).
 
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
@@ -42,6 +43,7 @@ from dynamo.client.protocol.finder import REFRESH_MS, Finder
 from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Op
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
+from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.routing import Node, Ring
 from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import frames
@@ -92,6 +94,7 @@ class Engine:
         self._wheel = Wheel()
         self._stalled_until_ms = 0
         self._queues = Queues()
+        self._written = RecentWrites()
         self._admitted: list[Op] = []  # whose turn has come, while they are being sent
 
     # --- requests in --------------------------------------------------------------------------
@@ -430,7 +433,9 @@ class Engine:
     ) -> None:
         assert not op.done  # CL1
         if op.kind is m.Put:
-            op.uncertain = op.maybe_applied
+            self._written.add(op.key, now_ms)
+            if op.open:
+                op.uncertain = op.maybe_applied
         op.done = True
         op.answer = answer
         op.error = error
@@ -522,7 +527,10 @@ class Engine:
         op.arc = arc_of(op.key, ring.partitions)
         if op.kind is m.Put:
             # Nodes remember put ids for twice the longest deadline: no retry may come later.
-            op.deadline_ms = min(op.deadline_ms, op.started_ms + ring.timeout_ms_max)
+            if op.deadline_ms > op.started_ms + ring.timeout_ms_max:
+                op.deadline_ms = op.started_ms + ring.timeout_ms_max
+        elif op.place is None:  # `modify` reads from the node that will check its write
+            op.spread = not self._written.has(op.key, now_ms)
         return True
 
     def _pick(self, now_ms: int, op: Op) -> Node:
@@ -532,7 +540,7 @@ class Engine:
             return ring.pinned(op.pin or self._via, self._nodes)
         if op.once and (op.open or op.maybe_applied):
             return ring.pinned(op.home, self._nodes)
-        for node in ring.owners[op.arc]:
+        for node in (ring.readers if op.spread else ring.owners)[op.arc]:
             if not node.avoided:
                 if not op.asked or node not in op.asked:
                     return node

@@ -91,6 +91,7 @@ class Op:
         "sent",
         "size",
         "slot",
+        "spread",
         "stalled_ms",
         "started_ms",
         "tail",
@@ -131,6 +132,7 @@ class Op:
             self.once = tail[_FLAGS] & m.UPDATE != 0
         self.home = ""
         self.arc = -1
+        self.spread = False  # a read that need not start at the primary
         self.put_id = b""
         self.started_ms = self.due_ms = self.patience_ms = self.ended_ms = 0
         self.stalled_ms = 0  # how long the driver was kept from running

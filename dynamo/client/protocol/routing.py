@@ -153,6 +153,7 @@ class Ring:
         "owners",
         "partitions",
         "r",
+        "readers",
         "timeout_ms_max",
         "value_bytes_max",
         "version",
@@ -185,6 +186,7 @@ class Ring:
             self.owners = _renamed(before.owners, {node.name: node for node in listed})
         else:
             self.owners = _unpack(said.owners, partitions, listed)
+        self.readers = _spread(self.owners)  # the order of preference for reads
         known = [limit for limit in said.limits[:3] if type(limit) is int and limit > 0]
         if len(known) < 3:
             raise Malformed("a ring without limits")
@@ -211,6 +213,17 @@ class Ring:
                 f"via={name!r} is not a node of the ring, which has {', '.join(self.by_name)}"
             )
         return node
+
+
+def _spread(owners: list[tuple[Node, ...]]) -> list[tuple[Node, ...]]:
+    """Rotate the lists if one node is the primary of every partition, to balance the reads."""
+    primary = owners[0][0]
+    for nodes in owners:
+        if nodes[0] is not primary:
+            return owners
+    return [
+        nodes[arc % len(nodes) :] + nodes[: arc % len(nodes)] for arc, nodes in enumerate(owners)
+    ]
 
 
 def _node(member: Any, nodes: dict[str, Node]) -> Node:
