@@ -35,7 +35,7 @@ def transfers(shell: Shell) -> None:
         left = len(known.moving)
         shell.emit({"arcs_left": left, "nodes": list(answers.values()), "silent": found.silent})
         return
-    rows = list(_transfer_rows(answers))
+    rows = list(transfer_rows(answers))
     if rows:
         columns = ("ACTION", ">PARTITION", "FROM → TO", "PHASE", ">ROWS", ">COPIED", ">ELAPSED")
         shell.print(show.table(columns, rows[:ROWS_MAX]))
@@ -51,8 +51,8 @@ def transfers(shell: Shell) -> None:
         shell.say(f"\nNext: dynamo tasks {known.running[0]['task']} --wait")
 
 
-def _transfer_rows(answers: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
-    """Copies first: they are what takes the time."""
+def transfer_rows(answers: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
+    """Format each transfer. Copies are first, because they take the longest."""
     items = [item for answer in answers.values() for item in answer.get("transfers", ())]
     for item in sorted(items, key=lambda item: (item["what"], item["arc"])):
         sources = ", ".join(source for source in item["from"] if source != item["to"])

@@ -11,7 +11,7 @@ from typing import Any
 from dynamo.cli.bulk import buckets
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, KEY, Shell, command
-from dynamo.cli.common.survey import STATE_STYLES, ask_those, survey
+from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.values import keyview
 from dynamo.cli.values.keyview import Hint, Holding, KeyView, Tombstone, Value
 from dynamo.cli.values.reading import words
@@ -40,18 +40,23 @@ def explain(shell: Shell, key: str | bytes, bucket: str | None) -> int:
     full = full_key(shell, key, bucket)
     found = survey(shell)
     where = place(found.ring, full)
+    view = inspect(shell, found, full)
+    if shell.json:
+        shell.emit(as_json(key, where, view))
+    else:
+        draw(shell, key, bucket, where, view, found.sides())
+    return exits.OK if view.shown else exits.ABSENT
+
+
+def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
+    """Fetch and merge every responding node's version of a full key."""
     answers = ask_those(shell, found, reports.KEY.about(full.hex()))
     if not answers:
         raise exits.Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: answer["peers"] for name, answer in found.answers.items()}
-    view = keyview.view_of(answers, found.states(), peers, int(time.time() * 1000))
-    if shell.json:
-        shell.emit(as_json(key, where, view))
-    else:
-        draw(shell, key, bucket, where, view, found.sides())
-    return exits.OK if view.shown else exits.ABSENT
+    return keyview.view_of(answers, found.states(), peers, int(time.time() * 1000))
 
 
 # --- JSON output ----------------------------------------------------------------------------------
@@ -84,7 +89,7 @@ def _tombstone_json(view: KeyView) -> dict[str, Any] | None:
 def _value_json(view: KeyView, value: Value) -> dict[str, Any]:
     return {
         "number": value.number,
-        "value": show.value_json(_decoded(value)) if not (value.tombstone or value.cut) else None,
+        "value": show.value_json(decoded(value)) if not (value.tombstone or value.cut) else None,
         "bytes": value.size,
         "deleted": value.tombstone,
         "dots": [
@@ -141,8 +146,11 @@ def draw(
     if view.values:
         shell.print()
         shell.print(_values(view))
-    _paragraphs(shell, view, sides)
-    shell.say(f"\nNext: {_next(view, words(key, bucket))}")
+    if paragraphs := notes(view, sides):
+        shell.print()
+    for paragraph in paragraphs:
+        shell.print(show.text(paragraph))
+    shell.say(f"\nNext: {next_command(view, words(key, bucket))}")
 
 
 def _copies(view: KeyView) -> Any:
@@ -156,7 +164,7 @@ def _copies(view: KeyView) -> Any:
         rows.append(
             (
                 holding.name,
-                _role(holding),
+                role(holding),
                 show.text((state, STATE_STYLES[holding.state])),
                 _holds(view, holding),
                 holding.digest[:8] or "–",
@@ -166,7 +174,7 @@ def _copies(view: KeyView) -> Any:
     return show.table(("NODE", "ROLE", "STATE", "HOLDS", "DIGEST", "VERSION"), rows)
 
 
-def _role(holding: Holding) -> str:
+def role(holding: Holding) -> str:
     if holding.is_owner:
         return holding.role.replace("owner", "replica")
     return f"hint {holding.role}" if holding.role else "next fallback"
@@ -242,11 +250,11 @@ def _value_text(value: Value) -> Any:
         return show.text(("deleted", "italic"))
     if value.cut:
         return show.text((f"{show.size(value.size)}, not shown", "italic"))
-    text = show.value_text(_decoded(value), VALUE_CHARS)
+    text = show.value_text(decoded(value), VALUE_CHARS)
     return text if value.number else show.text(f"{text} ", ("expired", "italic"))
 
 
-def _decoded(value: Value) -> Any:
+def decoded(value: Value) -> Any:
     from dynamo.client.encoding.codec import Coder
     from dynamo.client.errors import CodecError
 
@@ -256,7 +264,8 @@ def _decoded(value: Value) -> Any:
         return value.payload
 
 
-def _paragraphs(shell: Shell, view: KeyView, sides: list[list[str]]) -> None:
+def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
+    """Describe the key's hints, tombstone, bucket and siblings. "" is a blank line."""
     paragraphs = [_hint_text(hint) for hint in view.hints]
     if len(sides) > 1:
         paragraphs.insert(0, f"Network partition: {show.split(sides)}.")
@@ -271,10 +280,7 @@ def _paragraphs(shell: Shell, view: KeyView, sides: list[list[str]]) -> None:
         )
     if why := keyview.reason(view):
         paragraphs += ["", why] if paragraphs else [why]
-    if paragraphs:
-        shell.print()
-    for paragraph in paragraphs:
-        shell.print(show.text(paragraph))
+    return paragraphs
 
 
 def _tombstone_text(left: Tombstone) -> str:
@@ -295,7 +301,7 @@ def _hint_text(hint: Hint) -> str:
     return f"{hint.held_by} {what} {hint.home}, {since} old ({then})."
 
 
-def _next(view: KeyView, key: str) -> str:
+def next_command(view: KeyView, key: str) -> str:
     if len(view.shown) > 1:
         return f"dynamo resolve {key} --pick 1, or --value VALUE"
     if any(not holding.answered for holding in view.holdings if holding.is_owner):

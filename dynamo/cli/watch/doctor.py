@@ -25,7 +25,7 @@ def doctor(shell: Shell) -> int:
     with 0 if there are no findings other than transient ones, 5 if there are, and 3 if no node is
     reachable.
     """
-    facts = _ask(shell)
+    facts = all_facts(shell)
     found = findings(facts)
     wrong = [finding for each in found.values() for finding in each if not finding.passes]
     if shell.json:
@@ -41,7 +41,8 @@ def doctor(shell: Shell) -> int:
     return exits.UNHEALTHY if wrong else exits.OK
 
 
-def _ask(shell: Shell) -> Facts:
+def all_facts(shell: Shell) -> Facts:
+    """Collect the input of every check."""
     facts = ask(shell)
     found = facts.found
     return facts._replace(

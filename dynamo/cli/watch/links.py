@@ -86,7 +86,7 @@ def _as_json(found: Survey, wrong: list[Finding]) -> dict[str, Any]:
     }
 
 
-def _cell(found: Survey, one: str, other: str) -> Cell:
+def link_cell(found: Survey, one: str, other: str) -> Cell:
     """Format the link from one node to another."""
     if one == other:
         return "-", "dim"
@@ -112,7 +112,7 @@ def _cell(found: Survey, one: str, other: str) -> Cell:
 
 def _print_matrix(shell: Shell, found: Survey, names: list[str]) -> None:
     """Print the matrix. If it is too wide, number the columns and split it into blocks."""
-    cells = [[_cell(found, one, other) for other in names] for one in names]
+    cells = [[link_cell(found, one, other) for other in names] for one in names]
     heads, labels = names, names
     if sum(_widths(heads, cells)) + max(map(len, labels)) > show.columns():
         heads = [str(at) for at in range(1, len(names) + 1)]
@@ -167,7 +167,7 @@ def _print_legend(shell: Shell, cells: list[Cell]) -> None:
 def _print_one(shell: Shell, found: Survey, name: str) -> None:
     """One node and all others."""
     others = [other for other in found.ring.nodes if other != name]
-    both = [(_cell(found, other, name), _cell(found, name, other)) for other in others]
+    both = [(link_cell(found, other, name), link_cell(found, name, other)) for other in others]
     rows = [(other, *map(show.text, cells)) for other, cells in zip(others, both, strict=True)]
     shell.print(show.text((name, "bold"), " and its peers"))
     shell.print()
@@ -188,7 +188,7 @@ def _print_odd(shell: Shell, found: Survey, names: list[str]) -> None:
     odd = {name: 0 for name in names if name not in found.away}
     for one in odd:
         for other in odd:
-            text, _ = _cell(found, one, other)
+            text, _ = link_cell(found, one, other)
             each = known.get((one, other))
             slow = each is not None and each.ms >= max(SLOW_MS, TIMES * usual_ms)
             if text not in ("-", "up") and (slow or not text.lstrip("<").isdigit()):
