@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from dynamo.client.api.range_iterators import AsyncRange, Range
     from dynamo.client.api.scan_iterators import AsyncScan, Scan
     from dynamo.client.api.together import AsyncBatch, Batch
+    from dynamo.client.api.watch_iterators import AsyncWatch, Watch
     from dynamo.client.calls.buckets import Properties
     from dynamo.client.calls.guarantees import Session
     from dynamo.client.calls.results import Entry, Results, Written
@@ -96,6 +97,7 @@ __all__ = [
     "AsyncClient",
     "AsyncRange",
     "AsyncScan",
+    "AsyncWatch",
     "BadContext",
     "Batch",
     "BatchError",
@@ -137,6 +139,7 @@ __all__ = [
     "TooManySiblings",
     "Trace",
     "ValueTooLarge",
+    "Watch",
     "Written",
     "WrongType",
     "__version__",
@@ -157,6 +160,7 @@ _HOMES = {
     "AsyncClient": "dynamo.client.api.aio",
     "AsyncRange": "dynamo.client.api.range_iterators",
     "AsyncScan": "dynamo.client.api.scan_iterators",
+    "AsyncWatch": "dynamo.client.api.watch_iterators",
     "Batch": "dynamo.client.api.together",
     "Bucket": "dynamo.client.api.blocking",
     "Client": "dynamo.client.api.blocking",
@@ -171,6 +175,7 @@ _HOMES = {
     "Session": "dynamo.client.calls.guarantees",
     "Step": "dynamo.client.calls.trace",
     "Trace": "dynamo.client.calls.trace",
+    "Watch": "dynamo.client.api.watch_iterators",
     "Written": "dynamo.client.calls.results",
     "connect": "dynamo.client.api.blocking",
     "connect_async": "dynamo.client.api.aio",

@@ -2,6 +2,7 @@
 
     api          the public classes: clients, buckets, scans, batches and CRDT handles
     drivers      socket I/O for the engine, from threads or an event loop
+    watching     the logic of `watch`: long polls, rereads and version checks
     calls        the logic of each call, written once as a generator of requests (a "flow")
     causality    tracks read contexts, which determine the versions that a write replaces
     protocol     routing, retries and error reporting, with no socket, clock or thread
@@ -16,4 +17,4 @@ imports nothing, so that the simulator can use the engine without loading the so
 from __future__ import annotations
 
 # From the top to the bottom: each may import from those after it.
-PACKAGES = ("api", "drivers", "calls", "causality", "protocol", "encoding")
+PACKAGES = ("api", "drivers", "watching", "calls", "causality", "protocol", "encoding")

@@ -19,6 +19,7 @@ from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.watching import Watching
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
@@ -35,6 +36,7 @@ Handler = Callable[[Any, Any, int], None]
 _REQUESTS = {
     m.Put,
     m.Get,
+    m.Wait,
     m.Range,
     m.ListRange,
     m.RangeListed,
@@ -100,6 +102,7 @@ class Components(Protocol):
     scanning: Scanning
     serving: Serving
     tombstone_gc: TombstoneGC
+    watching: Watching
     writes: Writes
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk, born_ms: int) -> None:
@@ -123,6 +126,7 @@ def for_clients(node: Components) -> dict[type[m.Message], Handled]:
             m.Status: node.inspection.on_status,
             m.Scan: node.scanning.on_scan,
             m.Range: node.ranges.on_range,
+            m.Wait: node.watching.on_wait,
             m.Change: node.changes.on_change,
         }
     )

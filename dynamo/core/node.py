@@ -5,6 +5,7 @@
     Dispatch, Operations   admission and deadlines
     Writes, Fanout, Reads  coordination of puts and gets
     Serving, Scanning      requests from other coordinators; key listing
+    Watching               change notifications for clients
     EpochCheck, Moves      partition moves
     HintDelivery           hinted handoff
     Exchange               anti-entropy
@@ -76,6 +77,7 @@ from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.coordinator.watching import Watching
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.handlers import NOBODY, OF_ROWS, for_clients, for_peers
 from dynamo.core.hints.hint_delivery import OF_HINTS, HintDelivery
@@ -170,6 +172,7 @@ class Node:
         self.routing = Routing(name, self.table, self.detector, outbox, stats)
         self.visibility = Visibility(cluster.secret, self.cluster, self.replica)
         self._serve(store)
+        self.watching = Watching(config, self.cluster, self.replica, self.replies, life)
         self._look_after(store, rng, ident, life)
         self._look_inward(cluster, store, now_ms)
         self._client_handlers = for_clients(self)
@@ -413,6 +416,8 @@ class Node:
             detector.run(now_ms)
         if turn.awake or now_ms >= self._background_due_ms:
             self._run_due(now_ms)
+        if replica.watched:
+            self.watching.run()
         if detector.doubts:
             replica.ids.hold_ids()
         if now_ms >= replica.ids.forget_due_ms:
@@ -580,6 +585,7 @@ class Node:
         for other in (
             None if silent else self.detector.next_due_ms(),
             self.operations.next_due_ms(),
+            self.watching.waiters.due_ms if self.replica.watched else None,
         ):
             if other is not None and other < due:
                 due = other

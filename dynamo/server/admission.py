@@ -8,6 +8,8 @@
 
 Each client has a few reserved places in the queue, so a heavy client cannot starve a light one.
 
+WAIT requests bypass the queue and the rate limit: they are cheap, and have their own bound.
+
 Peer messages come first and are never rejected, because they are probes or complete requests that
 were already admitted. Clients get the rest of the turn.
 
@@ -106,21 +108,23 @@ class Admission:
             self._credit = min(self._per_s * BURST_MS, earned)
             room = min(room, max(0, self._credit // 1_000))
         if not self._waiting and len(arrived) <= room:  # nearly always
-            self._credit -= 1_000 * len(arrived)
+            if self._per_s:
+                self._credit -= 1_000 * sum(type(x) is not m.Wait for _, x, _ in arrived)
             return arrived
         taken: list[Request] = []
         fresh: list[Request] = []
+        waits: list[Request] = []
         for request in arrived:
             _, message, _ = request
             ahead = type(message) not in LIMITED and len(taken) < RESERVED
-            (taken if ahead else fresh).append(request)
+            (waits if type(message) is m.Wait else taken if ahead else fresh).append(request)
         waited = bool(self._waiting)
         self._line_up(fresh, room)
         count = self._serve(taken, room, now_ms)
         self._credit -= 1_000 * count
         if waited:
             self._pace += (count / max(1, passed_ms) - self._pace) / 8
-        return taken
+        return taken + waits
 
     def _line_up(self, requests: list[Request], room: int) -> None:
         """Have them wait behind the others; refuse those who would wait for too long."""

@@ -26,6 +26,7 @@ from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
 from dynamo.testing.fakedriver import Call, FakeDriver, Rule
+from dynamo.testing.fakewaits import Alarm
 from dynamo.testing.virtual import (
     VirtualAsyncBucket,
     VirtualAsyncClient,
@@ -77,6 +78,7 @@ class Told(Operations[T]):
             raise ConfigurationError(f"a conflict has at least two values, not {len(values)}")
         payloads = [self._coder.encode(key, value) for value in values]
         self._driver.store.replace(self._full(key), payloads, self._wall_ms())
+        self._driver.notify()
 
     def overtake(self, key: Key, value: T, *, times: int | None = 1) -> None:
         """Simulate another client overwriting the key just before this client's next put.
@@ -162,6 +164,7 @@ class Told(Operations[T]):
     def advance(self, seconds: Seconds) -> None:
         """Advance virtual time, which applies to TTLs and deadlines."""
         self._driver.clock.at_ms += max(0, round(as_seconds(seconds) * 1000))
+        self._driver.notify()
 
 
 class FakeBucket(Told[T], VirtualBucket[T]):
@@ -249,6 +252,10 @@ class _AsyncDriver(FakeDriver):
 
     def cancel(self, op: Op) -> None:
         op.done = True
+        super().cancel(op)
+
+    def _alarm(self, seconds: float, op: Op) -> Alarm:
+        return asyncio.get_running_loop().call_later(seconds, self._finish, op)
 
 
 class FakeAsyncBucket(Told[T], VirtualAsyncBucket[T]):

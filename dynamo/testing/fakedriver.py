@@ -31,6 +31,7 @@ from dynamo.testing.fakestore import (
     FakeStore,
     Refusal,
 )
+from dynamo.testing.fakewaits import Alarm, FakeWaits
 
 TAKES_MS = 1
 MODES = {m.CAUSAL: "causal", m.AUTO: "auto", m.BLIND: "blind"}
@@ -113,11 +114,12 @@ class FakeDriver:
     """Executes operations synchronously. Shared by all views of one fake client."""
 
     def __init__(self, seed: int) -> None:
-        self._lock = threading.RLock()
+        self._lock = threading.Condition()
         self.clock = FakeClock()
         self.figures = Figures()
         self.engine = None
         self.store = FakeStore()
+        self._waits = FakeWaits(self.clock, self._alarm)
         self.rules: list[Rule] = []
         self.calls: list[Call] = []
         self.decoders: dict[str, Callable[[SortKey, bytes], Any]] = {}
@@ -131,9 +133,31 @@ class FakeDriver:
         return WALL_ORIGIN_MS + self.clock.at_ms
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
-        """Carry out an operation; it has ended when this returns. Threads may share a fake."""
+        """Carry out an operation. Only those of a watch can still be in flight afterwards."""
         with self._lock:
-            self._carry_out(op, ended)
+            if op.kind is m.Wait:
+                self._waits.begin(op, ended)
+            else:
+                self._carry_out(op, ended)
+            self.notify()
+
+    def notify(self) -> None:
+        """Wake the watches that are affected by recent writes or by the virtual time."""
+        with self._lock:
+            written, self.store.written = self.store.written, []
+            self._waits.run(written)
+            self._lock.notify_all()
+
+    def _alarm(self, seconds: float, op: Op) -> Alarm:
+        timer = threading.Timer(seconds, self._finish, [op])
+        timer.daemon = True
+        timer.start()
+        return timer
+
+    def _finish(self, op: Op) -> None:
+        with self._lock:
+            self._waits.finish(op)
+            self._lock.notify_all()
 
     def _carry_out(self, op: Op, ended: Callable[[Op], None]) -> None:
         now_ms = op.started_ms = op.asked_ms = self.clock.at_ms
@@ -163,13 +187,20 @@ class FakeDriver:
         ended(op)
 
     def cancel(self, op: Op) -> None:
-        """Do nothing, because no operation is ever in flight."""
+        """Abandon an operation of a watch."""
+        with self._lock:
+            self._waits.cancel(op)
 
     def close(self) -> None:
-        """Do nothing, because no operation is ever in flight."""
+        """Fail the watches that are waiting."""
+        with self._lock:
+            self._waits.close()
+            self._lock.notify_all()
 
     def wait(self, ready: Callable[[], bool]) -> None:
-        assert ready(), "operations of a fake end when they begin"
+        """Block a watch until another thread, or its time limit, makes it `ready`."""
+        with self._lock:
+            self._lock.wait_for(ready)
 
     def _perform(self, op: Op) -> None:
         takes_ms = TAKES_MS

@@ -50,6 +50,7 @@ class FakeStore:
         self._rows: dict[bytes, dvv.Clock] = {}
         self._properties: dict[str, Properties] = {}
         self._put_ids = 0
+        self.written: list[bytes] = []  # keys whose watchers have not been notified yet
         self._applied: dict[bytes, None] = {}  # ids of puts, which may come in several rounds
 
     def perform(self, op: Op, wall_ms: int) -> Message:
@@ -159,6 +160,7 @@ class FakeStore:
         clock = _put(clock, context, value)
         self._rows[key] = clock
         self._applied[put_id] = None
+        self.written.append(key)
         return self._stored(key, clock, w, context, put_id, wall_ms)
 
     def _stored(
@@ -235,6 +237,7 @@ class FakeStore:
             value = (self._next_id(), 0, wall_ms - age_ms, 0, payload)
             clock = _put(clock, {}, value)
         self._rows[key] = clock
+        self.written.append(key)
 
 
 def _put(clock: dvv.Clock, context: dvv.Context, value: dvv.Value) -> dvv.Clock:

@@ -99,7 +99,8 @@ class Core:
             while True:
                 under_way.update(dict.fromkeys(ops))
                 self._exchange(ops, done)
-                ended, done[:] = done[:], []
+                ended = done[:]
+                del done[: len(ended)]  # another thread may have appended since
                 for op in ended:
                     del under_way[op]
                 ops = flow.send(ended)
@@ -227,6 +228,9 @@ class AsyncCore:
                 ops = flow.send(ended)
         except StopIteration as stop:
             return cast(Results, stop.value)
+        finally:
+            for op in under_way:
+                self.driver.cancel(op)
 
     async def _exchange(self, ops: list[Op], done: list[Op], under_way: dict[Op, None]) -> None:
         if self.closed:

@@ -24,6 +24,7 @@ from dynamo.client.api.reflexes import (
 from dynamo.client.api.scan_iterators import AsyncScan
 from dynamo.client.api.together import AsyncBatch
 from dynamo.client.api.typed import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
+from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.calls import buckets, clearing, conditional
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
@@ -356,6 +357,20 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         Do not await this call. See `Bucket.scan` for the options and guarantees.
         """
         return AsyncScan(self, self._walk(prefix, after, r, partial))
+
+    def watch(
+        self,
+        key: Key | None = None,
+        *,
+        after: Entry[Any] | str | None = None,
+        r: Level | None = None,
+        retry_for: Seconds = RETRY_FOR,
+    ) -> AsyncWatch[T]:
+        """Iterate with `async for` over the key's current state and each change.
+
+        Do not await this call. See `Bucket.watch` for the options and guarantees.
+        """
+        return AsyncWatch(self, key, after, r, retry_for)
 
     def group(self, name: str | bytes) -> AsyncBucket[T]:
         """Return a view of one group of this bucket: keys that are stored together, in order.

@@ -23,6 +23,7 @@ from dynamo.client.api.reflexes import (
 from dynamo.client.api.scan_iterators import Scan
 from dynamo.client.api.together import Batch
 from dynamo.client.api.typed import Counter, Flag, Map, Register, Set
+from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
 from dynamo.client.calls import buckets, clearing, conditional
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import MISSING, Progress
@@ -368,6 +369,28 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         It includes the groups whose names start with `prefix`; their entries have `.group` set.
         """
         return Scan(self, self._walk(prefix, after, r, partial))
+
+    def watch(
+        self,
+        key: Key | None = None,
+        *,
+        after: Entry[Any] | str | None = None,
+        r: Level | None = None,
+        retry_for: Seconds = RETRY_FOR,
+    ) -> Watch[T]:
+        """Yield an Entry with the key's current state, and then one for each change.
+
+            for entry in kv.watch("config"):
+                apply(entry.value)
+
+        Intermediate states may be skipped, but the latest always arrives, and an older state never
+        follows a newer one. Deletes, expiry and siblings are changes too. With `after`, an Entry or
+        its `etag`, the first state is skipped if it is that version. After the first state, failed
+        reads are retried for `retry_for` seconds before their error is raised.
+
+        On a group, omit `key` to get every entry in order, and then each one that changes.
+        """
+        return Watch(self, key, after, r, retry_for)
 
     def group(self, name: str | bytes) -> Bucket[T]:
         """Return a view of one group of this bucket: keys that are stored together, in order.

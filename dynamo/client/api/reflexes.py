@@ -65,11 +65,13 @@ _INSTEAD = {
         "zadd zrem zrange zrevrange zrangebyscore zrank zrevrank zscore zincrby zcard zcount"
     ),
     "`with kv.batch() as changes:` sends many changes together. There are no transactions": (
-        "pipeline transaction transact multi watch atomic"
+        "pipeline transaction transact multi atomic"
     ),
     "locks require strong consistency, which dynamo does not provide: use a system "
     "such as etcd or a SQL database": "lock",
-    "publish/subscribe is not supported: use a message broker": "publish subscribe pubsub",
+    "publish/subscribe is not supported: follow a key with watch(key), or use a message broker": (
+        "publish subscribe pubsub"
+    ),
     "use metrics() for this client's request counts and latency": "info stats",
     "every put has been stored when it returns": "commit sync",
     "call close() on a blocking client, or `await aclose()` on an asyncio client; "

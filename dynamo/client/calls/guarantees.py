@@ -9,12 +9,7 @@ session provides these guarantees without those conditions:
 
 Nodes need no support for this. A context holds the key's version vector, which the client can read
 but not forge, so the client can detect a stale response. It then retries, with all replicas if they
-are reachable, and raises StaleRead at the deadline.
-
-Tombstones are eventually purged (see `core.tombstones`), after which a replica responds as if the
-key never existed. If all replicas look stale, the client therefore asks every node for its row and
-hint. If none has the session's version, one final read is accepted whatever it returns: a hint that
-was in flight during the check has arrived by then.
+are reachable, and raises StaleRead at the deadline (see `freshness`).
 
 Scans are not covered. Concurrent calls on one key each see only the calls that finished before they
 started.
@@ -25,24 +20,24 @@ Source: Terry et al., Session Guarantees for Weakly Consistent Replicated Data, 
 from __future__ import annotations
 
 import threading
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.freshness import at_least
 from dynamo.client.causality.context import from_text, to_text
 from dynamo.client.causality.memory import Memory, moment
-from dynamo.client.errors import ConfigurationError, StaleRead
+from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import freed_in_children
-from dynamo.client.protocol.op import PAUSE, Op
-from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.dvv import Context as Versions
 
 TOKEN_VERSION = 2  # a context's is 1
 KEYS_MAX = 1_000
-PAUSE_MS_MIN, PAUSE_MS_MAX = 4, 128
 
 _Held = list[tuple[bytes, bytes, Versions]]  # full key, context or b"", versions beyond it
 
@@ -160,58 +155,9 @@ def caught_up(floors: Floors, full: bytes, op: Op) -> Flow[Op]:
 
     Raises StaleRead.
     """
-    if op.answer is None or not floors.lacks(full, peek(op.answer.context)):
+    if op.answer is None:
         return op
-    began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
-    as_asked, all_owners = op.tail, (m.ALL, m.ALL, 0)
-    tail, pause_ms = all_owners, PAUSE_MS_MIN
-    while now_ms + pause_ms < until_ms:
-        limit_ms = now_ms + max(
-            pause_ms, (until_ms - now_ms) // 4
-        )  # a replica that is down may never respond
-        op = Op(m.Get, full, limit_ms, tail, tries=op.tries)
-        yield op
-        if op.answer is not None:
-            if not floors.lacks(full, peek(op.answer.context)):
-                return op
-            if tail is all_owners and (yield from _nobody_has(floors, full, limit_ms)):
-                op = Op(m.Get, full, until_ms, all_owners, tries=op.tries)
-                yield op
-                if op.answer is not None:
-                    floors.forget(full)
-                    return op
-        tail = as_asked if tail is all_owners else all_owners
-        pause = Op(PAUSE, b"", op.ended_ms + pause_ms, ())
-        yield pause
-        now_ms = pause.ended_ms
-        pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
-    raise StaleRead(
-        f"{shown_key(full)!r} is older than this session's version after "
-        f"{until_ms - began_ms:,} ms: the nodes with the newer version are unreachable",
-        op="get",
-        key=shown_key(full),
-        elapsed=(now_ms - began_ms) / 1000,
-        hint="Try again later, or read without the session to accept stale data",
-    )
-
-
-def _nobody_has(floors: Floors, full: bytes, until_ms: int) -> Flow[bool]:
-    """Whether no node holds what the session has seen, as a row or as a hint. False if unsure."""
-    ring = Op(m.Ring, b"", until_ms, (0,))
-    yield ring
-    if ring.answer is None:
-        return False
-    known: Versions = {}
-    for name, *_ in ring.answer.members:
-        op = Op(m.Status, b"", until_ms, (f"key {full.hex()}",), pin=name, tries=1)
-        yield op
-        if op.answer is None:
-            return False
-        held = msgspec.json.decode(op.answer.body)
-        if held.get("corrupt", True):
-            return False
-        for rows in (held["row"], (held["hint"] or {}).get("obj")):
-            for entry in rows["entries"] if rows else ():
-                actor = bytes.fromhex(entry["actor"])
-                known[actor] = max(known.get(actor, 0), entry["n"])
-    return floors.lacks(full, known)
+    op, purged = yield from at_least(partial(floors.lacks, full), op, "session")
+    if purged:
+        floors.forget(full)
+    return op

@@ -10,7 +10,7 @@ result. A page may be empty and still have a successor. Nothing is in flight bet
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from itertools import islice
 
 from msgspec.structs import replace
@@ -128,6 +128,12 @@ class RangeWalk:
         """Fetch until a key is ready or the range is complete. It can be repeated after errors."""
         while not self._ready and not self.complete:
             yield from self._read() if self._keys else self._list()
+
+    def list_keys(self) -> Generator[list[Op], list[Op], list[bytes]]:
+        """Return the full keys that may have a value, without reading them."""
+        while self._span.low < self._span.high:
+            yield from self._list()
+        return [self._head + key for key in self._keys]
 
     def _wanted(self) -> int:
         return PAGE_KEYS if self._left is None else min(self._left + self._absent, PAGE_KEYS)

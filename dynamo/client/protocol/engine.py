@@ -45,6 +45,7 @@ from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.routing import Node, Ring
+from dynamo.client.protocol.waits import Waits
 from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
@@ -92,6 +93,7 @@ class Engine:
         self._direct = DirectReads(self)
         self._retries = Budget(*RETRIES)
         self._wheel = Wheel()
+        self._waits = Waits(self, self._finder, self._wheel, self._ops, via)
         self._stalled_until_ms = 0
         self._queues = Queues()
         self._written = RecentWrites()
@@ -103,6 +105,9 @@ class Engine:
         """Start an operation. It may already be in `completed` when this returns."""
         op.started_ms = now_ms
         self._ops[op] = None
+        if op.kind is m.Wait:
+            self._waits.route(now_ms, op)
+            return
         self.in_flight += 1
         self.queued_bytes += op.size
         self._retries.asked += 1
@@ -234,6 +239,9 @@ class Engine:
                 self._learn(now_ms, node, message, tag)
                 continue
             op.open.remove(item)
+            if op.kind is m.Wait:
+                self._waits.answered(now_ms, op, message)
+                continue
             node.latency_ms += (now_ms - item.sent_ms - node.latency_ms) / 8
             if isinstance(message, m.Failed):
                 self._refused(now_ms, op, node, message)
@@ -385,6 +393,8 @@ class Engine:
     def _wake(self, now_ms: int, op: Op) -> None:
         if op.kind == PAUSE:
             self.end(now_ms, op)
+        elif op.kind is m.Wait:
+            self.route(now_ms, op)
         elif now_ms >= op.deadline_ms:
             self._expire(now_ms, op)
         elif op in self._parked:
@@ -449,9 +459,11 @@ class Engine:
             for item in op.open:
                 item.node.waiting.pop(item.req, None)
             op.open.clear()
+        self.completed.append(op)
+        if op.kind is m.Wait:
+            return
         self.in_flight -= 1
         self.queued_bytes -= op.size
-        self.completed.append(op)
         if op.place is not None and (following := self._queues.ended(op)) is not None:
             self._admitted.append(following)
             if len(self._admitted) == 1:  # else whoever sends them comes to this one, too
@@ -469,6 +481,9 @@ class Engine:
         """Send the operation to the best node, or hold it until that node is reachable."""
         if op.resting_at is not None:
             op.rouse()
+        if op.kind is m.Wait:
+            self._waits.route(now_ms, op)
+            return
         if op.arc < 0 and not self._admit(now_ms, op):
             return
         if op.place is not None and not self._queues.admits(op):

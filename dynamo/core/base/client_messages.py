@@ -78,6 +78,7 @@ NOT_READY = 10  # this node does not know its ring yet; nothing was done
 NOT_A_MEMBER = 11  # this node was removed from the ring, or has not joined it; nothing was done
 DENIED = 12  # the client's key is not good for this; nothing was done
 WRONG_TYPE = 13  # the key holds a value of another type; nothing was done
+NOT_A_REPLICA = 15  # WAIT: this node does not store the key
 
 # Replicate.durable: 0, or
 SYNCED = 1  # stored and synced, or refused as NOT_DURABLE
@@ -184,6 +185,16 @@ class Backup(Request, tag=8):
     path: str
 
 
+class Wait(Request, tag=10):
+    """Wait for a write to a key or group on the receiving replica (see `waiters`)."""
+
+    key: bytes
+    watcher: int  # this and the next two fields repeat the replica's last `WaitOk`, or are 0
+    epoch: int
+    position: int
+    hold_ms: int  # respond after this long even without a write
+
+
 # --- node -> client -------------------------------------------------------------------------------
 
 
@@ -277,9 +288,21 @@ class Changed(Answer, tag=23):
     body: bytes  # JSON
 
 
+class WaitOk(Answer, tag=25):
+    """The keys written since the position in a `Wait`."""
+
+    watcher: int  # a later `Wait` with this id replaces an earlier one
+    epoch: int  # positions are comparable only within an epoch
+    position: int
+    reset: int  # 1: the changes are unknown, so any key may have been written
+    keys: list[bytes]
+    wall_ms: int = 0  # ring time, by which values expire
+    version: int = 0  # as in `RingIs`
+
+
 Kinds = frozenset[type[Message]]
 
-FROM_CLIENT: Kinds = frozenset((Put, Get, Ring, Status, Faults, Scan, Range, Change, Backup))
+FROM_CLIENT: Kinds = frozenset((Put, Get, Ring, Status, Faults, Scan, Range, Change, Wait, Backup))
 TO_CLIENT: Kinds = frozenset(
-    (PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, Changed)
+    (PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, WaitOk, Changed)
 )

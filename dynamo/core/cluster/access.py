@@ -82,7 +82,7 @@ class Rights:
     def lacks(self, message: Message) -> str:
         """Return the missing role for a client request, or "" if it is allowed."""
         asked = message.what if isinstance(message, m.Status) else ""
-        if isinstance(message, m.Get | m.Range):
+        if isinstance(message, m.Get | m.Range | m.Wait):
             role, full = READ, message.key
         elif isinstance(message, m.Put):
             role, full = DELETE if message.flags & TOMBSTONE else WRITE, message.key

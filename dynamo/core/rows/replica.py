@@ -59,6 +59,8 @@ class Replica:
         "trees",
         "trust",
         "turn",
+        "watched",
+        "written",
     )
 
     def __init__(
@@ -77,6 +79,8 @@ class Replica:
         self.events = events
         self.stats = stats
         self.turn = turn
+        self.watched = False  # whether a client is watching any key on this node
+        self.written: list[bytes] = []  # if so, the storage keys written in this step
         self.ids = PutIds(config, store, stats, self.obj)
         self.dead = self.ids.dead  # the same dict: every read and merge consults it
         self.identity = Identity(config, store, rng, events, stats, turn, self.ids)
@@ -170,6 +174,8 @@ class Replica:
         check = digest(obj, seed(skey))[:CHECK_BYTES]
         self._store.put(OBJECTS, skey, check + obj)
         self.net_bytes += CHECK_BYTES + len(obj) - len(old)
+        if self.watched:
+            self.written.append(skey)
         if not self.trust.grown:
             self.trust.grown = self.identity.stirred = self.turn.awake = True
         if self.missing and self.missing.pop(skey, self) is None:

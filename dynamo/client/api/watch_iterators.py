@@ -1,0 +1,169 @@
+"""The blocking and asyncio iterators that `watch` returns. Both wrap a `Watcher`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+
+from dynamo.client.calls.results import Entry
+from dynamo.client.calls.view import Key
+from dynamo.client.errors import ClientClosed, ConfigurationError, DeadlineExceeded, WrongType
+from dynamo.client.options import Level, Seconds, as_seconds, level, seconds_ms
+
+if TYPE_CHECKING:
+    from dynamo.client.calls.operations import Operations
+    from dynamo.client.watching.watcher import Steps
+
+T = TypeVar("T")
+
+RETRY_FOR = 5.0
+_YEAR_S = 365 * 24 * 3600  # a longer `deadline` block counts as none
+
+
+class _Watch(Generic[T]):
+    """The argument checks and delivery logic shared by both iterators."""
+
+    __slots__ = ("_after", "_bucket", "_busy", "_watcher")
+
+    def __init__(
+        self,
+        bucket: Operations[T],
+        key: Key | None,
+        after: Entry[Any] | str | None,
+        r: Level | None,
+        retry_for: Seconds,
+    ) -> None:
+        from dynamo.client.watching.watcher import Watcher  # most programs never need it
+
+        if key is None and not bucket._group:
+            raise WrongType(
+                "watch() needs a key or a group: a whole bucket cannot be watched",
+                hint="Use watch(key) or group(name).watch()",
+            )
+        if key is None and after is not None:
+            raise ConfigurationError("after= applies to the watch of one key, not of a group")
+        if not isinstance(after, Entry | str | None):
+            raise WrongType(f"after= must be an Entry or its etag, not {type(after).__name__}")
+        if r is not None:
+            level("r", r)
+        retry_ms = 0 if as_seconds(retry_for) == 0 else seconds_ms("retry_for", retry_for)
+        self._bucket = bucket
+        self._after = after.etag if isinstance(after, Entry) else after
+        self._busy = threading.Lock()
+        topic = bucket._group if key is None else bucket._full(key)
+        self._watcher = Watcher(bucket, topic, r, retry_ms)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} in {self._bucket!r}{', closed' if self.closed else ''}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise WrongType("a watch cannot be pickled: start a new one in the other process")
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch has been closed."""
+        return self._watcher.closed
+
+    @contextmanager
+    def _exclusive(self) -> Iterator[None]:
+        if self._busy.locked():
+            raise ConfigurationError(
+                "another thread or task is already waiting on this watch: give each its own"
+            )
+        with self._busy:
+            yield
+
+    def _steps(self, timeout: Seconds | None) -> Iterator[Steps | Entry[T]]:
+        """Yield the flows to run, and then the next entry unless there is none in time."""
+        bucket, watcher = self._bucket, self._watcher
+        now_ms, block_ms = bucket._now(), bucket._until(_YEAR_S)
+        until_ms = None if timeout is None else now_ms + seconds_ms("timeout", timeout)
+        limited = block_ms < min(until_ms or block_ms + 1, now_ms + 1000 * _YEAR_S)
+        while not watcher.closed:
+            if not watcher.ready:
+                yield watcher.fetch(block_ms if limited else until_ms)
+            if watcher.closed or not watcher.ready:
+                break
+            after, self._after = self._after, None
+            entry = bucket._found(watcher.ready.popleft())
+            if after is None or entry.etag != after:
+                yield entry
+        if limited and not watcher.closed:
+            raise DeadlineExceeded("the deadline passed before the next change", op="watch")
+
+
+class Watch(_Watch[T]):
+    """An endless iterator of Entry objects. After an error, iterate again to resume."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Entry[T]:
+        entry = self.poll(None)
+        if entry is None:
+            raise StopIteration
+        return entry
+
+    def poll(self, timeout: Seconds | None) -> Entry[T] | None:
+        """Return the next entry, or None after `timeout` seconds or if the watch is closed.
+
+        A read that is in progress at the timeout is completed first.
+        """
+        with self._exclusive():
+            for step in self._steps(timeout):
+                if isinstance(step, Entry):
+                    return step
+                self._bucket._core.run_batch(step)
+        return None
+
+    def close(self) -> None:
+        """End the iteration, also from another thread. An unused watch need not be closed."""
+        if (interrupt := self._watcher.close()) is not None:
+            with suppress(ClientClosed):
+                self._bucket._core.one(interrupt)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncWatch(_Watch[T]):
+    """The asyncio version of `Watch`. Cancelling a wait loses no change."""
+
+    __slots__ = ()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Entry[T]:
+        entry = await self.poll(None)
+        if entry is None:
+            raise StopAsyncIteration
+        return entry
+
+    async def poll(self, timeout: Seconds | None) -> Entry[T] | None:
+        """Return the next entry, or None after `timeout` seconds or if the watch is closed."""
+        with self._exclusive():
+            for step in self._steps(timeout):
+                if isinstance(step, Entry):
+                    return step
+                await self._bucket._core.run_batch(step)
+        return None
+
+    async def aclose(self) -> None:
+        """End the iteration, also from another task. An unused watch need not be closed."""
+        if (interrupt := self._watcher.close()) is not None:
+            with suppress(ClientClosed):
+                await self._bucket._core.one(interrupt)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()

@@ -1,0 +1,126 @@
+"""The engine's handling of a watch's long-lived operations.
+
+They are slow by design, so they count toward neither `max_in_flight` nor a node's latency. A WAIT
+without a response does not mark its node as unhealthy, because releases before 0.4.0 ignore it.
+The engine never retries one; the watch decides what follows.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.ring import arc_of
+
+if TYPE_CHECKING:
+    from dynamo.client.protocol.engine import Engine
+    from dynamo.client.protocol.finder import Finder
+    from dynamo.client.protocol.routing import Node
+    from dynamo.client.protocol.wheel import Wheel
+
+
+class Wait(Op):
+    """A WAIT for the replica at `index` in the topic's preference list."""
+
+    __slots__ = ("index", "replicas", "topic")
+
+    def __init__(
+        self, topic: bytes, index: int, last: m.WaitOk | None, hold_ms: int, deadline_ms: int
+    ) -> None:
+        cursor = (0, 0, 0) if last is None else (last.watcher, last.epoch, last.position)
+        super().__init__(m.Wait, b"", deadline_ms, (topic, *cursor, hold_ms), tries=1)
+        self.topic = topic
+        self.index = index
+        self.replicas = 0  # the length of the preference list, once it is known
+
+
+class Timer(Op):
+    """Sends nothing, and finishes at its deadline. Only fake clients distinguish its subclasses."""
+
+    __slots__ = ()
+
+    def __init__(self, deadline_ms: int) -> None:
+        super().__init__(m.Wait, b"", deadline_ms, ())
+
+
+class Backoff(Timer):
+    """The delay before a read that is already known to be needed."""
+
+    __slots__ = ()
+
+
+class Limit(Timer):
+    """The end of the time that the caller is prepared to wait."""
+
+    __slots__ = ()
+
+
+class Interrupt(Timer):
+    """Finishes a timer of another thread or task immediately."""
+
+    __slots__ = ("timer",)
+
+    def __init__(self, timer: Timer) -> None:
+        super().__init__(0)
+        self.timer = timer
+
+
+class Waits:
+    """Starts and routes the operations of this module."""
+
+    __slots__ = ("_engine", "_finder", "_ops", "_via", "_wheel")
+
+    def __init__(
+        self, engine: Engine, finder: Finder, wheel: Wheel, ops: dict[Op, None], via: str
+    ) -> None:
+        self._engine = engine
+        self._finder = finder
+        self._wheel = wheel
+        self._ops = ops
+        self._via = via
+
+    def route(self, now_ms: int, op: Op) -> None:
+        """Set a timer or send a WAIT. A WAIT that cannot be sent finishes without a response."""
+        engine = self._engine
+        if isinstance(op, Interrupt) and op.timer in self._ops:
+            engine.end(now_ms, op.timer)
+        if isinstance(op, Wait) and engine.ring is None and now_ms < op.deadline_ms:
+            self._finder.start(now_ms)
+            self._wheel.add(op, now_ms + max(1, (now_ms - op.started_ms) // 2))
+            return
+        node = self._replica(op) if isinstance(op, Wait) else None
+        reachable = node is not None and node.blocked_ms <= now_ms
+        if op.deadline_ms <= now_ms or not (reachable or isinstance(op, Timer)):
+            engine.end(now_ms, op)
+            return
+        if node is not None:
+            engine.hand(now_ms, op, node)
+        self._wheel.add(op, op.deadline_ms)
+
+    def answered(self, now_ms: int, op: Op, response: m.Message) -> None:
+        """Finish a WAIT, and refresh the ring if the response shows that it has changed."""
+        ring = self._engine.ring
+        assert ring is not None, "a WAIT is sent only when the ring is known"
+        if isinstance(response, m.WaitOk):
+            outdated = response.version > ring.version
+            self._engine.end(now_ms, op, answer=response)
+        else:
+            outdated = isinstance(response, m.Failed) and response.code == m.NOT_A_REPLICA
+            self._engine.end(now_ms, op)
+        if outdated:
+            self._finder.refresh(now_ms)
+
+    def _replica(self, op: Wait) -> Node | None:
+        ring = self._engine.ring
+        if ring is None:
+            return None
+        nodes = ring.owners[arc_of(op.topic, ring.partitions)]
+        op.replicas = len(nodes)
+        if self._via:
+            try:
+                nodes = (ring.pinned(self._via, self._finder.nodes),)
+            except ConfigurationError:
+                return None  # the watch's next read reports it
+        return nodes[op.index] if op.index < len(nodes) else None

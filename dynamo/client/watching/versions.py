@@ -1,0 +1,101 @@
+"""What a watch remembers about one key, so that it never delivers an older state.
+
+A read must cover the version vector of the last state, as in a session. Two cases need more:
+
+Purged tombstones. A key that is written after a purge starts a new history, with new actors. The
+vector of a deleted state therefore constrains only reads that share an actor with it.
+
+Expiry. It does not change the vector, and node clocks differ slightly. A value that one read showed
+as expired is therefore removed from later reads.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek
+from dynamo.core.values.convergent import both
+from dynamo.core.values.dvv import Context as Vector
+
+DELETED_ACTORS_MAX = 64  # beyond this, a new history is accepted only once the purge is confirmed
+EXPIRED_MAX = 100
+
+
+class ValueId(NamedTuple):
+    """Identifies a value without holding its payload."""
+
+    stamp_ms: int
+    expires_ms: int  # 0 for never
+    checksum: int
+
+
+def _identify(value: list[Any]) -> ValueId:
+    stamp_ms, payload, *expiry = value
+    return ValueId(stamp_ms, expiry[0] if expiry else 0, crc32(payload))
+
+
+def covers(vector: Vector, other: Vector) -> bool:
+    """Whether `vector` includes every write in `other`."""
+    return all(vector.get(actor, 0) >= n for actor, n in other.items())
+
+
+class Version:
+    """The last accepted state of a key."""
+
+    __slots__ = ("_deleted", "_expired", "_vector", "values")
+
+    def __init__(self) -> None:
+        self.values: tuple[ValueId, ...] = ()
+        self._vector: Vector = {}
+        self._deleted: Vector = {}  # covers all accepted states without a value
+        self._expired: tuple[ValueId, ...] = ()
+
+    @property
+    def blank(self) -> bool:
+        """Whether there is nothing to remember."""
+        return not self._vector and not self._deleted
+
+    @property
+    def expires_ms(self) -> int:
+        """The ring time at which the first value expires, or 0 if none does."""
+        return min((value.expires_ms for value in self.values if value.expires_ms), default=0)
+
+    def lacks(self, vector: Vector) -> bool:
+        """Whether a read with this vector could be older than an accepted state."""
+        if self.values and not covers(vector, self._vector):
+            return True
+        if len(self._deleted) <= DELETED_ACTORS_MAX and self._deleted.keys().isdisjoint(vector):
+            return False
+        return self.lacks_deleted(vector)
+
+    def lacks_deleted(self, vector: Vector) -> bool:
+        """Whether `vector` is missing part of the deleted history, which may have been purged."""
+        return not covers(vector, self._deleted)
+
+    def forget_purged(self) -> None:
+        """Drop the deleted history, which no node holds any longer."""
+        self._deleted = {}
+
+    def without_expired(self, response: m.GetOk) -> m.GetOk:
+        """Remove the values that an earlier read showed as expired."""
+        same = peek(response.context) == self._vector
+        ids = [_identify(value) for value in response.values]
+        if same:
+            differing = sorted({*ids} ^ {*self.values})
+            found = [x for x in differing if x.expires_ms and x not in self._expired]
+            self._expired = (*self._expired, *found)[-EXPIRED_MAX:]
+        pairs = zip(response.values, ids, strict=True)
+        return replace(response, values=[value for value, x in pairs if x not in self._expired])
+
+    def accept(self, response: m.GetOk) -> bool:
+        """Adopt a response as the current state, and return whether that is a change."""
+        vector, values = peek(response.context), tuple(map(_identify, response.values))
+        changed = values != self.values or (bool(values) and vector != self._vector)
+        self._vector, self.values = vector, values
+        if not values:
+            self._deleted = both(self._deleted, vector)
+        return changed

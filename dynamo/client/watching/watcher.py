@@ -1,0 +1,309 @@
+"""The state machine of one watch. Replicas say when to read, and a quorum read supplies the state.
+
+    client -> a, b, c  WAIT       held by each replica
+    a -> client        WAIT_OK    a has written the key, which is now *dirty*
+    client -> a, b     GET        delivered if it is newer than the last state (see `versions`)
+
+A key is always read after the response that made it dirty, and the next WAIT continues from that
+response's position, so no write is missed. A key also becomes dirty when a value is due to expire.
+
+Everything is reread periodically, more often as fewer subscriptions are live. This one rule covers
+older nodes, full waiter tables and fallback nodes, and makes a disconnected watch fail.
+
+Nothing is in flight between calls of `fetch`, so a slow consumer accumulates nothing. A flow may be
+abandoned at any yield: the next one repeats its unfinished reads.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator
+from itertools import islice
+from typing import Protocol
+
+from dynamo.client.calls.batch import Flow, stream
+from dynamo.client.calls.freshness import at_least
+from dynamo.client.calls.ranges import RangeWalk, span_of
+from dynamo.client.calls.scan import Found
+from dynamo.client.causality.memory import moment
+from dynamo.client.errors import ClientClosed, DynamoError, StaleRead
+from dynamo.client.options import Level, Options, Seconds
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.waits import Backoff, Interrupt, Limit, Timer, Wait
+from dynamo.client.watching.subscriptions import Subscriptions
+from dynamo.client.watching.versions import Version
+from dynamo.core.base import groups
+from dynamo.core.base import messages as m
+
+# The time between full reads when all, most or few of the subscriptions are live.
+REFRESH_MS, DEGRADED_MS, POLL_MS = 30_000, 5_000, 500
+# A group's interval grows by its base value for every so many keys, up to a factor.
+REFRESH_KEYS, REFRESH_FACTOR_MAX = 500, 10
+CONNECT_MS = 50  # a full read waits this long for subscriptions, each of which would repeat it
+RETRY_MS = 200
+HOT_WRITES, HOT_PAUSE_MS = 4, 10  # reads are spaced out if one response reports this many writes
+PURGE_CHECK_MS = 500
+PAGE_KEYS = 128  # read at once, and so the most entries that are buffered
+
+Steps = Generator[list[Op], list[Op], None]
+
+
+class Scope(Protocol):
+    """What a watch needs from a bucket. The simulator has its own implementation."""
+
+    _options: Options
+
+    def _now(self) -> int: ...
+
+    def _until(self, timeout: Seconds | None) -> int: ...
+
+    def _get_op(
+        self, full: bytes, until: int, r: Level | None, pr: Level | None, sloppy: bool | None
+    ) -> Op: ...
+
+    def _fresh(self, full: bytes, op: Op) -> Flow[Op]: ...
+
+    def _range(
+        self, span: m.Span, limit: int | None, r: Level | None, timeout: Seconds | None
+    ) -> RangeWalk: ...
+
+
+class Watcher:
+    """Follows `topic`, which is a full key or a group prefix."""
+
+    def __init__(self, view: Scope, topic: bytes, r: Level | None, retry_ms: int) -> None:
+        self.ready: deque[Found] = deque()  # states to deliver
+        self.closed = False
+        self._view = view
+        self._topic = topic
+        self._r = r
+        self._retry_ms = retry_ms
+        self._is_group = groups.is_prefix(topic)
+        self._subscriptions = Subscriptions(topic)
+        self._versions: dict[bytes, Version] = {}
+        self._expiries: dict[bytes, int] = {}  # when to reread each expiring key, in ring time
+        # Keys to read, in order, each with the number of the last event that made it dirty. For a
+        # group, the topic itself stands for its listing.
+        self._dirty: dict[bytes, int] = {topic: 0}
+        self._events = 0
+        self._failing: dict[bytes, int] = {}  # dirty keys whose reads have failed, and since when
+        self._error: Exception | None = None
+        self._started = False  # a read has succeeded
+        self._refreshed_ms = self._read_ms = view._now()
+        self._not_before_ms = 0
+        self._timer: Timer | None = None
+        self._timed_out = False
+
+    def close(self) -> Op | None:
+        """Stop the watch. If a flow is waiting, return the operation that wakes it."""
+        self.closed = True
+        timer = self._timer
+        if timer is None or timer.done:
+            return None
+        timer.deadline_ms = 0  # in case another thread is just about to submit it
+        return Interrupt(timer)
+
+    def fetch(self, until_ms: int | None = None) -> Steps:
+        """Run until a state is ready, the watch is closed, or `until_ms` has passed."""
+        subscriptions = self._subscriptions
+        subscriptions.abandon()
+        self._timer, self._timed_out = None, False
+        limit: list[Op] = [] if until_ms is None else [Limit(until_ms)]
+        connect_ms = self._view._now() + CONNECT_MS
+        while not self.ready and not self.closed:
+            if self._error is not None:
+                error, self._error = self._error, None
+                raise error
+            now_ms = self._view._now()
+            connecting = now_ms < connect_ms and subscriptions.connecting(now_ms)
+            if connecting and not self._timed_out and self._needs_refresh(now_ms):
+                timer = Timer(connect_ms)
+            else:
+                due_ms = self._mark_due(now_ms)
+                if self._dirty and now_ms >= self._not_before_ms:
+                    last = self._timed_out
+                    yield from self._alongside(self._read_dirty(), limit)
+                    limit = []
+                    if last and self._error is None:
+                        return
+                    continue
+                if self._timed_out:
+                    return
+                timer = Backoff(self._not_before_ms) if self._dirty else Timer(due_ms)
+            ops = [*limit, *subscriptions.renew(now_ms), *self._set(timer)]
+            limit = []
+            if not self.closed:
+                self._absorb((yield ops))
+
+    # --- deciding when to read --------------------------------------------------------------------
+
+    def _set(self, timer: Timer) -> list[Op]:
+        """Return the operations that make the flow resume no later than `timer` is due."""
+        timer.deadline_ms = min([timer.deadline_ms, *self._subscriptions.retries_ms()])
+        running = self._timer
+        if type(running) is type(timer) and running and running.deadline_ms <= timer.deadline_ms:
+            return []
+        self._timer = timer
+        return [timer] if running is None else [Interrupt(running), timer]
+
+    def _refresh_ms(self, now_ms: int) -> int:
+        """When the next full read is due."""
+        live, replicas = self._subscriptions.live(now_ms), len(self._subscriptions)
+        base_ms = DEGRADED_MS if 2 * live > replicas else POLL_MS
+        factor = min(1 + len(self._versions) // REFRESH_KEYS, REFRESH_FACTOR_MAX)
+        return self._refreshed_ms + factor * (REFRESH_MS if live == replicas else base_ms)
+
+    def _needs_refresh(self, now_ms: int) -> bool:
+        """Whether the next read is a full one that no notification has asked for."""
+        return not self._started or (not self._dirty and now_ms >= self._refresh_ms(now_ms))
+
+    def _mark_due(self, now_ms: int) -> int:
+        """Mark what is due to be read as dirty, and return when more will be due."""
+        due_ms = self._refresh_ms(now_ms)
+        if due_ms <= now_ms and len(self._dirty) == len(self._failing):
+            self._mark(self._topic)
+        offset_ms = self._subscriptions.clock_offset_ms
+        if self._expiries and offset_ms is not None:
+            first_ms = min(self._expiries.values()) - offset_ms
+            due_ms = min(due_ms, first_ms)
+            if first_ms <= now_ms:
+                for full in [k for k, ms in self._expiries.items() if ms - offset_ms <= now_ms]:
+                    del self._expiries[full]
+                    self._mark(full)
+        return due_ms
+
+    def _mark(self, full: bytes) -> None:
+        self._events += 1
+        self._dirty[full] = self._events
+
+    def _absorb(self, finished: list[Op]) -> list[Op]:
+        """Process finished WAITs and timers, and return the other operations."""
+        others = []
+        for op in finished:
+            if isinstance(op.error, ClientClosed):
+                raise op.error
+            if isinstance(op, Wait):
+                if op.answer is not None:
+                    for full in [self._topic] if op.answer.reset else op.answer.keys:
+                        self._mark(full)
+                if self._subscriptions.finish(op) >= HOT_WRITES:
+                    self._not_before_ms = max(self._not_before_ms, self._read_ms + HOT_PAUSE_MS)
+            elif isinstance(op, Limit):
+                self._timed_out = True
+            elif op is self._timer:
+                self._timer = None
+            elif not isinstance(op, Timer):
+                others.append(op)
+        return others
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def _alongside(self, flow: Steps, extra: list[Op]) -> Steps:
+        """Run `flow` while WAITs and timers are in flight, giving it only its own operations."""
+        own: dict[Op, None] = {}
+        try:
+            ops = next(flow)
+            while True:
+                own.update(dict.fromkeys(ops))
+                finished = [op for op in self._absorb((yield ops + extra)) if op in own]
+                for op in finished:
+                    del own[op]
+                ops, extra = flow.send(finished) if finished else [], []
+        except StopIteration:
+            return
+
+    def _read_dirty(self) -> Steps:
+        """List the group if that is next, or else read a page of dirty keys."""
+        self._read_ms = self._view._now()
+        page = dict(islice(self._dirty.items(), PAGE_KEYS))
+        if self._is_group:
+            if next(iter(page)) == self._topic:
+                yield from self._list()
+                return
+            page.pop(self._topic, None)
+        outcomes: dict[bytes, Found | Exception | None] = {}
+
+        def ended(full: bytes, found: Found | None, error: Exception | None) -> None:
+            outcomes[full] = found if error is None else error
+
+        yield from stream(((full, self._read(full)) for full in page), ended, self._view._options)
+        for full, event in page.items():
+            outcome = outcomes[full]
+            if isinstance(outcome, Exception):
+                self._failed(full, outcome)
+                continue
+            if outcome is not None:
+                self._accept(outcome)
+            self._succeeded(full, event)
+
+    def _list(self) -> Steps:
+        event = self._dirty[self._topic]
+        try:
+            keys = yield from self._view._range(span_of(), None, self._r, None).list_keys()
+        except DynamoError as error:
+            self._failed(self._topic, error)
+            return
+        if not self._started:  # the initial state is delivered in key order
+            keys += [full for full in self._dirty if full != self._topic]
+            self._dirty = {self._topic: self._dirty[self._topic]}
+        for full in sorted({*keys, *self._versions}):
+            self._mark(full)
+        self._succeeded(self._topic, event)
+
+    def _read(self, full: bytes) -> Flow[Found | None]:
+        """Read a state that is not older than the last. None means that the key is still absent."""
+        view, began = self._view, moment()
+        op = yield view._get_op(full, view._until(None), self._r, None, None)
+        op = yield from view._fresh(full, op)
+        if op.error is not None:
+            raise op.error
+        version = self._versions.get(full)
+        if version is None:
+            return Found(full, op, began)
+        # For a key that stays absent, the checks only free memory and must not delay other changes.
+        absent = not version.values and not op.answer.values
+        if absent:
+            op.deadline_ms = min(op.deadline_ms, op.ended_ms + PURGE_CHECK_MS)
+        try:
+            lacks = version.lacks_deleted if absent else version.lacks
+            op, purged = yield from at_least(lacks, op, "watch")
+        except StaleRead:
+            if absent:
+                return None
+            raise
+        if purged:
+            version.forget_purged()
+        return Found(full, op, began)
+
+    def _accept(self, found: Found) -> None:
+        full, op = found.full, found.op
+        version = self._versions.setdefault(full, Version())
+        op.answer = version.without_expired(op.answer)
+        if version.accept(op.answer) or not self._started:
+            self.ready.append(found)
+        if version.blank:
+            del self._versions[full]
+        self._expiries.pop(full, None)
+        if expires_ms := version.expires_ms:
+            # If the value is overdue, the node that was read has a slower clock: back off.
+            ring_ms = op.ended_ms + (self._subscriptions.clock_offset_ms or 0)
+            delay_ms = min(ring_ms - expires_ms + 1, POLL_MS)
+            self._expiries[full] = max(expires_ms, ring_ms + delay_ms)
+
+    def _succeeded(self, full: bytes, event: int) -> None:
+        self._started = True
+        self._failing.pop(full, None)
+        if full == self._topic:
+            self._refreshed_ms = self._view._now()
+        if self._dirty.pop(full) != event:  # it was written again during the read
+            self._mark(full)
+
+    def _failed(self, full: bytes, error: Exception) -> None:
+        """Retry a failed read later, and report the error if it is permanent or has persisted."""
+        now_ms = self._view._now()
+        self._dirty[full] = self._dirty.pop(full)  # other keys go first
+        self._not_before_ms = now_ms + RETRY_MS
+        since_ms = self._failing.setdefault(full, self._read_ms)
+        temporary = isinstance(error, DynamoError) and error.retryable
+        if not temporary or not self._started or now_ms - since_ms >= self._retry_ms:
+            self._error = error

@@ -1,0 +1,275 @@
+"""`watch` on fake clients and simulated rings."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import dynamo
+from dynamo.client.watching import watcher
+from dynamo.core.coordinator import waiters
+from dynamo.sim import Ring
+from dynamo.testing import FakeAsyncClient, FakeClient
+
+SOON = 0.2  # virtual seconds, and less than the polling interval
+BRIEF = 0.02
+
+
+@pytest.fixture
+def ring():
+    with Ring(nodes=3, seed=1) as found:
+        yield found
+
+
+@pytest.fixture(params=["fake", "ring"])
+def store(request):
+    """A client, and the function that advances its time."""
+    if request.param == "fake":
+        fake = FakeClient()
+        return fake, fake.advance
+    ring = request.getfixturevalue("ring")
+    return ring.client(), ring.advance
+
+
+def reads(kv) -> int:
+    return kv.metrics()["requests"]["get"]["ok"]
+
+
+def drain(watch, seconds=SOON) -> list:
+    return [(entry.key, entry.value) for entry in iter(lambda: watch.poll(seconds), None)]
+
+
+def test_puts_siblings_deletes_and_expiry_are_changes(store):
+    kv, advance = store
+    watch = kv.watch("k")
+    assert not next(watch).exists
+    kv["k"] = 1
+    assert watch.poll(SOON).value == 1
+    kv.put("k", 2, context=None)
+    assert sorted(watch.poll(SOON).siblings) == [1, 2]
+    del kv["k"]
+    assert not watch.poll(SOON).exists
+    kv.put("k", 3, ttl=2)
+    assert watch.poll(SOON).value == 3
+    kv["other"] = 1
+    assert watch.poll(BRIEF) is None
+    advance(2)
+    assert not watch.poll(SOON).exists
+    kv.counter("k").increment(4)
+    assert watch.poll(SOON).value == 4
+
+
+def test_a_slow_consumer_gets_only_the_latest_state(store):
+    kv, advance = store
+    watch = kv.watch("k")
+    next(watch)
+    for pause in (0, 40):
+        for number in range(30):
+            kv["k"] = number + pause
+        advance(pause)
+        assert drain(watch) == [("k", 29 + pause)]
+
+
+def test_after_skips_only_the_named_version(store):
+    kv, _ = store
+    kv["k"] = 1
+    seen = kv.read("k")
+    watch = kv.watch("k", after=seen.etag)
+    assert watch.poll(BRIEF) is None
+    kv["k"] = 2
+    assert watch.poll(SOON).value == next(kv.watch("k", after=seen)).value == 2
+
+
+def test_a_group_yields_its_entries_in_order_and_then_reads_only_what_changed(store):
+    kv, advance = store
+    group = kv.group("ada")
+    group.put_many(dict.fromkeys(range(300), "on"))
+    watch, one = group.watch(), group.watch(7)
+    assert drain(watch) == [(number, "on") for number in range(300)]
+    assert next(one).value == "on"
+    before = reads(kv)
+    kv.group("adam")[7] = kv["ada"] = "unrelated"
+    del group[7]
+    group.put(300, "new", ttl=3)
+    assert drain(watch) == [(7, None), (300, "new")]
+    assert not one.poll(SOON).exists
+    advance(3)
+    assert drain(watch) == [(300, None)]
+    assert reads(kv) - before < 15
+
+
+def test_a_group_is_reread_when_more_keys_change_than_a_node_remembers(store, monkeypatch):
+    monkeypatch.setattr(waiters, "TOPIC_KEYS_MAX", 5)
+    group = store[0].group("ada")
+    watch = group.watch()
+    assert watch.poll(SOON) is None
+    group.put_many(dict.fromkeys(range(6), 1))
+    assert drain(watch) == [(number, 1) for number in range(6)]
+
+
+def test_a_deadline_block_ends_the_wait(store):
+    watch = store[0].watch("k")
+    next(watch)
+    with dynamo.deadline(BRIEF), pytest.raises(dynamo.DeadlineExceeded):
+        next(watch)
+
+
+def test_an_idle_watch_neither_polls_nor_affects_node_health(ring):
+    kv = ring.client(max_in_flight=1)
+    watch = kv.watch("k")
+    next(watch)
+    assert watch.poll(25) is None
+    metrics = kv.metrics()
+    assert (reads(kv), metrics["in_flight"], metrics["retries"]) == (1, 0, 0)
+    assert all(x["latency"] < 0.02 and not x["avoided"] for x in metrics["nodes"].values())
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_a_disconnected_watch_raises_and_then_resumes(ring, fault):
+    watch = ring.client().watch("k")
+    next(watch)
+    for name in ("n1", "n2", "n3"):
+        getattr(ring, fault)(name)
+    began = ring.now
+    with pytest.raises((dynamo.ConnectionFailed, dynamo.QuorumTimeout)):
+        [watch.poll(0.1) for _ in range(150)]  # short polls must not hide the silence
+    assert 5 <= ring.now - began < 15
+    for name in ("n1", "n2", "n3"):
+        ring.start(name)
+    ring.advance(5)
+    ring.client()["k"] = 1
+    assert watch.poll(2).value == 1
+
+
+def test_a_stale_replica_causes_an_error_and_not_an_older_state(ring):
+    kv = ring.client(via="n1")
+    kv.put("k", "old", w="all")
+    ring.partition({"n1", "n2"}, {"n3"})
+    kv["k"] = "new"
+    ring.pause("n3")
+    watch = ring.client().watch("k", r=1)
+    assert next(watch).value == "new"
+    ring.resume("n3")
+    ring.kill("n1")
+    ring.kill("n2")
+    with pytest.raises(dynamo.StaleRead, match="this watch's version"):
+        watch.poll(20)
+
+
+def test_a_key_recreated_after_its_purge_arrives_with_a_node_down(ring):
+    kv = ring.client()
+    kv["k"] = 1
+    del kv["k"]
+    watch = kv.watch("k")
+    deleted = next(watch)
+    ring.advance(70)
+    assert kv.read("k").context != deleted.context
+    ring.kill("n2")
+    ring.client()["k"] = 2
+    assert watch.poll(1).value == 2
+
+
+def test_a_group_watch_forgets_purged_keys(ring):
+    group = ring.client().group("ada")
+    group["k"] = 1
+    watch = group.watch()
+    next(watch)
+    del group["k"]
+    assert drain(watch, 100) == [("k", None)]
+    assert not watch._watcher._versions
+
+
+def test_a_watch_polls_when_the_waiter_table_is_full(ring, monkeypatch):
+    monkeypatch.setattr(waiters, "WAITERS_MAX", 1)
+    kv = ring.client()
+    drain(kv.watch("first"))
+    watch = kv.watch("k")
+    next(watch)
+    kv["k"] = 1
+    assert watch.poll(SOON) is None
+    assert watch.poll(watcher.POLL_MS / 1000).value == 1
+
+
+def test_temporary_errors_are_retried_except_on_the_first_read():
+    fake = FakeClient()
+    watch = fake.watch("k")
+    fake.fail("k", dynamo.Overloaded)
+    with pytest.raises(dynamo.Overloaded):
+        next(watch)
+    assert not next(watch).exists
+    fake["k"] = 1
+    fake.fail("k", dynamo.Overloaded, times=3)
+    assert next(watch).value == 1
+    fake["k"] = 2
+    fake.fail("k", dynamo.AccessDenied)
+    with pytest.raises(dynamo.AccessDenied):
+        next(watch)
+
+
+def test_an_undecodable_value_is_reported_once():
+    fake = FakeClient()
+    fake.bucket("b")["k"] = "text"
+    watch = fake.bucket("b", int).watch("k")
+    with pytest.raises(dynamo.CodecError):
+        next(watch)
+    assert watch.poll(BRIEF) is None
+    fake.bucket("b")["k"] = 1
+    assert next(watch).value == 1
+
+
+def test_another_thread_wakes_and_closes_a_fake_watch():
+    with ThreadPoolExecutor() as pool, FakeClient() as fake:
+        watch = fake.watch("k")
+        next(watch)
+        for number in range(100):
+            waiting = pool.submit(next, watch)
+            fake["k"] = number
+            assert waiting.result(30).value == number
+        rest = pool.submit(list, watch)
+        watch.close()
+        assert rest.result(30) == []
+
+
+def test_cancellation_at_any_point_loses_no_change():
+    async def main():
+        fake = FakeAsyncClient()
+        watch = fake.watch("k")
+        for turns in range(60):
+            await fake.put("k", turns)
+            task = asyncio.ensure_future(anext(watch))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            entry = await watch.poll(5) if task.cancelled() else task.result()
+            assert entry.value == turns
+        task = asyncio.ensure_future(anext(watch, None))
+        await asyncio.sleep(BRIEF)
+        with pytest.raises(dynamo.ConfigurationError, match="already waiting"):
+            await anext(watch)
+        await watch.aclose()
+        assert await task is None
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda kv: kv.watch(), dynamo.WrongType),
+        (lambda kv: kv.watch(""), dynamo.KeyInvalid),
+        (lambda kv: kv.watch("k", after=3), dynamo.WrongType),
+        (lambda kv: kv.watch("k", r="most"), dynamo.ConfigurationError),
+        (lambda kv: kv.watch("k", retry_for=-1), dynamo.ConfigurationError),
+        (lambda kv: kv.watch("k").poll(-1), dynamo.ConfigurationError),
+        (lambda kv: kv.group("g").watch(after="x"), dynamo.ConfigurationError),
+        (lambda kv: next(kv.watch("k" * 1025)), dynamo.KeyTooLong),
+        (lambda kv: pickle.dumps(kv.watch("k")), dynamo.WrongType),
+    ],
+)
+def test_invalid_arguments_are_rejected(call, error):
+    with pytest.raises(error):
+        call(FakeClient())

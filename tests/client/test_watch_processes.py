@@ -1,0 +1,89 @@
+"""`watch` over sockets, against node processes of this and earlier releases."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import dynamo
+from dynamo.client.watching import watcher
+from dynamo.embedded import processes
+from tests.support import ROOT
+from tests.support.releases import RELEASES, code_of, environment
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
+
+
+@pytest.fixture(scope="module")
+def ring():
+    with dynamo.local(nodes=3, durability="memory", partitions=8) as found:
+        yield found
+
+
+@pytest.fixture
+def no_polling(monkeypatch):
+    """Make notifications the only way to learn of a change."""
+    for name in ("POLL_MS", "DEGRADED_MS", "REFRESH_MS"):
+        monkeypatch.setattr(watcher, name, 3_600_000)
+
+
+@pytest.mark.usefixtures("no_polling")
+def test_a_thread_follows_a_key_until_the_watch_or_the_client_is_closed(ring):
+    with ThreadPoolExecutor() as pool, ring.client(timeout=10) as kv:
+        watch, other = kv.watch("threads"), kv.watch("unchanged")
+        assert not next(watch).exists
+        unfinished = pool.submit(list, other)
+        for number in range(20):
+            waiting = pool.submit(next, watch)
+            kv["threads"] = number
+            assert waiting.result(30).value == number
+        rest = pool.submit(list, watch)
+        kv.ping()
+        watch.close()
+        assert rest.result(30) == []
+    assert isinstance(unfinished.exception(), dynamo.ClientClosed)
+
+
+@pytest.mark.usefixtures("no_polling")
+def test_cancelled_tasks_leave_nothing_in_flight_and_their_watches_resume(ring):
+    async def main():
+        async with ring.async_client(timeout=10, max_in_flight=60) as kv:
+            watches = [kv.watch("tasks") for _ in range(50)]
+            await asyncio.gather(*map(anext, watches))
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*map(anext, watches)), 0.1)
+            await asyncio.sleep(0)
+            assert not kv._core.engine._ops
+            waiting = asyncio.gather(*(watch.poll(30) for watch in watches))
+            await kv.put("tasks", 1)
+            assert {entry.value for entry in await waiting} == {1}
+
+    asyncio.run(main())
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_watch_polls_old_nodes_and_continues_through_an_upgrade(release, tmp_path, monkeypatch):
+    old = code_of(RELEASES[release], tmp_path)
+    monkeypatch.setattr(processes, "_environment", lambda: environment(old))
+    with dynamo.local(nodes=3, partitions=8) as ring, ring.client(timeout=10) as kv:
+        watch = kv.watch("k", retry_for=60)
+        assert not next(watch).exists
+        kv.put("k", "brief", ttl=3)
+        assert watch.poll(30).value == "brief"
+        assert not watch.poll(30).exists
+        assert not any(node["avoided"] for node in kv.metrics()["nodes"].values())
+        monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
+        for name in ring.nodes:
+            ring.stop(name)
+            ring.start(name)
+            kv["k"] = name
+            assert any(entry.siblings == [name] for entry in iter(lambda: watch.poll(30), None))
+        for _ in range(20):  # until it has stopped polling
+            before = kv.metrics()["requests"]["get"]
+            watch.poll(1)
+            if kv.metrics()["requests"]["get"] == before:
+                return
+        pytest.fail("the watch is still polling upgraded nodes")
