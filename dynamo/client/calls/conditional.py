@@ -138,7 +138,22 @@ def touch(
         memory.put(op.key, own, op.ended_ms, False, len(op.answer.values))
     else:
         memory.wrote(op.key, own)
+    if not ttl_ms:
+        yield from _check_no_expiry(view, key, target, own)
     return True
+
+
+def _check_no_expiry(view: Scope, key: Key, target: Target, written: bytes) -> Flow[None]:
+    """Raise if a coordinator before 0.4.0 ignored NO_TTL. Its response does not show that."""
+    op = view._get_op(target.full, target.until, None, None, None)
+    yield op
+    found = op.answer
+    if isinstance(found, m.GetOk) and found.context == written and expiry_of(found.values):
+        raise ConfigurationError(
+            f"{key!r} now has its bucket's default TTL, because nodes before 0.4.0 cannot "
+            "remove an expiry in such a bucket",
+            hint="Upgrade every node, or pass a long ttl instead of None",
+        )
 
 
 def time_left(
