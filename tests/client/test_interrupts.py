@@ -226,13 +226,15 @@ def test_ctrl_c_in_one_thread_is_nothing_to_another(leads: bool) -> None:
     neighbour: Neighbour
     arrived = threading.Event()
     holding = False
+    starting = threading.Lock()  # the neighbour must not start after `after` has joined it
 
     def answer(name: str, message: Message) -> Any:
         if not holding or not isinstance(message, m.Get):
             return NotImplemented
         if message.key.endswith(b"mine") and not arrived.is_set():
-            if not message.flags & m.BRIEF:  # of the owners it asks, the first
-                neighbour.start()  # its request finds this one's thread waiting, as the leader
+            with starting:
+                if holding and not message.flags & m.BRIEF:  # once per direct read
+                    neighbour.start()  # its request finds the main thread leading
             return HOLD
         if message.key.endswith(b"slow"):
             arrived.set()
@@ -252,7 +254,8 @@ def test_ctrl_c_in_one_thread_is_nothing_to_another(leads: bool) -> None:
 
     def after() -> None:
         nonlocal holding
-        holding = False
+        with starting:
+            holding = False
         fake.release()
         assert neighbour.join() in ([], ["kept"])
         usable(kv)

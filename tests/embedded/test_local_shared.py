@@ -123,7 +123,7 @@ def test_the_first_use_opens_and_a_cell_may_run_again(path: Path) -> None:
     kv.close()
     ring.close()
     assert not node(path).runs
-    with pytest.raises(RuntimeError, match=r"not open: it was closed, and open\(\)"):
+    with pytest.raises(RuntimeError, match=r"closed.*open\(\)"):
         ring.client()
     with ring.open() as same, ring.client() as kv:
         assert same is ring

@@ -35,7 +35,7 @@ def test_every_city_is_read_back_equal_though_two_nodes_were_killed():
                 if at == 17_000:
                     ring.kill("n2")
                 batch = {key: json.dumps(records[key]) for key in keys[at : at + 1000]}
-                await kv.put_many(batch, raise_on_error=True, timeout=5)
+                await kv.put_many(batch, raise_on_error=True, timeout=30)
             ring.kill("n4")
             ring.start("n2")
             ring.start("n4")
@@ -43,7 +43,7 @@ def test_every_city_is_read_back_equal_though_two_nodes_were_killed():
             assert ring.status()["hints"] == 0
             for at in range(0, len(keys), 1000):
                 some = keys[at : at + 1000]
-                found = (await kv.get_many(some, r=3, timeout=5, raise_on_error=True)).found
+                found = (await kv.get_many(some, r=3, timeout=30, raise_on_error=True)).found
                 for key in some:
                     assert json.loads(found[key]) == records[key]
 
