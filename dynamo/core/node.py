@@ -219,7 +219,7 @@ class Node:
             routing,
             operations,
             replies,
-            self.gossip.releases,
+            self.gossip,
             self.writes,
             self.reads,
             Pacer(config, cluster, routing, operations, replies, copy),

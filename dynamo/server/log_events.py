@@ -29,6 +29,12 @@ SENTENCES: dict[str, tuple[int, str, str]] = {
         "cluster join, plan and commit",
         "node",
     ),
+    "too old for groups": (
+        WARNING,
+        "ignoring a node that runs a version before 0.4.0, because this ring has key groups: "
+        "upgrade it",
+        "node",
+    ),
     "another ring: settings differ": (
         WARNING,
         "ignoring a node with different settings: n, r, w and partitions must be the same on all "

@@ -514,7 +514,8 @@ class Server:
             self._stats["frames_blocked"] += 1
             return
         for batch in batches(messages):
-            frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, batch)
+            grouped = self._node.turn.grouped
+            frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, batch, grouped)
             if len(frame) > PEER_FRAME_BYTES_MAX:
                 # The receiver would close the connection, and lose innocent frames with this one.
                 self._quiet.say(

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Self
 
 from rocksdict import AccessType, Rdict, ReadOptions, WriteBatch, WriteOptions
 
-from dynamo.core.base import spaces
+from dynamo.core.base import groups, spaces
 from dynamo.storage.contract import PAGE_BYTES, Page, Row, StoreError, StoreLocked, pages
 from dynamo.storage.database import TORN_END, connect, tuned, view
 from dynamo.storage.directory import open_database, opening_error
@@ -29,7 +29,15 @@ from dynamo.storage.mending import (
     put_in_place,
 )
 from dynamo.storage.repairing import ask_for
-from dynamo.storage.rocks import _IDENTITY, _PREFIX, _PREFIX_END, _RUN, FORMAT, _key_at
+from dynamo.storage.rocks import (
+    _IDENTITY,
+    _PREFIX,
+    _PREFIX_END,
+    _RUN,
+    FORMAT,
+    _key_at,
+    identity_row,
+)
 from dynamo.storage.synced import sync
 
 _REPAIRS_MAX = 3
@@ -61,7 +69,8 @@ def hand_over(
     database = open_database(path, log_may_end=True).database
     try:
         batch = WriteBatch(raw_mode=True)
-        batch[_IDENTITY] = json.dumps({"format": FORMAT, "cluster": cluster, "node": node}).encode()
+        grouped = database.get(_PREFIX[spaces.META] + groups.IN_USE) is not None
+        batch[_IDENTITY] = identity_row(cluster, node, grouped)
         batch[_RUN] = json.dumps({"clean": False, "unclean": True}).encode()
         for space, changes in rows.items():
             for key, value in changes.items():

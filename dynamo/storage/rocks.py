@@ -34,7 +34,7 @@ from typing import Any, NoReturn
 
 from rocksdict import Checkpoint, Rdict, ReadOptions, WriteBatch, WriteOptions
 
-from dynamo.core.base import spaces
+from dynamo.core.base import groups, spaces
 from dynamo.storage import failures
 from dynamo.storage.compaction import Compaction, disk_bytes
 from dynamo.storage.contract import (
@@ -54,7 +54,8 @@ from dynamo.storage.repairing import ask_for, settle
 from dynamo.storage.runs import Run, log_may_end
 
 # The layout of the directory. Raise it when older programs must not touch what newer ones wrote.
-FORMAT = 1
+FORMAT = 2
+PLAIN_FORMAT = 1  # of a store whose ring has no groups, which every release can open
 
 # One compaction writes more than 64 MiB before it lets go of what it read, and a store that cannot
 # write ends its node, where puts should be refused.
@@ -89,6 +90,7 @@ class RocksStore:
     ) -> None:
         self.durability = durability
         self._path = path
+        self._owner = cluster, node
         self._clock = monotonic if durability == "interval" else None
         self._interval_s = interval_ms / 1000
         self._synced_s = float("-inf")
@@ -143,8 +145,8 @@ class RocksStore:
         self._pending = self.fresh or self.unclean or self.outrun or self.undeleted
         own = {_RUN: run.row(clean=False, pending=self._pending)}
         if self.get(spaces.META, _IDENTITY[1:]) is None:
-            identity = {"format": FORMAT, "cluster": cluster, "node": node}
-            own[_IDENTITY] = json.dumps(identity).encode()
+            grouped = self.get(spaces.META, groups.IN_USE) is not None
+            own[_IDENTITY] = identity_row(cluster, node, grouped)
         self._persist("a write", lambda: self._db.write(_batch_of(own), self._synced))
         run.begin()
         settle(self._path)
@@ -391,6 +393,8 @@ class RocksStore:
                     batch.delete(prefix + key)
                 else:
                     batch[prefix + key] = value
+        if groups.IN_USE in self._dirty[spaces.META]:
+            batch[_IDENTITY] = identity_row(*self._owner, grouped=True)
         if self._pending:
             # In the same batch as the node's own conclusions, so that neither exists alone.
             batch[_RUN] = self._run.row(clean=False, pending=False)
@@ -585,6 +589,12 @@ def _open(path: Path) -> Opened:
 
 def _is_own(gap: Gap) -> bool:
     return any(space in _OWN for space, _, _ in ranges(gap))
+
+
+def identity_row(cluster: str, node: str, grouped: bool) -> bytes:
+    """Encode a directory's owner and the lowest format that describes its contents."""
+    version = FORMAT if grouped else PLAIN_FORMAT
+    return json.dumps({"format": version, "cluster": cluster, "node": node}).encode()
 
 
 def _check_identity(path: Path, found: bytes, cluster: str, node: str) -> None:

@@ -14,8 +14,9 @@ from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.op import TAIL_PAYLOAD, Op
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.ring import full_key, split_key
+from dynamo.core.cluster.ring import full_key
 from dynamo.sim.runs.story import tell
 from dynamo.sim.runs.wording import KNOWN, NAMES
 
@@ -38,7 +39,7 @@ def full(bucket: str, key: str | bytes) -> bytes:
 def subject(ring: Ring, error: BaseException) -> bytes:
     """Return the exception's key, or else the most recently requested key."""
     named = getattr(error, "key", None)
-    keys = [op.key for _, _, op, _ in reversed(ring.calls) if op.key]
+    keys = [op.key for _, _, op, _ in reversed(ring.calls) if op.kind in (m.Get, m.Put)]
     for key in keys:
         if named is not None and outcomes.shown_key(key) == named:
             return key
@@ -47,11 +48,11 @@ def subject(ring: Ring, error: BaseException) -> bytes:
 
 def of_key(ring: Ring, key: bytes, last: int) -> str:
     """Return the history of a full key, oldest event first."""
-    bucket, _ = split_key(key)
+    bucket = groups.split(key).bucket
     lines = [
         (at_ms, _ended(name, op) if ended else _begun(name, op))
         for at_ms, name, op, ended in ring.calls
-        if op.key == key
+        if op.key == key and op.kind in (m.Get, m.Put)
     ]
     lines += [(at_ms, _event(rest)) for at_ms, *rest in ring.world.log if at_ms and rest[0] in TOLD]
     lines.sort(key=lambda line: line[0])

@@ -86,7 +86,7 @@ def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -
     monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:1")
     found = told(capsys, "version")
     assert found["nodes"] is None
-    assert (found["version"], found["format"], found["protocol"]) == (VERSION, 1, 1)
+    assert (found["version"], found["format"], found["protocol"]) == (VERSION, 2, 1)
 
 
 def test_nodes_that_ask_for_a_key_do_not_keep_the_version_back(

@@ -51,7 +51,7 @@ MESSAGES = {
 # What later versions have put behind the fields of a message, as those mean it who leave it out.
 ADDED = {
     "PUT_OK": [b""], "GET_OK": [0, b"", 0], "CONFLICT": [0],
-    "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0],
+    "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
 }  # fmt: skip
 ITEMS = {
     "n": "incarnation host client_port peer_port zone",

@@ -453,10 +453,10 @@ def test_the_directory_of_another_node_is_refused(
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     identity = json.loads(store.get(META, b"store.identity") or b"")
-    store.put(META, b"store.identity", json.dumps({**identity, "format": 2}).encode())
+    store.put(META, b"store.identity", json.dumps({**identity, "format": 3}).encode())
     store.close()
     with pytest.raises(
-        StoreMismatch, match=r"format 2, but this version reads only up to 1.*newer"
+        StoreMismatch, match=r"format 3, but this version reads only up to 2.*newer"
     ):
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 

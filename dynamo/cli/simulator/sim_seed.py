@@ -12,6 +12,7 @@ import click
 from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.simshared import LIMIT, PLANT, PROFILE, Live, Profile, commit
+from dynamo.core.base import groups
 from dynamo.storage.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
@@ -129,7 +130,7 @@ def _key(report: Report, asked_for: str | None) -> bytes:
 
 def named(key: bytes) -> str:
     """Format a full key for display, without its bucket."""
-    return key[1 + key[0] :].decode(errors="replace") if key else ""
+    return groups.label(key)
 
 
 def _replayed(report: Report, job: Job, key: bytes, story: list[str]) -> dict[str, Any]:

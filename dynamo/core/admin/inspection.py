@@ -17,6 +17,7 @@ handoff). STATUS.what is one of:
 - "repair": anti-entropy and scrub progress, and keys with no intact replica.
 - "keys": public access keys and their permissions.
 - "buckets": bucket properties.
+- "groups", "groups named": oversized groups, without or with their names.
 - "aside PLACE": a page of the keys held for operator review (see `aside`).
 - "metrics": all metrics (see `server/figures`).
 - "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/hot_keys`).
@@ -35,6 +36,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.admin.changes import Changes
+from dynamo.core.admin.large_groups import large_groups
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import groups, reports
@@ -131,6 +133,8 @@ class Inspection:
             "exchange": self._compare_now,
             "keys": lambda: reports.AccessKeys(node=name, keys=listed(cluster)),
             "buckets": lambda: reports.Buckets(node=name, buckets=bucket_list(cluster.properties)),
+            "groups": lambda: large_groups(store, replica.trees, named=False),
+            "groups named": lambda: large_groups(store, replica.trees, named=True),
             "repair": others.repair,
         }
 

@@ -30,6 +30,7 @@ import msgspec
 from dynamo.core.base.messages import KINDS, Claim, Kinds, Malformed, Message
 
 VERSION = 1
+GROUPS_VERSION = 2  # the same layout, between the nodes of a ring that has groups
 LIFE_BITS = 22
 IDENT = (1 << LIFE_BITS) - 1  # of a boot: what only the process itself has
 MAGIC = b"dy"
@@ -62,11 +63,16 @@ def _decoders_of(kinds: Kinds) -> tuple[Callable[[bytes], Any], Callable[[bytes]
 
 
 def encode_frame(
-    tag: bytes, sender: str, boot: int, sent_ms: int, messages: Sequence[Message]
+    tag: bytes,
+    sender: str,
+    boot: int,
+    sent_ms: int,
+    messages: Sequence[Message],
+    grouped: bool = False,
 ) -> bytes:
-    """Pack one batch for one receiver."""
+    """Pack one batch for one receiver. Releases without groups reject a `grouped` frame."""
     body = _encode((tag, sender, boot, sent_ms, messages))
-    return _HEAD.pack(MAGIC, VERSION, 0, crc32(body)) + body
+    return _HEAD.pack(MAGIC, GROUPS_VERSION if grouped else VERSION, 0, crc32(body)) + body
 
 
 def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
@@ -80,7 +86,7 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
     magic, version, _, crc = _HEAD.unpack_from(frame)
     if magic != MAGIC:
         raise Malformed("not a dynamo frame", reason="foreign")
-    if version != VERSION:
+    if version != VERSION and (version != GROUPS_VERSION or Claim not in allowed):  # peers only
         raise Malformed(f"protocol version {version}; this side speaks {VERSION}", reason="version")
     body = frame[_HEAD.size :]
     if crc32(body) != crc:

@@ -14,10 +14,14 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from dynamo.core.base import sort_keys
+from dynamo.core.base.spaces import META
+from dynamo.core.base.store import Store
+from dynamo.core.base.turn import Turn
 
 BUCKET_BYTES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 255
 GROUP_ROWS_SUPPORTED: Final = 10_000  # not enforced; `dynamo doctor` reports larger groups
+IN_USE: Final = b"groups"  # a key in META
 
 
 class Parts(NamedTuple):
@@ -86,3 +90,22 @@ def as_plain(full: bytes) -> bytes:
 def matches(full: bytes, match: bytes) -> bool:
     """Return whether a scan for the full-key prefix `match` includes this key."""
     return full.startswith(match) or (is_grouped(full) and as_plain(full).startswith(match))
+
+
+def label(full: bytes) -> str:
+    """Name a key without its bucket, for reports: KEY, or GROUP/KEY."""
+    _, group, key = split(full)
+    if group and sort_keys.is_valid(key):
+        return f"{group.decode(errors='replace')}/{sort_keys.decode(key)!s}"
+    return (group or key).decode(errors="replace")
+
+
+def mark_in_use(store: Store, turn: Turn) -> None:
+    """Record permanently that the ring has groups, at the latest in the batch of the first row.
+
+    Earlier releases would place grouped keys in the wrong partition. The mark therefore raises the
+    storage format and the version of peer frames, both of which they reject. It spreads by gossip.
+    """
+    if not turn.grouped:
+        turn.grouped = True
+        store.put(META, IN_USE, b"1")

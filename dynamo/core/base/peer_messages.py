@@ -230,6 +230,7 @@ class Items(Message, tag=49):
     items: list[Any]  # [[key, item], ...]
     buckets: list[Any]  # [[bucket, hash], ...]
     level: int = 0
+    grouped: int = 0  # 1: the ring has groups (see `groups.mark_in_use`)
 
 
 class Register(WithRegister, tag=50):

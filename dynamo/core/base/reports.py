@@ -587,6 +587,17 @@ class TopPage(PartitionPage):
     keys: list[KeyUsage]
 
 
+class LargeGroup(TypedDict):
+    bucket: str  # hex
+    group: str  # hex; "" unless names were requested
+    arc: int
+    rows: int  # including tombstones
+
+
+class LargeGroups(TypedDict):
+    groups: list[LargeGroup]
+
+
 class HotKeys(TypedDict):
     rates: dict[str, float]  # requests per second, by hex-encoded full key
 
@@ -616,6 +627,8 @@ BUCKETS = Query[Buckets]("buckets")
 KEY = Query[Key]("key")
 USAGE = Query[UsagePage]("usage")
 TOP = Query[TopPage]("top")
+LARGE_GROUPS = Query[LargeGroups]("groups")
+LARGE_GROUPS_NAMED = Query[LargeGroups]("groups named")
 HOT = Query[HotKeys]("hot")
 COMPACT = Query[Compaction]("compact")
 COMPACTION = Query[Compaction]("compaction")

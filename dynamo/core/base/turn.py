@@ -6,7 +6,7 @@ from __future__ import annotations
 class Turn:
     """The current step's number and time, and the flags that components set during it."""
 
-    __slots__ = ("awake", "now_ms", "step", "sync", "wall_ms")
+    __slots__ = ("awake", "grouped", "now_ms", "step", "sync", "wall_ms")
 
     def __init__(self) -> None:
         self.step = 0  # the number of the current step
@@ -16,3 +16,4 @@ class Turn:
         self.sync = False
         # There is work in the background, whatever is due: see to it in this step, or in the next.
         self.awake = True
+        self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)

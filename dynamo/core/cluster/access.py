@@ -94,7 +94,7 @@ class Rights:
             role, full = READ, _from_hex(asked[4:])
         elif asked.partition(" ")[0] in ("top", "hot"):
             role, full = READ, _from_hex(asked[4:].partition(" ")[0])
-        elif asked.startswith("aside"):
+        elif asked.startswith(("aside", "groups named")):
             role, full = READ, b""
         else:
             status = isinstance(message, m.Status)

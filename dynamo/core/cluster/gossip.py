@@ -26,7 +26,7 @@ Steps of ITEMS
 
 Each message carries a random id of the sender's run (`life`), and ITEMS also carries that of the
 receiver. Otherwise, a response that was in flight while its receiver lost its disk could convince
-the empty node that it was up to date. The last field is the sender's feature level (see
+the empty node that it was up to date. `level` is the sender's feature level (see
 `releases`).
 
 Cost: a round without differences takes two messages of about 60 bytes each, including framing.
@@ -42,14 +42,15 @@ from typing import Any
 
 import msgspec
 
+from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import KINDS, LEFT, NODES_MAX
-from dynamo.core.cluster.releases import LEVEL, Releases
+from dynamo.core.cluster.releases import GROUPS, LEVEL, Releases
 from dynamo.core.quorum.levels import quorum
 
 NEWS, PART, LAST = range(3)
@@ -122,6 +123,7 @@ class Gossip:
         self._config = config
         self._cluster = cluster
         self.releases = Releases(cluster)
+        cluster.turn.grouped = cluster.store.get(META, groups.IN_USE) is not None
         self._detector = detector
         self._outbox = outbox
         self._rng = random.Random(rng.getrandbits(64))
@@ -319,6 +321,8 @@ class Gossip:
             if wanted and message.promise == self._promise and self._cluster.gone(sender):
                 self._send_back(sender, wanted, items, NEWS)
             return
+        if message.grouped:
+            groups.mark_in_use(self._cluster.store, self._cluster.turn)
         learnt, refused = self._cluster.take_all(items)
         self.stats["gossip_items_taken"] += learnt
         if refused:
@@ -375,6 +379,11 @@ class Gossip:
         if promise != self._promise:
             self._refuse_promise(sender, met, promise)
             self._answer_promise(sender, items)
+            return False
+        if level < GROUPS and self._cluster.turn.grouped:
+            if met.life != life:  # once per run of the sender
+                met.life = life
+                self._cluster.events.append(("too old for groups", sender))
             return False
         met.promise = []
         met.life = life
@@ -465,7 +474,8 @@ class Gossip:
     ) -> None:
         met = self._met.get(receiver)
         heard = met.life if met is not None else 0
-        told = m.Items(self._promise, self._life, heard, step, items, buckets, LEVEL)
+        grouped = int(self._cluster.turn.grouped)
+        told = m.Items(self._promise, self._life, heard, step, items, buckets, LEVEL, grouped)
         self._send(receiver, told)
 
     def _send_hashes(self, receiver: str) -> None:

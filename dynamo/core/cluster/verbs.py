@@ -35,6 +35,7 @@ from dynamo.core.cluster.items import (
     REMOVED,
     Wish,
 )
+from dynamo.core.cluster.releases import GROUPS, SINCE, Releases
 
 VERBS = ("join", "leave", "remove", "replace", "reweight")
 WEIGHT_MAX = 1 << 20
@@ -197,6 +198,8 @@ def _check_newcomer(name: str, cluster: ClusterState) -> None:
         )
     if name not in cluster.records:
         raise Refusal(f"the address of {name} is unknown: it has never contacted the ring")
+    if cluster.turn.grouped and Releases(cluster).level(name) < GROUPS:
+        raise Refusal(f"this ring has key groups, so {name} needs {SINCE[GROUPS]} or later to join")
 
 
 def _check_join(verb: Verb, cluster: ClusterState) -> None:

@@ -15,8 +15,9 @@ from dynamo.core.base.messages import INVALID, KEY_TOO_LONG, OVERLOADED, WRONG_T
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import completed, mismatch, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
-from dynamo.core.cluster.releases import GROUPS, Releases
+from dynamo.core.cluster.releases import GROUPS
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
@@ -33,6 +34,7 @@ class Dispatch:
     __slots__ = (
         "_cluster",
         "_config",
+        "_gossip",
         "_me",
         "_operations",
         "_pacer",
@@ -53,7 +55,7 @@ class Dispatch:
         routing: Routing,
         operations: Operations,
         replies: Replies,
-        releases: Releases,
+        gossip: Gossip,
         writes: Writes,
         reads: Reads,
         pacer: Pacer,
@@ -67,7 +69,8 @@ class Dispatch:
         self._stats = cluster.stats
         self._me = routing.me
         self._table = routing.table
-        self._releases = releases
+        self._gossip = gossip
+        self._releases = gossip.releases
         self._writes = writes
         self._reads = reads
         self._pacer = pacer
@@ -137,6 +140,8 @@ class Dispatch:
 
     def check_groups(self) -> None:
         """Raise `Refused` unless every member supports groups."""
+        if self._turn.grouped:
+            return
         if why := self._releases.lack(GROUPS, "a key group"):
             raise Refused(INVALID, why)
 

@@ -23,9 +23,10 @@ from collections.abc import Iterable
 
 import msgspec
 
+from dynamo.core.base import groups
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, QUARANTINE
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import skey_arc, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
@@ -217,6 +218,8 @@ class Hints:
 
     def write(self, skey: bytes, row: HintRow) -> None:
         self._store.put(HINTS, skey, seal_record(skey, _encode(row)))
+        if groups.is_grouped(skey_key(skey)):
+            groups.mark_in_use(self._store, self._replica.turn)
         self._replica.trust.grown = True
         for home in row.homes:
             self._index(home, skey, row)

@@ -15,6 +15,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dynamo.core.base import groups
 from dynamo.core.base.compat import delegate
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
@@ -173,6 +174,8 @@ class Replica:
     def _write(self, skey: bytes, old: bytes, obj: bytes) -> bytes:
         check = digest(obj, seed(skey))[:CHECK_BYTES]
         self._store.put(OBJECTS, skey, check + obj)
+        if skey[4:5] == b"\0":
+            groups.mark_in_use(self._store, self.turn)
         self.net_bytes += CHECK_BYTES + len(obj) - len(old)
         if self.watched:
             self.written.append(skey)

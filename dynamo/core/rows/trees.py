@@ -23,7 +23,8 @@ A rebuild reads slices in key order while writes continue. Changes below the cur
 new tree; later rows are still to be read. The old tree stays in use (`recount`) unless it is known
 to be wrong (`forget`).
 
-Cost: 0.6 us per change; 0.6 kB per non-empty parent, and at most 39 kB per partition.
+Cost: 0.6 us per change; 0.6 kB per non-empty parent, and at most 39 kB per partition, or twice
+that with key groups.
 
 Source: Dynamo §4.7.
 """
@@ -35,6 +36,7 @@ import sys
 from array import array
 from collections.abc import Iterable
 
+from dynamo.core.base import groups
 from dynamo.core.base.storage_keys import skey_arc, skey_leaf
 
 FAN = 64  # parents of a root, and leaves of a parent
@@ -66,13 +68,17 @@ def unequal(mine: bytes, theirs: bytes) -> list[int]:
 class Tree:
     """The Merkle tree of one partition."""
 
-    __slots__ = ("_parents", "groups", "root", "rows")
+    __slots__ = ("_parents", "grouped_rows", "groups", "large", "root", "rows")
 
     def __init__(self) -> None:
         self.root = 0
         self.rows = 0
         # Of each parent its leaves; None as long as it never had a row.
         self.groups: list[array[int] | None] = [None] * FAN
+        # For `large_groups`: per parent, each leaf's number of rows that belong to key groups, and
+        # the leaves that have more than a group should.
+        self.grouped_rows: dict[int, array[int]] = {}
+        self.large: dict[int, int] = {}
         # None until they are needed, and kept: added up for each question, they were a third of all
         # the work that owners had with an arc that differed.
         self._parents: array[int] | None = None
@@ -88,6 +94,18 @@ class Tree:
             self._parents[number] ^= delta
         self.root ^= delta
         self.rows += rows
+        if rows and skey[4:5] == b"\0":
+            self._count_grouped(leaf, rows)
+
+    def _count_grouped(self, leaf: int, rows: int) -> None:
+        counts = self.grouped_rows.get(leaf >> 6)
+        if counts is None:
+            counts = self.grouped_rows[leaf >> 6] = _ZEROS[:]
+        count = counts[leaf & 63] = max(0, counts[leaf & 63] + rows)
+        if count > groups.GROUP_ROWS_SUPPORTED:
+            self.large[leaf] = count
+        elif self.large:
+            self.large.pop(leaf, None)
 
     def leaves(self, parent: int) -> bytes:
         """The 64 leaves of a parent, 8 bytes each."""
@@ -107,6 +125,11 @@ class Tree:
             for number, group in enumerate(self.groups)
             if group is not None and any(group)  # M1: one that was emptied is as one never used
         ]
+        found += [
+            b"%c%b" % (FAN + number, _GROUP.pack(*counts))
+            for number, counts in sorted(self.grouped_rows.items())
+            if any(counts)
+        ]
         return _HEAD.pack(self.root, self.rows) + b"".join(found)
 
     @classmethod
@@ -114,7 +137,14 @@ class Tree:
         tree = cls()
         tree.root, tree.rows = _HEAD.unpack_from(packed)
         for at in range(_HEAD.size, len(packed), 1 + GROUP_BYTES):
-            tree.groups[packed[at]] = array("Q", _GROUP.unpack_from(packed, at + 1))
+            number, values = packed[at], array("Q", _GROUP.unpack_from(packed, at + 1))
+            if number < FAN:
+                tree.groups[number] = values
+                continue
+            tree.grouped_rows[number - FAN] = values
+            if max(values) > groups.GROUP_ROWS_SUPPORTED:
+                for leaf in range((number - FAN) * FAN, (number - FAN + 1) * FAN):
+                    tree._count_grouped(leaf, 0)
         return tree
 
 
@@ -164,6 +194,14 @@ class Trees:
     def roots(self) -> dict[int, int]:
         """The root hashes of all known, non-empty partitions, in order."""
         return {arc: self._trees[arc].root for arc in sorted(self._trees)}
+
+    def large_leaves(self) -> list[tuple[int, bytes]]:
+        """Return the grouped rows and storage key prefix of leaves that may hold a large group."""
+        return [
+            (rows, (arc << 16 | leaf).to_bytes(4, "big"))
+            for arc, tree in self._trees.items()
+            for leaf, rows in tree.large.items()
+        ]
 
     def rows_of(self, arc: int) -> int:
         """A partition's row count, or 0 if its tree is unknown."""

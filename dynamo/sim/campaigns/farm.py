@@ -33,6 +33,7 @@ from typing import IO, Self
 
 import msgspec
 
+from dynamo.core.base import groups
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.runs.simulation import run
 from dynamo.sim.zoo import ENTRIES
@@ -58,8 +59,7 @@ def perform(job: Job) -> Outcome:
             seed=job.seed,
             failure=BROKEN if failed else "",
             violations=[
-                (number, key[4:].decode(errors="replace"), text)
-                for number, key, text in report.violations
+                (number, groups.label(key), text) for number, key, text in report.violations
             ],
             digest=report.digest,
             nodes=report.draw.nodes,

@@ -23,6 +23,8 @@ count, tag, fill
 last      read and write in a last-write-wins bucket; see `updates`
 race, clear
           conditional writes and `delete_all`, see `conditions`
+row, range
+          write a key of an ordered group, and read a range of it; see `groups`
 repeat    put the same value twice, as a retry does; see `repeats`
 quit      exit the application with operations in flight, and restart it
 """
@@ -38,6 +40,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.clients.conditions import clear, race
+from dynamo.sim.clients.groups import read_range, write_row
 from dynamo.sim.clients.modifying import add_by_modify, elements
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
@@ -319,6 +322,7 @@ ACTS: dict[str, Act] = {
     "borrow": borrow, "set": add, "scan": scan_, "inspect": inspect, "quit": quit_,
     "count": count, "tag": tag, "fill": fill, "last": last, "save": save, "change": change,
     "extend": extend, "repeat": repeat, "race": race, "clear": clear,
+    "row": write_row, "range": read_range,
 }  # fmt: skip
 
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
+from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Walk
 from dynamo.client.causality.memory import moment
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
@@ -36,12 +38,12 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
 
     began_ms = world.now_ms
     keys = oracle.keys()
-    due = [key for key in keys if key.startswith(prefix) and oracle.of(key).strict]
+    due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
     walk = Walk(prefix, None, m.QUORUM, OPTIONS, until, get, moment)
     found: list[bytes] = []
     try:
         while not walk.complete:
-            yield from _fetch(walk)
+            yield from fetch(walk)
             while (item := walk.take()) is not None:
                 found.append(item.full)
                 if item.full.startswith((PREFIX, REPEATS_PREFIX)):
@@ -58,7 +60,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
 
 
-def _fetch(walk: Walk) -> Generator[list[Op], None, None]:
+def fetch(walk: Walk | RangeWalk) -> Generator[list[Op], None, None]:
     """Carry out one fetch: all operations that it wants, before it gets any of them back."""
     flow = walk.fetch()
     ops = next(flow, None)

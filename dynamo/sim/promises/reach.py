@@ -23,7 +23,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dynamo.client import errors
-from dynamo.client.protocol.op import TAIL_TTL_MS, Op
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
@@ -64,7 +64,7 @@ class Reach(Judge):
 
     def answered(self, client: Caller, op: Op) -> None:
         world = self.world
-        if op.kind not in (m.Put, m.Get):
+        if op.kind not in (m.Put, m.Get, m.Range):
             return
         if world.changed_ms + self._settle_ms > op.started_ms:
             return
@@ -128,8 +128,8 @@ class Reach(Judge):
         arc = arc_of(op.key, config.partitions)
         owners = world.table.owners(arc)
         there = [name for name in owners if name in near]
-        asked, strictly, flags = op.tail[:TAIL_TTL_MS]
-        if op.kind == m.Get:
+        asked, strictly = op.levels
+        if op.kind is not m.Put:
             ready = [name for name in there if self._counts(name, arc)]
             r = self._level(asked, config.r, len(owners))
             pr = self._level(strictly, 0, len(owners)) if strictly else 0
@@ -139,9 +139,9 @@ class Reach(Judge):
         if any(host.disk.disk_full for host in world.hosts.values()) or len(there) < pw:
             return False
         holders = len(there)
-        if flags & m.SLOPPY:
+        if op.flags & m.SLOPPY:
             holders += min(len(near) - len(there), len(owners) - len(there))
-        return holders >= w and (bool(there) or bool(flags & m.SLOPPY and not pw))
+        return holders >= w and (bool(there) or bool(op.flags & m.SLOPPY and not pw))
 
     def _counts(self, name: str, arc: int) -> bool:
         node = self.world.hosts[name].node

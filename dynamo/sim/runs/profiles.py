@@ -8,6 +8,7 @@
     turnover    `deletes` combined with membership changes
     returns     isolated nodes are removed and then return with writes that only they have
     conditions  conditional writes and `delete_all`, with crashes and network faults
+    groups      range reads of ordered groups, under all faults or during membership changes
     clones      copies of disks are started while the original nodes are up or down
 
 A profile is a function from a seed to a `Draw`. A draw is plain data, so it can be printed, saved
@@ -24,7 +25,7 @@ from typing import Any
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
-from dynamo.sim.clients.client_profiles import besides, habits
+from dynamo.sim.clients.client_profiles import besides, habits, strict
 from dynamo.sim.clients.workload import Habit
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
@@ -113,7 +114,7 @@ class Draw:
     @property
     def buries(self) -> bool:
         """Whether no tombstone may be left at rest; with long deadlines that would take long."""
-        return self.profile in ("deletes", "turnover")
+        return self.profile in ("deletes", "turnover", "groups")
 
     @property
     def rest_ms(self) -> int:
@@ -326,6 +327,29 @@ def returns(seed: int) -> Draw:
     )  # fmt: skip
 
 
+GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
+
+
+def groups(seed: int) -> Draw:
+    """Ordered groups. Even seeds have every kind of fault; in odd seeds, the ring changes."""
+    drawn, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
+    load_ms = 3_000
+    habit = Habit(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
+    careful = replace(habit, levels=strict(drawn.config, drawn.copies))
+    return replace(
+        drawn,
+        profile="groups",
+        config=replace(drawn.config, partitions=min(drawn.config.partitions, 4)),
+        habits=(careful, careful, habit),
+        steps=tuple(x._replace(at_ms=x.at_ms * load_ms // drawn.load_ms) for x in drawn.steps),
+        load_ms=load_ms,
+        every_ms=rng.choice((100, 300, 600)),
+        longest_ms=min(drawn.longest_ms, 1_000),
+        broken=(),
+        core_ms=0,
+    )
+
+
 def _brief(rng: random.Random, config: Config) -> Config:
     """Deadlines so short that tombstones go within a second or two."""
     return replace(
@@ -362,6 +386,7 @@ def clones(seed: int) -> Draw:
 PROFILES: dict[str, Callable[[int], Draw]] = {
     "default": default, "short": short, "calm": calm, "membership": membership, "deletes": deletes,
     "turnover": turnover, "clones": clones, "returns": returns, "conditions": conditions,
+    "groups": groups,
 }  # fmt: skip
 
 

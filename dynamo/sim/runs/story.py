@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Malformed, Message
@@ -39,7 +40,7 @@ def tell(world: World, key: bytes, last: int = 80) -> str:
     lines = teller.lines()
     shown = lines[-last:]
     owners = world.table.owners(ring.arc_of(key, world.config.partitions))
-    name = key[1 + key[0] :].decode(errors="replace") if key else ""
+    name = groups.label(key)
     when = f"at {teller.until_ms} ms" if teller.until_ms >= 0 else "at the end, at rest"
     head = [f"The key {name} belongs to {listed(owners)}. The violation was detected {when}."]
     if len(lines) > len(shown):

@@ -23,6 +23,7 @@ from dynamo.sim.zoo import (
     conditions,
     copies,
     dots,
+    groups,
     ids,
     merges,
     moves,
@@ -52,6 +53,7 @@ ENTRIES: dict[str, Entry] = {
         names,
         people,
         conditions,
+        groups,
     )
     for entry in module.mistake.entries
 }

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
@@ -63,6 +64,7 @@ ALL_THERE_IS: dict[str, Message] = {
     "scan bucket": scan(SHOP),
     "scan carts": scan(SHOP + b"cart:"),
     "scan all": scan(b""),
+    "range": m.Range(1, 9, groups.prefix(b"shop", b"cart:7"), 0, m.Span(b"", b"\xff", False, 5)),
     "ring": m.Ring(1, 9, 0),
     "status": status("status"),
     "status of a key": status("key " + (SHOP + b"cart:7").hex()),
@@ -78,12 +80,13 @@ ALL_THERE_IS: dict[str, Message] = {
 @pytest.mark.parametrize(
     ("grant", "may"),
     [
-        (("read", "", ""), "get, get other key, get other bucket, scan bucket, scan carts, "
+        (("read", "", ""), "get, range, get other key, get other bucket, scan bucket, scan carts, "
          "scan all, status of a key, status of no key"),
-        (("read", "shop", ""), "get, get other key, scan bucket, scan carts, status of a key"),
-        (("read", "shop", "cart:"), "get, scan carts, status of a key"),
-        (("write", "shop", "cart:"), "get, put, scan carts, status of a key"),
-        (("delete", "shop", "cart:"), "get, delete, scan carts, status of a key"),
+        (("read", "shop", ""), "get, range, get other key, scan bucket, "
+         "scan carts, status of a key"),
+        (("read", "shop", "cart:"), "get, range, scan carts, status of a key"),
+        (("write", "shop", "cart:"), "get, range, put, scan carts, status of a key"),
+        (("delete", "shop", "cart:"), "get, range, delete, scan carts, status of a key"),
         (("write", "shop", "cart:77"), ""),
         (("metrics", "", ""), "status"),
         (("admin", "", ""), "status, list of keys, compare now, change, faults, backup"),

@@ -26,7 +26,12 @@ class Mixed(Hand):
     def _send(self, src, dst, message):
         if src in self.old and type(message) in GOSSIP:
             fields = msgspec.msgpack.decode(frames.pack(message))
-            message = frames.unpack(msgspec.msgpack.encode(fields[:-1]), m.FROM_PEER)
+            message = frames.unpack(
+                msgspec.msgpack.encode(
+                    fields[: 1 + type(message).__struct_fields__.index("level")]
+                ),
+                m.FROM_PEER,
+            )
         super()._send(src, dst, message)
 
     def upgrade(self, *names: str) -> None:

@@ -1,0 +1,100 @@
+"""Writes to ordered groups, runs the production range read, and checks its result (I18).
+
+A range returns keys in order, within its bounds and up to its limit. Every key that it passed over
+is judged as a quorum read that found nothing, and every key that it returned as one that found
+those values. A result below the limit has passed over the whole range.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo.client.calls import ranges
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.scan import Found
+from dynamo.client.causality.memory import moment
+from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import groups, sort_keys
+from dynamo.core.base import messages as m
+from dynamo.sim.clients.scans import OPTIONS, fetch
+from dynamo.sim.clients.workload import Client, Lane
+
+HEADS = tuple(groups.prefix(b"sim", name) for name in (b"g", b"g1", b"h"))
+NUMBERS = range(-8, 8)  # the sort keys of each group
+DELETES = 0.4  # the share of writes
+
+
+class Query(NamedTuple):
+    head: bytes
+    start: int
+    stop: int
+    reverse: bool
+    limit: int | None
+
+    def keys(self) -> list[bytes]:
+        """Every full key that the range could return, in order."""
+        numbers = sorted(range(self.start, self.stop), reverse=self.reverse)
+        return [self.head + sort_keys.encode(number) for number in numbers]
+
+
+def group_key(client: Client) -> bytes:
+    """Return a random key of a random group."""
+    return client.rng.choice(HEADS) + sort_keys.encode(client.rng.choice(NUMBERS))
+
+
+def write_row(client: Client) -> Lane:
+    """Read a key of a group, then replace or delete it."""
+    key = group_key(client)
+    known = yield from client.get(key)
+    if known is not None:
+        yield from client.put(key, known, delete=client.rng.random() < DELETES)
+
+
+def read_range(client: Client) -> Lane:
+    """Read a random range at a quorum, and check it as far as it got."""
+    rng, world = client.rng, client.world
+    start, stop = NUMBERS.start + rng.randrange(8), NUMBERS.stop - rng.randrange(8)
+    query = Query(rng.choice(HEADS), start, stop, rng.random() < 0.5, rng.choice((1, 2, 4, None)))
+
+    def until() -> int:
+        return world.now_ms + client.habit.timeout_ms
+
+    def get(full: bytes) -> Flow[Op]:
+        return (yield Op(m.Get, full, until(), (m.QUORUM, m.QUORUM, 0)))
+
+    span = ranges.span_of(start, stop, reverse=query.reverse)
+    walk = ranges.RangeWalk(query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, moment)
+    began_ms = world.now_ms
+    found: list[Found] = []
+    try:
+        while not walk.complete and world.now_ms < client.until_ms:
+            yield from fetch(walk)
+            found += iter(walk.take, None)
+    except DynamoError:
+        world.mark("range gave up")
+    if walk.complete:
+        world.mark("range completed")
+    _check(client, query, found, walk.complete, began_ms)
+
+
+def _check(client: Client, query: Query, found: list[Found], complete: bool, began_ms: int) -> None:
+    oracle, now_ms = client.oracle, client.world.now_ms
+    what = f"a range read by {client.name} from {began_ms} to {now_ms}"
+    keys, returned = query.keys(), [item.full for item in found]
+    if returned != [key for key in keys if key in returned][: query.limit]:
+        oracle.accuse("I18", returned[0], f"{what} violates its order, bounds or limit: {query}")
+        return
+    for item in found:
+        uids = oracle.payloads(item.full, item.answer.values, f"to {what}")
+        if not uids:
+            oracle.accuse("I18", item.full, f"{what} returns a key without a value")
+        oracle.shown(item.full, uids, now_ms)
+        oracle.strict_read(item.full, uids, began_ms, now_ms)
+    if not complete or len(found) == query.limit:
+        keys = keys[: keys.index(returned[-1])] if found else []
+    for key in keys:
+        history = oracle.of(key)
+        for write in history.uncovered(history.strict, 0):
+            if key not in returned and write.ended_ms < began_ms:
+                oracle.accuse("I18", key, f"{what} misses {write}")
