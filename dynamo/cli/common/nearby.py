@@ -37,6 +37,7 @@ READING = (
     "ttl",
     "siblings",
     "explain",
+    "range",
     "scan",
     "status",
     "health",

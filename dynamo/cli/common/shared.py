@@ -62,6 +62,7 @@ class Shell:
         self.timeout = timeout
         self.command = ""  # as typed behind `dynamo`
         self.bucket_name: str | None = None  # from --bucket
+        self.group: str | bytes | None = None  # from --group
         self._open = ExitStack()
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
         self._admin: Admin | None = None
@@ -129,10 +130,11 @@ class Shell:
 
         return resolve(self.url, os.environ, options)
 
-    def bucket(self, name: str | None) -> Bucket[Any]:
-        """The bucket of that name, or the URL's, on a client of its own."""
-        kv = self.client()
-        return kv.bucket(name) if name is not None else kv
+    def bucket(self, name: str | None, **options: Any) -> Bucket[Any]:
+        """The bucket of that name, or the URL's, on a new client. With --group, that group."""
+        kv = self.client(**options)
+        bucket = kv.bucket(name) if name is not None else kv
+        return bucket if self.group is None else bucket.group(self.group)
 
     def client(self, **options: Any) -> Client:
         """A client of the ring, closed when the command ends."""
@@ -376,6 +378,7 @@ def command(
                 path = click.get_current_context().command_path
                 shell.command = path.partition(" ")[2]
                 shell.bucket_name = given.get("bucket")
+                shell.group = given.pop("key_group", None)
                 token = suggest.running.set(shell)
                 code = function(shell, **given)
                 # After an error, it stays set for the message that `dispatch` prints.
@@ -422,4 +425,13 @@ def group(
 KEY = click.argument("key", type=show.KeyText(), metavar="KEY")
 BUCKET = click.option(
     "-b", "--bucket", metavar="NAME", help="Bucket to use. Default: the URL's bucket."
+)
+GROUP = click.option(
+    "-g",
+    "--group",
+    "key_group",
+    type=show.KeyText(),
+    is_eager=True,  # it determines how keys are parsed
+    metavar="NAME",
+    help="Ordered group to use. Its keys can also be int:17 or time:2026-12-01T09:30Z.",
 )

@@ -4,13 +4,15 @@ Stored data may contain terminal control sequences that clear the screen, retitl
 text. Control characters are therefore always escaped; JSON output uses JSON's own escaping.
 
 A key that is not UTF-8 is entered and displayed in base64, as b64:AAH/. A text key that itself
-begins with "b64:" is written text:b64:...
+begins with "b64:" is written text:b64:... In a group, int:17 and time:2026-12-01T09:30Z are sort
+keys, and text that resembles them is escaped in the same way.
 """
 
 from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import os
 import re
 import shutil
@@ -28,11 +30,14 @@ if TYPE_CHECKING:
     from rich.table import Table
     from rich.text import Text
 
+    from dynamo.core.base.sort_keys import SortKey
+
     # Generic in newer versions of click only.
     ParamType = click.ParamType[Any]
 else:
     ParamType = click.ParamType
 
+INTEGER, TIME = "int:", "time:"
 BASE64, TEXT = "b64:", "text:"
 # Tables in a pipe are as wide as their content; on a terminal they are fitted to it.
 PIPE_COLUMNS = 1_000
@@ -66,17 +71,21 @@ def escaped_lines(text: str) -> str:
 
 
 class KeyText(ParamType):
-    """A key argument: text, or b64:... for a binary key."""
+    """A key argument: text, or b64:... for a binary key. With --group, any sort key."""
 
     name = "key"
 
+    def __init__(self, grouped: bool = False) -> None:
+        self._grouped = grouped
+
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> str | bytes:
+    ) -> SortKey:
         if not isinstance(value, str):
             return bytes(value)
+        in_group = ctx is not None and isinstance(ctx.params.get("key_group"), str | bytes)
         try:
-            return parse_key(value)
+            return parse_sort_key(value) if self._grouped or in_group else parse_key(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
@@ -96,23 +105,56 @@ def parse_key(text: str) -> str | bytes:
         ) from None
 
 
-def key_arg(key: str | bytes) -> str:
-    """A key as text that `parse_key` reads back, not yet escaped."""
+def parse_sort_key(text: str) -> SortKey:
+    """Parse the argument for a key in a group. Raises ValueError if it is malformed."""
+    from datetime import datetime
+
+    if not text.startswith((INTEGER, TIME)):
+        return parse_key(text)
+    with contextlib.suppress(ValueError):
+        if text.startswith(INTEGER):
+            return int(text.removeprefix(INTEGER))
+        moment = datetime.fromisoformat(text.removeprefix(TIME))
+        if moment.tzinfo is not None:
+            return moment
+    raise ValueError(
+        f"{escaped(text)} is not an integer such as int:17, or a time with a zone such as "
+        f"time:2026-12-01T09:30Z; to use it as a literal key, write text:{escaped(text)}"
+    )
+
+
+def key_arg(key: SortKey, grouped: bool = False) -> str:
+    """A key as text that `parse_key` or `parse_sort_key` reads back, not yet escaped."""
+    if not isinstance(key, str | bytes):
+        return f"{INTEGER}{key}" if isinstance(key, int) else TIME + key.isoformat()
     if isinstance(key, bytes):
         try:
-            return key_arg(key.decode())
+            return key_arg(key.decode(), grouped)
         except UnicodeDecodeError:
             return BASE64 + base64.b64encode(key).decode()
-    return TEXT + key if key.startswith((BASE64, TEXT)) else key
+    reserved = (BASE64, TEXT, INTEGER, TIME) if grouped else (BASE64, TEXT)
+    return TEXT + key if key.startswith(reserved) else key
 
 
-def key_text(key: str | bytes) -> str:
+def key_text(key: SortKey, grouped: bool = False) -> str:
     """Format a key for display."""
-    return escaped(key_arg(key))
+    return escaped(key_arg(key, grouped))
 
 
-def key_json(key: str | bytes) -> Any:
-    """Convert a key for JSON: text, or {"b64": ...} for a binary key."""
+def entry_text(group: str | bytes | None, key: SortKey) -> str:
+    """Format a key for display, with its group if it has one."""
+    return key_text(key) if group is None else f"{key_text(key, True)} in group {key_text(group)}"
+
+
+def entry_json(group: str | bytes | None, key: SortKey) -> dict[str, Any]:
+    """Return the JSON field "key", and "group" if the key has one."""
+    return ({} if group is None else {"group": key_json(group)}) | {"key": key_json(key)}
+
+
+def key_json(key: SortKey) -> Any:
+    """Convert a key for JSON: text, an integer, {"b64": ...} or {"datetime": ...}."""
+    if not isinstance(key, str | bytes | int):
+        return {"datetime": key.isoformat()}
     if isinstance(key, bytes):
         try:
             return key.decode()

@@ -7,14 +7,16 @@ import math
 import click
 
 from dynamo.cli.common import exits, show, suggest
-from dynamo.cli.common.shared import BUCKET, DURATION, KEY, Shell, command
+from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Shell, command
 from dynamo.client.errors import ConflictError, KeyMissing
+from dynamo.core.base.sort_keys import SortKey
 
 
 @command(examples="dynamo ttl session:7")
 @KEY
 @BUCKET
-def ttl(shell: Shell, key: str | bytes, bucket: str | None) -> int:
+@GROUP
+def ttl(shell: Shell, key: SortKey, bucket: str | None) -> int:
     """Print the seconds until KEY expires, or "never".
 
     The exit code is 4 if the key has no value.
@@ -35,11 +37,10 @@ def ttl(shell: Shell, key: str | bytes, bucket: str | None) -> int:
 )
 @KEY
 @BUCKET
+@GROUP
 @click.option("--ttl", type=DURATION, metavar="TIME", help="Expire TIME from now: 30s, 10m, 24h.")
 @click.option("--persist", is_flag=True, help="Remove the expiry.")
-def touch(
-    shell: Shell, key: str | bytes, bucket: str | None, ttl: float | None, persist: bool
-) -> int:
+def touch(shell: Shell, key: SortKey, bucket: str | None, ttl: float | None, persist: bool) -> int:
     """Change when KEY expires, keeping its value.
 
     The exit code is 4 if the key has no value, and 6 if it has siblings.

@@ -10,13 +10,14 @@ from typing import Any
 
 from dynamo.cli.bulk import buckets
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import BUCKET, KEY, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
 from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.values import keyview
 from dynamo.cli.values.keyview import Hint, Holding, KeyView, Tombstone, Value
 from dynamo.cli.values.reading import words
 from dynamo.cli.watch.ring import full_key, place
 from dynamo.core.base import reports
+from dynamo.core.base.sort_keys import SortKey
 
 VALUE_CHARS = 60
 CLOCK_DOTS_MAX = 4
@@ -31,7 +32,8 @@ CLOCK_DOTS_MAX = 4
 )
 @KEY
 @BUCKET
-def explain(shell: Shell, key: str | bytes, bucket: str | None) -> int:
+@GROUP
+def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
     """Show each node's version of KEY, its pending hints, and why it has siblings.
 
     Queries every node directly and does not trigger read repair. Exits with 4 if no responding node
@@ -62,7 +64,7 @@ def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
 # --- JSON output ----------------------------------------------------------------------------------
 
 
-def as_json(key: str | bytes, where: dict[str, Any], view: KeyView) -> dict[str, Any]:
+def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any]:
     """Everything that the screen shows."""
     return {
         "key": show.key_json(key),
@@ -121,7 +123,7 @@ def _holding_json(view: KeyView, holding: Holding) -> dict[str, Any]:
 
 def draw(
     shell: Shell,
-    key: str | bytes,
+    key: SortKey,
     bucket: str | None,
     where: dict[str, Any],
     view: KeyView,
@@ -130,7 +132,7 @@ def draw(
     """Print the summary, placement, replicas, values, explanation and suggested next command."""
     calm = all(holding.current for holding in view.holdings if holding.is_owner)
     style = "bold green" if calm and len(view.values) < 2 else "bold yellow"
-    shell.print(show.text((show.key_arg(key), "bold")))
+    shell.print(show.text((show.entry_text(shell.group, key), "bold")))
     shell.print(show.text((keyview.headline(view), style)))
     shell.print(
         show.text(

@@ -44,6 +44,7 @@ from dynamo.cli.watch.nodechecks import (
     settings,
     versions,
 )
+from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
 
 DISK_FREE_MIN = 0.1
 DESCRIPTORS_MIN = 4_096
@@ -327,6 +328,22 @@ def descriptors(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def large_groups(facts: Facts) -> Iterator[Finding]:
+    reported = [group for reply in facts.groups.values() for group in reply["groups"]]
+    rows: dict[tuple[str, str, int], int] = {}
+    for group in sorted(reported, key=lambda group: -group["rows"]):
+        rows.setdefault((group["bucket"], group["group"], group["arc"]), group["rows"])
+    for (bucket, name, arc), count in rows.items():
+        which = f"group {show.key_text(bytes.fromhex(name))}" if name else "a group"
+        hidden = "" if name else f" (partition {arc}; its name requires the read role)"
+        yield Finding(
+            f"{which} in bucket {show.key_text(bytes.fromhex(bucket))}{hidden} has {count:,} rows, "
+            f"above the supported {GROUP_ROWS_SUPPORTED:,}",
+            "split it into smaller groups, for example by day, or delete or expire old keys",
+            "anti-entropy compares the whole group to repair one row",
+        )
+
+
 class Check(NamedTuple):
     """A named health check. `fine` is displayed when it has no findings."""
 
@@ -353,6 +370,7 @@ CHECKS = (
     Check("damage", "every key has an intact replica", damage),
     Check("losses", "no disk has lost keys", losses),
     Check("tombstones", "tombstones are purged on time", tombstones),
+    Check("groups", "no key group exceeds the supported size", large_groups),
     Check("aside", "no keys are awaiting operator review", aside),
     Check("transfers", "no partition transfer is stalled", transfers),
     Check("directories", "no data directory was unexpectedly empty", directories),

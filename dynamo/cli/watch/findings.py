@@ -51,6 +51,7 @@ class Facts(NamedTuple):
     repair: dict[str, reports.Repair] = {}  # noqa: RUF012
     hints: dict[str, reports.Hints] = {}  # noqa: RUF012
     transfers: dict[str, reports.Transfers] = {}  # noqa: RUF012
+    groups: dict[str, reports.LargeGroups] = {}  # noqa: RUF012
 
     def figure(self, node: str, name: str) -> float | None:
         """Return an unlabeled metric, or None if the node does not report it."""

@@ -19,7 +19,8 @@ from dynamo.cli.common.survey import (
     keys_lost,
     survey,
 )
-from dynamo.core.base import reports
+from dynamo.client.protocol.outcomes import shown_group, shown_key
+from dynamo.core.base import groups, reports
 
 if TYPE_CHECKING:
     from dynamo.cli.common.progress import Progress
@@ -341,20 +342,18 @@ def lost_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
 
 
 def _key_json(full: bytes) -> dict[str, Any]:
-    from dynamo.core.cluster.ring import split_key
 
-    bucket, key = split_key(full)
-    return {"bucket": bucket.decode(errors="replace"), "key": show.key_json(key)}
+    bucket, key = groups.split(full).bucket, (shown_group(full), shown_key(full))
+    return {"bucket": bucket.decode(errors="replace"), **show.entry_json(*key)}
 
 
 def _tell_lost(shell: Shell, lost: list[bytes]) -> None:
     if not lost:
         return
-    from dynamo.core.cluster.ring import split_key
 
     def named(full: bytes) -> str:
-        bucket, key = split_key(full)
-        return f"{show.key_text(key)} in {show.escaped(bucket.decode(errors='replace'))}"
+        bucket, key = groups.split(full).bucket, (shown_group(full), shown_key(full))
+        return f"{show.entry_text(*key)} in {show.escaped(bucket.decode(errors='replace'))}"
 
     some = "; ".join(named(full) for full in lost[:SHOWN_MAX])
     more = f"; and {len(lost) - SHOWN_MAX:,} more: see --json" if len(lost) > SHOWN_MAX else ""

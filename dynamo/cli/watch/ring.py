@@ -9,10 +9,12 @@ from typing import Any
 import click
 
 from dynamo.cli.common import show
-from dynamo.cli.common.shared import BUCKET, Ring, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, Ring, Shell, command
 from dynamo.cli.common.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.watch import ringpicture
 from dynamo.cli.watch.membership import Membership, membership
+from dynamo.core.base import groups
+from dynamo.core.base.sort_keys import SortKey
 
 
 @command(
@@ -35,12 +37,15 @@ from dynamo.cli.watch.membership import Membership, membership
     help="Save a diagram of the ring to FILE.",
 )
 @BUCKET
-def ring(shell: Shell, key: str | bytes | None, svg: Path | None, bucket: str | None) -> None:
+@GROUP
+def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None) -> None:
     """Show how partitions are distributed across the nodes.
 
     PRIMARY is the share of keys for which a node is the first replica, and REPLICA the share that
     it stores. OF TARGET compares REPLICA with the node's ideal share, given weights and zones.
     """
+    if key is None and shell.group is not None:
+        key = 0  # all keys of a group have the same replicas
     if key is not None and svg is not None:
         raise click.UsageError("--svg cannot be used with --key")
     found = survey(shell)
@@ -63,12 +68,14 @@ def ring(shell: Shell, key: str | bytes | None, svg: Path | None, bucket: str | 
 # --- a key ----------------------------------------------------------------------------------------
 
 
-def full_key(shell: Shell, key: str | bytes, bucket: str | None) -> bytes:
-    """Encode a bucket and key as a full key."""
+def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
+    """Encode a bucket, the --group if given, and a key as a full key."""
     from dynamo.client.errors import KeyInvalid
     from dynamo.client.options import bucket_name
     from dynamo.core.cluster.ring import full_key as join
 
+    if shell.group is not None or not isinstance(key, str | bytes):
+        return shell.bucket(bucket)._full(key)
     name = bucket if bucket is not None else shell.options().bucket
     try:
         raw = key.encode() if isinstance(key, str) else key
@@ -88,6 +95,7 @@ def place(ring: Ring, full: bytes) -> dict[str, Any]:
     from dynamo.core.cluster.ring import arc_of
 
     arc = arc_of(full, ring.partitions)
+    hashed = groups.prefix_of(full) if groups.is_grouped(full) else full
     owners = list(ring.owners[arc])
     walked = dict.fromkeys(owners)
     for step in range(1, ring.partitions):
@@ -95,7 +103,7 @@ def place(ring: Ring, full: bytes) -> dict[str, Any]:
         if len(walked) == len(ring.nodes):
             break
     return {
-        "hash": mmh3.mmh3_x64_128_digest(full).hex(),
+        "hash": mmh3.mmh3_x64_128_digest(hashed).hex(),
         "partition": arc,
         "owners": owners,
         "fallbacks": list(walked)[len(owners) :],
