@@ -18,7 +18,7 @@ from dynamo.sim.zoo import ENTRIES, Entry
 # spoke first may be one that cannot speak.
 JUDGED = (
     "I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I10", "I11", "I12", "I13", "I14", "I15",
-    "I16", "I17", "I18", "D1", "D4", "L3",
+    "I16", "I17", "I18", "I19", "D1", "D4", "L3",
 )  # fmt: skip
 
 

@@ -51,6 +51,7 @@ Violations are reported under these ids, each checked in whole or in part:
   I16  whole    two runs of a seed are identical; see `simulation`
   I17  whole    conditional writes and `delete_all` report what they did, see `conditions`
   I18  whole    a range read is ordered, bounded and as complete as quorum reads, see `groups`
+  I19  whole    a watch is monotonic, reaches the latest state and is never silent, see `watchers`
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

@@ -90,6 +90,7 @@ class Draw:
     core_ms: int = 0  # how long clients go on in that phase
     steps: tuple[Step, ...] = ()  # what people do to the ring; see `operators`
     zones: tuple[str, ...] = ()  # given to the nodes in turn
+    watchers: int = 0  # clients that watch the groups and their keys
 
     @property
     def names(self) -> list[str]:
@@ -110,6 +111,12 @@ class Draw:
         copies = self.copies
         overlap = min(self.config.r or copies, self.config.w or copies) >= quorum(copies)
         return not (self.singly and copies >= 3 and overlap)
+
+    @property
+    def faultless(self) -> bool:
+        """Whether no fault, network problem or ring change is injected."""
+        faults = self.kinds or self.faults or self.forced or self.broken or self.steps
+        return not faults and self.weather == Weather()
 
     @property
     def buries(self) -> bool:
@@ -331,7 +338,7 @@ GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
 
 
 def groups(seed: int) -> Draw:
-    """Ordered groups. Even seeds have every kind of fault; in odd seeds, the ring changes."""
+    """Ordered groups and watch. Even seeds have every kind of fault; odd seeds change the ring."""
     drawn, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
     load_ms = 3_000
     habit = Habit(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
@@ -339,6 +346,7 @@ def groups(seed: int) -> Draw:
     return replace(
         drawn,
         profile="groups",
+        watchers=3,
         config=replace(drawn.config, partitions=min(drawn.config.partitions, 4)),
         habits=(careful, careful, habit),
         steps=tuple(x._replace(at_ms=x.at_ms * load_ms // drawn.load_ms) for x in drawn.steps),

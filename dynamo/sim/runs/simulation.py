@@ -23,6 +23,7 @@ from dynamo.core.base.frames import Ages
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Changes
 from dynamo.sim.clients.acts import choose
+from dynamo.sim.clients.watchers import Observers
 from dynamo.sim.clients.workload import Client, Pace
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import Fault, schedule
@@ -106,8 +107,9 @@ def run(
     clients: list[Client] = []
     with Recall(), Forced(world, drawn.forced) as forced:
         try:
-            _load(drawn, world, forced, clients)
+            observers = _load(drawn, world, forced, clients)
             rested_ms = _rest(drawn, world)
+            observers.judge()
             verdict.judge(world, lambda: _rest(drawn, world), drawn.rest_ms)
         except Enough:
             pass
@@ -153,7 +155,7 @@ def faults_of(drawn: Draw) -> tuple[Fault, ...]:
     )
 
 
-def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> None:
+def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> Observers:
     """Clients at work: through the storm, then beside hosts that stay broken, until all ended."""
     for name in drawn.names:
         world.start(name)
@@ -172,6 +174,7 @@ def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> N
             client.pace = pace
             clients.append(client)
             client.begin(began_ms + rng.randrange(50), choose)
+    observers = Observers(world, drawn.watchers, drawn.load_ms, drawn.faultless)
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(drawn)]
     nemesis = Nemesis(world, drawn.singly, faults, drawn.w)
     changes = Changes(world, nemesis.limits, drawn.steps)
@@ -188,6 +191,7 @@ def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> N
         nemesis.stop()
     changes.clear_up()
     world.oracle.nothing_open(world.now_ms)
+    return observers
 
 
 def _drain(world: World, until_ms: int) -> None:

@@ -31,6 +31,7 @@ from dynamo.sim.zoo import (
     overwrites,
     people,
     quorums,
+    watches,
 )
 from dynamo.sim.zoo.entry import Entry, Plant
 
@@ -54,6 +55,7 @@ ENTRIES: dict[str, Entry] = {
         people,
         conditions,
         groups,
+        watches,
     )
     for entry in module.mistake.entries
 }

@@ -1,0 +1,244 @@
+"""Runs production watches on the keys and groups that other clients write, and checks them (I19).
+
+monotonic   no state repeats the last, lacks a delivered write, or restores a replaced value
+latest      at rest, each watch reaches the replicas' state well before its periodic reread
+not silent  a watch that is cut off from all nodes raises an error
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.ranges import RangeWalk
+from dynamo.client.calls.scan import Found
+from dynamo.client.causality.memory import moment
+from dynamo.client.errors import DynamoError
+from dynamo.client.options import Level, Options, Seconds
+from dynamo.client.protocol.op import Op
+from dynamo.client.watching.watcher import Steps, Watcher
+from dynamo.core.base import messages as m
+from dynamo.core.base import sort_keys
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.sim.clients.caller import Caller
+from dynamo.sim.clients.groups import HEADS, NUMBERS
+from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.network import Frame
+from dynamo.sim.promises.history import Seen
+from dynamo.sim.promises.oracle import uid_of
+from dynamo.sim.promises.reach import UNDERSTOOD_MS
+
+TIMEOUT_MS = 200
+PROMPT_MS = 400  # to deliver the latest state in a run without faults
+RECOVERY_MS = 10_000  # to notice a lost WAIT, subscribe again and read
+CUT_OFF_EVERY = 8  # seeds; the check takes several simulated seconds
+
+
+class Scope:
+    """The bucket of one simulated watch."""
+
+    _options = Options()
+
+    def __init__(self, world: World, head: bytes, r: int) -> None:
+        self._world = world
+        self._head = head
+        self._r = r
+
+    def _now(self) -> int:
+        return self._world.now_ms
+
+    def _until(self, timeout: Seconds | None) -> int:
+        return self._world.now_ms + TIMEOUT_MS
+
+    def _get_op(
+        self, full: bytes, until: int, r: Level | None, pr: Level | None, sloppy: bool | None
+    ) -> Op:
+        return Op(m.Get, full, until, (self._r, 0, m.SLOPPY))
+
+    def _fresh(self, full: bytes, op: Op) -> Flow[Op]:
+        yield from ()
+        return op
+
+    def _range(
+        self, span: m.Span, limit: int | None, r: Level | None, timeout: Seconds | None
+    ) -> RangeWalk:
+        until = partial(self._until, timeout)
+
+        def get(full: bytes) -> Flow[Op]:
+            return (yield self._get_op(full, until(), r, None, None))
+
+        return RangeWalk(self._head, span, limit, self._r, self._options, until, get, moment)
+
+
+class Delivered(NamedTuple):
+    """The last state of one key, and all writes that its states have included or covered."""
+
+    response: m.GetOk | None = None
+    uids: tuple[str, ...] = ()
+    seen: Seen = 0
+
+
+class Observer(Caller):
+    """A client with one watch, which it consumes at varying speed and sometimes cancels."""
+
+    def __init__(self, number: int, world: World) -> None:
+        rng = random.Random(f"{world.seed}/watcher/{number}")
+        super().__init__(f"w{number}", world, rng)
+        head = rng.choice(HEADS)
+        keys = [head + sort_keys.encode(number) for number in NUMBERS]
+        topic = rng.choice(keys) if number % 3 == 2 else head
+        self.delivered = {key: Delivered() for key in keys if topic in (key, head)}
+        self.errors = 0
+        self.unheard: list[str] = []  # nodes whose responses are dropped
+        self._watcher = Watcher(Scope(world, head, number % 2), topic, None, TIMEOUT_MS)
+        self._flow: Steps | None = None
+        self._in_flight: dict[Op, None] = {}
+        self._finished: list[Op] = []
+        world.at(world.now_ms + rng.randrange(500), self._fetch)
+
+    def receive(self, now_ms: int, frame: Frame) -> None:
+        if frame.sender not in self.unheard:
+            super().receive(now_ms, frame)
+
+    def disturb(self, until_ms: int, cuts: bool) -> None:
+        """Until `until_ms`, cancel the wait at random times and, with `cuts`, lose responses."""
+        world, rng = self.world, self.rng
+        self.unheard = []
+        if world.now_ms < until_ms:
+            if cuts and rng.random() < 0.5:
+                self.unheard = [name for name in world.hosts if rng.random() < 0.4]
+            if self._flow is not None:
+                self._pause()
+            at_ms = min(world.now_ms + rng.randrange(1, 600), until_ms)
+            world.at(at_ms, self.disturb, until_ms, cuts)
+
+    def stop(self) -> None:
+        self._watcher.close()
+        self._pause()
+
+    def _fetch(self) -> None:
+        if not self._watcher.closed:
+            self._flow = self._watcher.fetch(self.rng.choice((None, self.world.now_ms + 300)))
+            self._advance(self._flow.__next__)
+
+    def _advance(self, step: Callable[[], list[Op]]) -> None:
+        try:
+            for op in step():
+                self._in_flight[op] = None
+                self.submit(op, self._on_finished)
+        except StopIteration:
+            self._pause()
+        except DynamoError as error:
+            self.errors += 1
+            self.world.mark(f"watch raised {type(error).__name__}")
+            self._pause()
+        self.world.attend(self)
+
+    def _on_finished(self, op: Op) -> None:
+        if op in self._in_flight:
+            del self._in_flight[op]
+            self._finished.append(op)
+            self.world.at(self.world.now_ms, self._resume)
+
+    def _resume(self) -> None:
+        if self._flow is not None and self._finished:
+            finished, self._finished = self._finished, []
+            self._advance(partial(self._flow.send, finished))
+
+    def _pause(self) -> None:
+        """Cancel what is in flight, as the drivers do, and consume the states that are ready."""
+        abandoned, self._in_flight, self._finished, self._flow = self._in_flight, {}, [], None
+        for op in abandoned:
+            self.give_up(op)
+        while self._watcher.ready:
+            self._check(self._watcher.ready.popleft())
+        self.world.at(self.world.now_ms + self.rng.choice((1, 1, 5, 80)), self._fetch)
+
+    def _check(self, found: Found) -> None:
+        oracle, key, response = self.world.oracle, found.full, found.answer
+        self.world.mark("watch delivered a state")
+        last = self.delivered[key]
+        what = f"the watch of {self.name} at {self.world.now_ms}"
+        uids = oracle.payloads(key, response.values, f"to {what}")
+        seen = oracle.shown(key, uids, self.world.now_ms, few=True)
+        self.delivered[key] = Delivered(response, tuple(uids), last.seen | seen)
+        before = last.response
+        if before and (before.context, before.values) == (response.context, response.values):
+            oracle.accuse("I19", key, f"{what} repeats the state {uids}")
+        if oracle.loss_ms >= 0:
+            return  # a delivered write may have been lost with its only disk
+        history = oracle.of(key)
+        restored = [x for x in history.of(last.seen) if x.uid in uids and x.uid not in last.uids]
+        for verb, writes in (("restores", restored), ("lacks", history.uncovered(last.seen, seen))):
+            for write in writes:
+                if write.attempts < 2 and not write.anew:  # otherwise it may have two dots
+                    oracle.accuse("I19", key, f"{what} {verb} {write}: {last.uids}, then {uids}")
+
+
+class Observers:
+    """All watches of one run."""
+
+    def __init__(self, world: World, count: int, load_ms: int, calm: bool) -> None:
+        self._world = world
+        self._calm = calm
+        self._all = [Observer(number, world) for number in range(count)]
+        for observer in self._all:
+            observer.disturb(world.now_ms + load_ms, not calm)
+
+    def judge(self) -> None:
+        """Check the watches of a ring at rest, and stop them."""
+        world = self._world
+        if not self._all:
+            return
+        thawing_ms = max(0, world.thawed_ms + UNDERSTOOD_MS - world.now_ms)
+        self._run_while(self._outdated, PROMPT_MS if self._calm else RECOVERY_MS + thawing_ms)
+        for key, text in self._outdated():
+            world.oracle.accuse("I19", key, text)
+        if self._calm and any(observer.errors for observer in self._all):
+            world.oracle.accuse("I19", b"", "a watch raised an error in a run without faults")
+        if not world.seed % CUT_OFF_EVERY:
+            for observer in self._all:
+                observer.unheard, observer.errors = list(world.hosts), 0
+            self._run_while(self._silent, RECOVERY_MS)
+            for name in self._silent():
+                world.oracle.accuse("I19", b"", f"{name} is cut off, but its watch raises no error")
+        for observer in self._all:
+            observer.stop()
+
+    def _run_while(self, pending: Callable[[], object], limit_ms: int) -> None:
+        until_ms = self._world.now_ms + limit_ms
+        while pending() and self._world.now_ms < until_ms:
+            self._world.run_until(self._world.now_ms + 100)
+
+    def _silent(self) -> list[str]:
+        return [observer.name for observer in self._all if not observer.errors]
+
+    def _outdated(self) -> list[tuple[bytes, str]]:
+        return [
+            (key, f"the watch of {observer.name} stays at {last.uids}; the replicas have {stored}")
+            for observer in self._all
+            for key, last in observer.delivered.items()
+            if (stored := self._stored(key)) and sorted(last.uids) not in stored
+        ]
+
+    def _stored(self, key: bytes) -> list[list[str]]:
+        """The live values on each replica's disk."""
+        world, found = self._world, []
+        skey = ring.storage_key(key, world.config.partitions)
+        for name in world.table.owners(ring.arc_of(key, world.config.partitions)):
+            node, record = world.hosts[name].node, world.hosts[name].disk.peek(OBJECTS, skey) or b""
+            if (
+                node is None
+                or skey in node.replica.missing
+                or (record and not intact(skey, record))
+            ):
+                continue
+            live = node.visibility.shown(dvv.decode(record[CHECK_BYTES:]))
+            found.append(sorted(uid_of(payload) for *_, payload in live))
+        return found
