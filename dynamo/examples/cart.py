@@ -43,7 +43,8 @@ class Cart:
 
 def main(ring: Any) -> None:
     """Change one cart on both sides of a network partition."""
-    with ring.client(via="n1") as one, ring.client(via="n4") as other:
+    # The timeout leaves the nodes time to detect the network partition.
+    with ring.client(via="n1", timeout=5) as one, ring.client(via="n4", timeout=5) as other:
         phone, laptop = Cart(one, "ada"), Cart(other, "ada")
         phone.add("tea", 2)
         phone.add("soap")

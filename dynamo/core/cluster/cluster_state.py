@@ -68,7 +68,8 @@ from dynamo.core.cluster.items import (
     bucket_of,
     joined,
 )
-from dynamo.core.cluster.ring import Member, Register, Table
+from dynamo.core.cluster.planner import tie_of
+from dynamo.core.cluster.ring import DONE, FIRST_VER, STABLE, Member, Register, Table, legacy_owners
 
 # One claim or two are memories of where this node was before it lost its disk. Whoever goes on
 # claiming is another process, started from a copy of this one's file.
@@ -83,7 +84,8 @@ class ClusterState:
     """The items of the cluster state, and the ownership `table` derived from them."""
 
     __slots__ = (
-        "_buckets", "_config", "_named", "_owned", "_returning", "_unknown_arcs", "_unsettled",
+        "_buckets", "_config", "_founders", "_named", "_owned", "_returning", "_unknown_arcs",
+        "_unsettled",
         "bars", "closed", "collected", "confirmed", "draining", "events", "goals", "hash", "inside",
         "keys", "keys_seen", "last_place", "lives", "me", "moved", "name", "newly_collected",
         "news", "people", "properties", "records", "staged", "stats", "store", "table", "tasks",
@@ -106,6 +108,7 @@ class ClusterState:
         They matter only to a store that holds no ring, and `keys` to one that holds no keys.
         """
         self._config = config
+        self._founders = founders
         self.store = store
         self.me = me
         self.name = me.name
@@ -355,6 +358,8 @@ class ClusterState:
         held = self.item(key)
         if key == "n/" + self.name:
             return self._refute(new)
+        if key[0] == "r" and self._restore_legacy_order(int(key[2:]), new):
+            return True
         if held is not None and key[0] == "l":
             new = joined(held, new)
         if held is not None and KINDS[key[0]].order(new) <= KINDS[key[0]].order(held):
@@ -365,6 +370,30 @@ class ClusterState:
         self._set(key, new)
         if self.closed and key[0] == "r":
             self.closed = self._why_closed()
+        return True
+
+    def _restore_legacy_order(self, arc: int, received: Register) -> bool:
+        """Resolve two orders of the first table, and return whether that was necessary.
+
+        An initial member that starts with an empty disk computes the first table again, and
+        releases before 0.4.0 order it differently. Merging the two by tie-breaker would change
+        primaries without changing the ring version, so clients would disagree indefinitely.
+        Instead, the older order is reissued in phase DONE, which supersedes both. This needs no
+        vote: the replicas are the same, and every proposal has a higher version.
+        """
+        first, held = (FIRST_VER, STABLE), self.table.registers[arc]
+        if not self._founders or held == received or not held.epoch == received.epoch == first:
+            return False
+        if sorted(held.cur) != sorted(received.cur):
+            return False
+        legacy = legacy_owners(self._founders, self._config.n, self._config.partitions)
+        self._founders = ()  # planning is expensive, and once is enough
+        if legacy[arc] not in (held.cur, received.cur):
+            return False
+        for other, owners in enumerate(legacy):
+            register = self.table.registers[other]
+            if register.epoch == first and sorted(register.cur) == sorted(owners):
+                self._set(f"r/{other}", Register(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
         return True
 
     def adopt(self, arc: int, register: Register) -> bool:

@@ -12,11 +12,13 @@ ownership tables are used:
 A replacement substitutes the new node's name for the old one before planning, so only the old
 node's replicas move if zone and weight match.
 
+Every decision also rebalances the primaries, once all nodes can reorder a partition's replicas.
+
 A task number is a round followed by BALLOT_BITS bits of the decision's hash. Two sides of a network
 partition that decide in the same round therefore never write different goals under one number.
 
 Invariants
-  K1  The same items lead to the same decision.
+  K1  The same items and feature levels lead to the same decision.
   K2  Decisions are never recomputed: nothing changes while the wanted table fits the members. A new
       decision fits, so deciding twice changes nothing (P4).
 """
@@ -30,10 +32,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.base.config import Config
-from dynamo.core.cluster import planner
+from dynamo.core.cluster import planner, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import ABORTED, IN, LEAVING, Wish
 from dynamo.core.cluster.planner import Owners
+from dynamo.core.cluster.releases import REORDERING, Releases
 from dynamo.core.cluster.ring import BALLOT_BITS
 from dynamo.core.cluster.verbs import Refusal, Verb
 from dynamo.core.cluster.verbs import wishes as wishes_of
@@ -60,15 +63,20 @@ class Decision(NamedTuple):
 
     @property
     def arcs(self) -> list[int]:
-        """The partitions that this change moves."""
+        """The partitions that this change moves or gives another primary."""
         pairs = enumerate(zip(self.before, self.owners, strict=True))
-        return [arc for arc, (now, then) in pairs if {*now} != {*then}]
+        return [arc for arc, (now, then) in pairs if not _matches(now, then)]
 
     @property
     def moves(self) -> int:
         """The replicas that this change transfers."""
         pairs = zip(self.before, self.owners, strict=True)
         return sum(name not in now for now, then in pairs for name in then)
+
+
+def _matches(owners: Owners, goal: Owners) -> bool:
+    """Whether two lists have the same replicas and the same primary."""
+    return owners[:1] == goal[:1] and {*owners} == {*goal}
 
 
 def present(cluster: ClusterState) -> list[Owners]:
@@ -119,11 +127,15 @@ def _decide(
     else:
         table = [tuple(renamed.get(name, name) for name in names) for names in now]
         owners = planner.plan(table, members, config.n)
+    releases = Releases(cluster)
+    reorders = all(releases.level(name) >= REORDERING for name in (*members, *cluster.table.names))
+    if reorders:
+        owners = primaries.assign(owners, members)
     goals: dict[int, Owners] = {}
     for arc, names in enumerate(owners):
-        if {*names} == {*old[arc]}:
-            owners[arc] = old[arc]  # the order of a list is worth no new goal
-        else:
+        if not reorders and {*old[arc]} == {*names}:
+            owners[arc] = old[arc]
+        elif names != old[arc]:
             goals[arc] = names
     # The progress of moves towards goals that are known is not in it: it goes on all the time, and
     # while it does nobody could commit anything.
@@ -134,6 +146,7 @@ def _decide(
         list(entries),
         sorted(members.items()),
         config.n,
+        *([REORDERING] if reorders else []),
     ]
     return Decision(_digest(basis), changed, members, now, owners, goals)
 
@@ -236,7 +249,7 @@ def standings(cluster: ClusterState) -> dict[int, Standing]:
 def arrived(cluster: ClusterState, arc: int) -> bool:
     """Return whether a partition is stable on its target owners."""
     register, goal = cluster.table.registers[arc], cluster.goals[arc]
-    return not register.next and (not goal.ver or {*register.cur} == {*goal.owners})
+    return not register.next and (not goal.ver or _matches(register.cur, goal.owners))
 
 
 def leavers(cluster: ClusterState, number: int) -> list[str]:

@@ -13,6 +13,8 @@ node its share to within one replica and moves only what is needed.
     4  level    shift replicas along shortest paths until every load equals its rounded share
     5  order    remaining owners keep their positions, and new owners fill the gaps
 
+`primaries` then decides which owner comes first.
+
 Step 4 finds an augmenting path in the flow network node - (partition, zone) - partition. One always
 exists, because giving every partition the same fraction of every node is a valid flow with exactly
 these shares. A shortest path stays valid while it is applied, since two of its edges that
@@ -99,14 +101,14 @@ class Quota:
         self.zone_cap = -(-self.length // min(len(zones), self.length))
         while sum(min(self.zone_cap, size) for size in sizes) < self.length:
             self.zone_cap += 1
-        totals = _split(
+        totals = split_by_weight(
             Fraction(self.length * arcs),
             {zone: sum(nodes.values()) for zone, nodes in zones.items()},
             {zone: min(self.zone_cap, len(nodes)) * arcs for zone, nodes in zones.items()},
         )
         exact: dict[str, Fraction] = {}
         for zone, nodes in zones.items():
-            exact |= _split(totals[zone], nodes, dict.fromkeys(nodes, arcs))
+            exact |= split_by_weight(totals[zone], nodes, dict.fromkeys(nodes, arcs))
         self.scale = math.lcm(*(share.denominator for share in exact.values()))
         self.share = {name: int(share * self.scale) for name, share in exact.items()}
         self.low = {name: math.floor(share) for name, share in exact.items()}
@@ -140,7 +142,7 @@ def _check(members: Members, n: int) -> None:
             raise ValueError(f"the weight of {name} must be at least 1, not {weight}")
 
 
-def _split(
+def split_by_weight(
     total: Fraction, weights: Mapping[str, int], caps: Mapping[str, int]
 ) -> dict[str, Fraction]:
     """Divide `total` by weight; what exceeds a cap goes to the others."""

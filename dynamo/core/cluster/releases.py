@@ -30,6 +30,7 @@ LEVEL = 2
 SINCE = (FIRST_VERSION, "0.2.0", "0.4.0")
 
 ENDING = 1  # CRDTs can have a TTL
+REORDERING = 2  # a goal can change a partition's primary without changing its replicas
 GROUPS = 2  # keys can be in ordered groups
 
 _KEY = b"releases"  # in META: name -> level

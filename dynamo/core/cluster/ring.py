@@ -25,7 +25,8 @@ a group, only the group prefix is hashed (see `groups`).
 
 Invariants
   R1  The first table depends only on the initial members, n and Q, so every initial member computes
-      the same one. Later tables are stored and never recomputed.
+      the same one. Later tables are stored and never recomputed. Releases before 0.4.0 compute the
+      same replica sets in another order (see `legacy_owners`).
   R2  The owners of a partition are distinct.
   R3  A register's (ver, phase, tie) never decreases.
 
@@ -41,7 +42,7 @@ from typing import NamedTuple
 import mmh3
 
 from dynamo.core.base import groups
-from dynamo.core.cluster import planner
+from dynamo.core.cluster import planner, primaries
 
 BUCKET_BYTES_MAX = groups.BUCKET_BYTES_MAX
 LEAVES = 4096
@@ -159,8 +160,13 @@ def _first_registers(
     """What every arc begins with. Kept, because a process that holds many nodes asks for the same
     one at each start: a simulated ring whose nodes die often spent a third of its time here."""
     members = {name: (zone, weight) for name, zone, weight in shape}
-    owners = planner.plan([()] * partitions, members, n)
+    owners = primaries.assign(planner.plan([()] * partitions, members, n), members)
     return tuple(Register(FIRST_VER, STABLE, planner.tie_of(cur, ()), cur, ()) for cur in owners)
+
+
+def legacy_owners(founders: Sequence[Member], n: int, partitions: int) -> list[planner.Owners]:
+    """The first table of a ring that was bootstrapped by a release before 0.4.0."""
+    return planner.plan([()] * partitions, {m.name: (m.zone, m.weight) for m in founders}, n)
 
 
 class Table:

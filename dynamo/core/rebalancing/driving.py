@@ -311,7 +311,10 @@ class Driver:
         seen = max(
             base.round, move.round, self._ballots.held(move.arc).promised >> ring.BALLOT_BITS
         )
-        target = ring.proposal(seen + 1, COPYING if coming else STABLE, base.cur, coming)
+        if sorted(coming) == sorted(base.cur):  # only the order changes, so quorums stay the same
+            target = ring.proposal(seen + 1, STABLE, coming, ())
+        else:
+            target = ring.proposal(seen + 1, COPYING if coming else STABLE, base.cur, coming)
         move.round = target.round  # which is used up: two attempts never share a ballot
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(base, target)

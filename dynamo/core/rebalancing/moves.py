@@ -12,7 +12,8 @@ requirements.
 change, obsolete work is dropped. Messages may be lost or duplicated, so requests are retried with
 backoff and only responses to the latest one count.
 
-    propose   the next step for a stable partition, or a replacement for an obsolete move
+    propose   the next step for a stable partition, or a replacement for an obsolete move;
+              a change of primary alone copies nothing, and is complete after this step
     copy      in phase 1: confirm, copy the data and collect votes
     switch    in phase 2: confirm and finish; another new replica takes over after a timeout
 
@@ -32,6 +33,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
+from dynamo.core.cluster.goals import arrived
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Register
 from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
 from dynamo.core.rows.replica import Replica
@@ -120,7 +122,9 @@ class Moves:
             mine = (rules.gaining(register) or self._leader(register.next)) == self._me
             return Task("copy", register, ()) if mine else None
         if not wanted and register.phase != COPYING:
-            return None
+            if not goal.ver or goal.owners[0] == register.cur[0]:
+                return None
+            wanted = goal.owners
         gainer = next((name for name in wanted if name not in register.cur), "")
         if (gainer or self._leader(register.cur)) != self._me:
             return None
@@ -152,11 +156,8 @@ class Moves:
         self.driver.queue(arc, task, move)
 
     def _watch(self, arc: int) -> None:
-        register, goal = self._table.registers[arc], self._cluster.goals[arc]
-        open_ = register.phase in (COPYING, SWITCHED) or (
-            goal.ver and sorted(goal.owners) != sorted(register.cur)
-        )
-        if not open_ or self._me not in self._table.writers(arc):
+        register = self._table.registers[arc]
+        if arrived(self._cluster, arc) or self._me not in self._table.writers(arc):
             self._watched.pop(arc, None)
         elif self._watched.get(arc, ((),))[0] != register:
             self._watched[arc] = (register, self.now_ms)

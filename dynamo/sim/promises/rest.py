@@ -75,6 +75,8 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
     for arc, (register, goal) in enumerate(both):
         if register.next or (goal.ver and sorted(goal.owners) != sorted(register.cur)):
             return "I10", f"partition {arc} is at {register}, but its goal is {goal.owners}"
+        if goal.ver and goal.owners[0] != register.cur[0]:
+            return "I10", f"partition {arc} is at {register}, but {goal.owners[0]} should be first"
     for name, host in world.hosts.items():
         if host.forsaken and world.census.inside(name):
             return "I10", f"{name} is lost but has not been removed"

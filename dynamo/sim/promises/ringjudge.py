@@ -91,7 +91,7 @@ class Registers(Judge):
             return
         last = max(chain, default=0)
         owners = chain[last] if chain else self.world.census.first[arc]
-        if ver < last or cur != owners:
+        if ver < last or sorted(cur) != sorted(owners):
             self.oracle.accuse(
                 "I10",
                 b"",

@@ -480,7 +480,7 @@ def arrive(cluster: ClusterState) -> None:
     """Move every arc to its goal, as if by itself."""
     for arc, goal in enumerate(cluster.goals):
         register = cluster.table.registers[arc]
-        if goal.ver and {*register.cur} != {*goal.owners}:
+        if not goals.arrived(cluster, arc):
             move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
             cluster.adopt(arc, ring.advanced(ring.advanced(move)))
 
