@@ -247,9 +247,9 @@ class RocksStore:
             self._refuse()
         if not check_range(start, end):
             return [], None
-        bound, floor = _bound(space, end), _PREFIX[space] + start  # held here: see `_page`
+        bound = _bound(space, end)  # held here: see `_page`
         with contextlib.suppress(Exception):
-            return self._merge(space, start, end, bound, rows_max, floor)
+            return self._merge(space, start, end, bound, rows_max, reverse=True)
         # Corruption is located and repaired by a forward scan, which also raises any other error.
         last: deque[Row] = deque()
         size = 0
@@ -289,21 +289,17 @@ class RocksStore:
         end: bytes | None,
         bound: bytes,
         rows_max: int,
-        floor: bytes = b"",
+        reverse: bool = False,
     ) -> Page:
-        """Read one page. With `floor`, the range's first key on disk, read it in reverse."""
         options = ReadOptions()
         options.set_iterate_upper_bound(bound)
-        if floor:
-            options.set_iterate_lower_bound(floor)
         below = self._rows.iter(options)
         above = self._dirty_between(space, start, end)
-        if floor:
-            below.seek_to_last()
+        below.seek(_PREFIX[space] + start)
+        advance = _turn_around(below, bound) if reverse else below.next
+        precedes = operator.ge if reverse else operator.le
+        if reverse:
             above.reverse()
-        else:
-            below.seek(_PREFIX[space] + start)
-        advance, precedes = (below.prev, operator.ge) if floor else (below.next, operator.le)
         page: list[Row] = []
         size = 0
         while len(page) < rows_max and size < PAGE_BYTES:
@@ -324,7 +320,7 @@ class RocksStore:
                     continue
             page.append((key, value))
             size += len(key) + len(value)
-        return page, page[-1][0] + (b"" if floor else b"\0")
+        return page, page[-1][0] + (b"" if reverse else b"\0")
 
     def _dirty_between(
         self, space: int, start: bytes, end: bytes | None
@@ -571,6 +567,18 @@ def _key_at(below: Any) -> bytes | None:
         below.status()
         return None
     return key[1:]
+
+
+def _turn_around(below: Any, bound: bytes) -> Callable[[], None]:
+    """Move an iterator from its range's first row to the last, and return how to step back.
+
+    In rocksdict 0.3.29, `set_iterate_lower_bound` sets the upper bound. Stepping back therefore
+    ends at the first row, because it would otherwise walk all tombstones below the range.
+    """
+    first = _key_at(below)
+    if first is not None:
+        below.seek_to_last()
+    return lambda: below.seek(bound) if _key_at(below) == first else below.prev()
 
 
 def _batch_of(rows: dict[bytes, bytes]) -> WriteBatch:

@@ -1,0 +1,47 @@
+"""Both stores scan in reverse, over the open batch and past corruption."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dynamo.core.base.spaces import HINTS, IDS, OBJECTS
+from dynamo.storage import contract, open_store
+from tests.support.damaged_store import Rows, blot, judge, open_it, tables
+
+
+@pytest.mark.parametrize("durability", ["memory", "interval"])
+def test_a_reverse_scan_is_the_forward_scan_reversed(durability, tmp_path, monkeypatch):
+    monkeypatch.setattr(contract, "PAGE_ROWS", 3)
+    rng = random.Random(1)
+    store = open_store(tmp_path / "n1", durability, "ring", "n1", monotonic=lambda: 0.0)
+
+    def key() -> bytes:
+        return bytes(rng.choices(b"\0a\xff", k=rng.randrange(4)))
+
+    for step in range(1_000):
+        store.put(rng.choice((OBJECTS, HINTS, HINTS, IDS)), key(), b"%d" % step)
+        if step % 3 == 0:
+            store.delete(HINTS, key())
+        if step % 101 == 0:
+            store.delete_range(HINTS, key(), key())
+        if step % 10 == 0:
+            store.commit()
+        start, end, limit = key(), key(), rng.choice((None, 0, 1, 3, 7))
+        expected = list(store.scan(HINTS, start, end))[::-1][:limit]
+        assert list(store.scan_reverse(HINTS, start, end, limit)) == expected
+    store.close()
+
+
+def test_a_reverse_scan_reports_a_corrupt_block_and_continues(tmp_path):
+    rows = Rows(tmp_path / "n1")
+    table = tables(rows.path)[-1]
+    blot(table, table.stat().st_size // 2)
+    store, losses = open_it(rows.path)
+    assert not losses
+    found = list(store.scan_reverse(OBJECTS, b"", b"\xff"))
+    assert losses
+    assert found == list(store.scan(OBJECTS))[::-1]
+    assert judge(rows, store, losses) > 0
+    store.close()
