@@ -10,7 +10,8 @@ the feature until every member supports it. For example:
 
 Every gossip message therefore ends with the sender's feature LEVEL. The first release sends none,
 which means 0. Levels are persisted across restarts. A node that has never been seen is assumed to
-be as new as this one, so that writes do not wait for a node that is down.
+be as new as this one, so that writes do not wait for a node that is down. Groups are stricter:
+every member must have reported its level, and once they are in use, older nodes are locked out.
 """
 
 from __future__ import annotations
@@ -68,6 +69,11 @@ class Releases:
         return sorted(
             [x for x in cluster.inside if known.get(x, LEVEL) < level and x != cluster.name]
         )
+
+    def unreported(self) -> list[str]:
+        """Return the other members that have never reported their level to this node."""
+        cluster = self._cluster
+        return sorted([x for x in cluster.inside if x not in self._levels and x != cluster.name])
 
     def lack(self, level: int, what: str) -> str:
         """Why the ring cannot do `what` yet, in a sentence; "" if it can."""

@@ -17,7 +17,7 @@ from dynamo.core.cluster.buckets import completed, mismatch, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
-from dynamo.core.cluster.releases import GROUPS
+from dynamo.core.cluster.releases import GROUPS, SINCE
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
@@ -144,6 +144,15 @@ class Dispatch:
             return
         if why := self._releases.lack(GROUPS, "a key group"):
             raise Refused(INVALID, why)
+        if unknown := self._releases.unreported():
+            reachable = [name for name in unknown if self._routing.detector.usable(name)]
+            self._gossip.hurry(reachable)
+            self._turn.awake = True
+            raise Refused(
+                m.NOT_READY if reachable == unknown else m.UNAVAILABLE,
+                f"a key group needs {SINCE[GROUPS]} or later on every node, and {self._me} does "
+                f"not know the version of {', '.join(unknown)}: start or remove any that are down",
+            )
 
     def _admit(self, key: bytes) -> None:
         self.check_load()

@@ -8,11 +8,17 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, OBJECTS, QUARANTINE
 from dynamo.core.base.store import Store
 from dynamo.core.coordinator.scanning import ANSWER_BYTES, PAGE_BYTES, ROWS_MAX, Row, Scanning
 from dynamo.core.rows.replica import Replica
+
+# Once a step has examined STEP_ROWS, its further pages are short, so that gets are not held up.
+STEP_ROWS = 4 * ROWS_MAX
+SHORT_ROWS = 32
 
 
 class Page(NamedTuple):
@@ -25,21 +31,27 @@ class Page(NamedTuple):
 class GroupPages:
     """Reads pages of up to ROWS_MAX rows, including the tombstones that it skips."""
 
-    __slots__ = ("_replica", "_scanning", "_store")
+    __slots__ = ("_replica", "_scanning", "_step", "_step_rows", "_store")
 
     def __init__(self, store: Store, replica: Replica, scanning: Scanning) -> None:
         self._store = store
         self._replica = replica
         self._scanning = scanning
+        self._step = self._step_rows = 0
 
     def read(self, head: bytes, span: m.Span) -> Page:
         """List the keys that may have a value. `head` is the storage key of the group prefix."""
+        if self._step != self._replica.turn.step:
+            self._step, self._step_rows = self._replica.turn.step, 0
+        rows_max = ROWS_MAX if self._step_rows < STEP_ROWS else SHORT_ROWS
+        span = replace(span, limit=min(span.limit, rows_max))
         # A quarantined row is unknown rather than absent, so its key is listed.
         spaces = (OBJECTS, HINTS, QUARANTINE) if self._replica.missing else (OBJECTS, HINTS)
         rows = merge(*[self._rows(space, head, span) for space in spaces], reverse=span.reverse)
         keys: list[bytes] = []
         size = listed = 0
         for examined, (skey, same) in enumerate(groupby(rows, key=itemgetter(0)), 1):
+            self._step_rows += 1
             key, live = skey[len(head) :], False
             for _, space, record in same:
                 size += len(record)
@@ -47,7 +59,7 @@ class GroupPages:
             if live or skey in self._replica.missing:
                 keys.append(key)
                 listed += len(key)
-            costly = examined >= ROWS_MAX or size >= PAGE_BYTES or listed >= ANSWER_BYTES
+            costly = examined >= rows_max or size >= PAGE_BYTES or listed >= ANSWER_BYTES
             if costly or len(keys) >= span.limit:
                 return Page(keys, key)
         return Page(keys, b"")
@@ -55,7 +67,7 @@ class GroupPages:
     def _rows(self, space: int, head: bytes, span: m.Span) -> Iterator[Row]:
         """Yield a space's rows. The first read is small, because it usually fills the page."""
         scan = self._store.scan_reverse if span.reverse else self._store.scan
-        low, high, first = head + span.low, head + span.high, min(span.limit, ROWS_MAX) + 1
+        low, high, first = head + span.low, head + span.high, span.limit + 1
         for skey, record in scan(space, low, high, first):
             yield skey, space, record
             first -= 1

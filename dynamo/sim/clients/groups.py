@@ -22,6 +22,7 @@ from dynamo.sim.clients.workload import Client, Lane
 
 HEADS = tuple(groups.prefix(b"sim", name) for name in (b"g", b"g1", b"h"))
 NUMBERS = range(-8, 8)  # the sort keys of each group
+ANY_COORDINATOR = 0.5  # the share of listings; the first replica rarely misses a write
 DELETES = 0.4  # the share of writes
 
 
@@ -69,7 +70,10 @@ def read_range(client: Client) -> Lane:
     found: list[Found] = []
     try:
         while not walk.complete and world.now_ms < client.until_ms:
-            yield from fetch(walk)
+            for ops in fetch(walk):
+                if ops and ops[0].kind is m.Range and rng.random() < ANY_COORDINATOR:
+                    ops[0].pin = rng.choice(list(world.hosts))
+                yield ops
             found += iter(walk.take, None)
     except DynamoError:
         world.mark("range gave up")

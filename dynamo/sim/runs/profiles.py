@@ -343,6 +343,10 @@ def groups(seed: int) -> Draw:
     load_ms = 3_000
     habit = Habit(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
     careful = replace(habit, levels=strict(drawn.config, drawn.copies))
+    if rng.random() < 0.4 and not drawn.singly:  # replicas often differ when they are listed
+        lagging = dict(drawn.forced) | {"copies lost": 0.25, "repair lost": 0.7}
+        config = replace(drawn.config, replica_timeout_ms=400, exchange_ms=1_000)
+        drawn = replace(drawn, forced=tuple(lagging.items()), config=config)
     return replace(
         drawn,
         profile="groups",

@@ -11,13 +11,18 @@ from dynamo.core.coordinator import group_pages, ranges
 from dynamo.core.coordinator.group_pages import Page
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.sim.zoo.entry import Plant, Shelf
-from dynamo.sim.zoo.needs import LONELY, near
+from dynamo.sim.zoo.needs import UNREPAIRED, near
 
 mistake = Shelf("groups")
 
-_CLIENTS: dict[str, Any] = {"weights": {"row": 1, "range": 1}, "strictly": True}
-DIVERGED = near("kill", "isolate", nodes=3, forced=LONELY, exchange_ms=3_000, **_CLIENTS)
-WIPED = near("wipe", nodes=3, every_ms=60, longest_ms=20, forced=LONELY, **_CLIENTS)
+# Many writes reach only two of three replicas, and the third is repaired late.
+_LAGGING: dict[str, Any] = {
+    "weights": {"row": 1, "range": 1}, "strictly": True, "nodes": 3, "apart": True, "lanes": 4,
+    "forced": (*UNREPAIRED, ("copies lost", 0.3)), "exchange_ms": 3_000, "replica_timeout_ms": 400,
+    "timeout_ms": 60, "tries": 1,
+}  # fmt: skip
+DIVERGED = near(**_LAGGING)
+WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
 
 
 @mistake("I18: a listing needs a read quorum", "I18", near=DIVERGED)

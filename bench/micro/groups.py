@@ -1,0 +1,101 @@
+"""Range read latency and repair cost of ordered groups: `python -m bench.micro.groups`.
+
+Three nodes on disk hold one group. A range of 20 keys alternates with a `get_many` of 20, before
+and after other keys are added. Repair is counted on a simulated ring where a replica lacks a row.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import time
+from collections import Counter
+from collections.abc import Callable
+from statistics import median
+
+import dynamo
+from dynamo.core.base import groups, sort_keys
+from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.cluster.ring import full_key, storage_key
+from dynamo.core.values import dvv
+from dynamo.sim import Ring
+
+PAGE = 20
+VALUE = bytes(100)
+CHUNK = 50_000
+
+
+def latencies(group: dynamo.Bucket[bytes], rows: int, rounds: int) -> str:
+    """Time each call on random runs of keys, in turn, and report the medians."""
+    calls: dict[str, Callable[[int], list[int]]] = {
+        "get_many": lambda at: list(group.get_many(range(at, at + PAGE)).found),
+        "range": lambda at: [entry.key for entry in group.range(at, limit=PAGE)],
+        "reverse": lambda at: [
+            e.key for e in group.range(stop=at + PAGE, reverse=True, limit=PAGE)
+        ],
+    }
+    rng = random.Random(1)
+    samples: dict[str, list[float]] = {name: [] for name in calls}
+    for _ in range(rounds):
+        for name, call in calls.items():
+            at, began = rng.randrange(rows - PAGE), time.perf_counter()
+            found = call(at)
+            samples[name].append(1000 * (time.perf_counter() - began))
+            assert sorted(found) == list(range(at, at + PAGE)), name
+    ms = {name: median(taken) for name, taken in samples.items()}
+    return ", ".join(f"{name} {ms[name]:.2f} ms ({ms[name] / ms['get_many']:.2f}x)" for name in ms)
+
+
+def measure_reads(rows: int, others: int, rounds: int) -> None:
+    with dynamo.local(3, durability="interval") as ring, ring.client(timeout=10) as kv:
+        group = kv.bucket("orders").group("ada")
+        group.put_many(dict.fromkeys(range(rows), VALUE), w="all").check()
+        print(f"{PAGE} of {rows:,} rows: {latencies(group, rows, rounds)}", flush=True)
+        with ring.client(timeout=10) as loader:
+            for first in range(0, others, CHUNK):
+                numbers = range(first, min(first + CHUNK, others))
+                loader.put_many({f"k{i}": VALUE for i in numbers}, context=None).check()
+                print(f"  loaded {numbers.stop:,} other keys", end="\r", flush=True)
+        ring.wait_converged(timeout=300)
+        print(f"with {others:,} other keys: {latencies(group, rows, rounds)}")
+
+
+def repair_cost(keys: list[bytes]) -> str:
+    """Store `keys` on two replicas, except for one row on one, and count what repairs it."""
+    with Ring(2) as ring:
+        nodes = [host.node for host in ring.world.hosts.values() if host.node is not None]
+        before = sum((node.stats for node in nodes), Counter[str]())
+        for number, full in enumerate(keys):
+            skey = storage_key(full, ring.world.config.partitions)
+            obj = dvv.encode([(b"%012d" % number, 1, [(b"%016d" % number, 0, 1, 0, VALUE)])])
+            for node in nodes[number == len(keys) // 2 :]:
+                node.replica.merge(skey_arc(skey), skey, obj, [])
+        nodes[0].exchange.hurry_all()
+        while nodes[0].replica.keys < len(keys):
+            ring.advance(0.1)
+        ring.advance(5)
+        cost = sum((node.stats for node in nodes), Counter[str]()) - before
+    size = cost["compare_bytes"] + cost["exchange_bytes"]
+    return f"{size / 1000:,.0f} kB, pages: {cost['exchange_pages']}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rows", type=int, default=10_000, help="keys in the group")
+    parser.add_argument("--others", type=int, default=1_000_000, help="other keys in the ring")
+    parser.add_argument("--rounds", type=int, default=500, help="calls of each kind; 0 for none")
+    args = parser.parse_args()
+    if args.rows <= PAGE:
+        parser.error(f"--rows must be above {PAGE}")
+    for name, head in (
+        ("plain keys", full_key(b"orders", b"ada")),
+        ("a group", groups.prefix(b"orders", b"ada")),
+    ):
+        cost = repair_cost([head + sort_keys.encode(number) for number in range(args.rows)])
+        print(f"repairing 1 of {args.rows:,} rows, {name}: {cost}", flush=True)
+    if args.rounds > 0:
+        measure_reads(args.rows, args.others, args.rounds)
+
+
+if __name__ == "__main__":
+    main()
