@@ -61,7 +61,7 @@ _INSTEAD = {
         "ltrim lmove push pull xadd xread"
     ),
     "there are no sorted sets: keep a dict of scores as a map of counters or registers, map(key), "
-    "and sort its .value": (
+    "and sort its .value. For keys in order, use group(name).range()": (
         "zadd zrem zrange zrevrange zrangebyscore zrank zrevrank zscore zincrby zcard zcount"
     ),
     "`with kv.batch() as changes:` sends many changes together. There are no transactions": (
