@@ -5,6 +5,7 @@
     python -m dynamo.examples.websessions  session middleware for WSGI
     python -m dynamo.examples.features     feature flags
     python -m dynamo.examples.cache        a shared cache with expiry
+    python -m dynamo.examples.devices      a customer's devices, listed in order and watched
     python -m dynamo.examples.shop         a Flask shop served by several processes
 
 `main(ring)` runs the demonstration, and the code above it is meant to be copied. Each example

@@ -70,6 +70,7 @@ COUNTERS = {
     "repair_bytes": ("exchange_bytes", "Bytes of rows sent or received by anti-entropy"),
     "transfer_bytes": ("copied_bytes", "Bytes of rows received during rebalancing"),
     "overloaded": ("overloaded", "Requests rejected because the node was overloaded"),
+    "watches_refused": ("watches_refused", "Long polls rejected at the limit on watchers"),
     "expired": ("expired", "Messages dropped because they arrived after their deadline"),
     "frames_lost": ("frames_lost", "Frames that could not be sent to other nodes"),
     "ports_shut": (

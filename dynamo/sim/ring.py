@@ -205,6 +205,8 @@ class Line(Caller):
         self.world.attend(self)
 
     def _note(self, op: Op, ended: bool) -> None:
+        if op.kind is m.Wait:
+            return  # the long polls and timers of watches would displace the calls
         self._calls.append((self.world.now_ms, self.name, op, ended))
         if len(self._calls) > LOG_LINES_MAX:
             del self._calls[: LOG_LINES_MAX // 2]

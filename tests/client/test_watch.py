@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import dynamo
+from dynamo.client.protocol.waits import Limit
 from dynamo.client.watching import watcher
+from dynamo.client.watching.versions import Version
+from dynamo.core.base import messages as m
 from dynamo.core.coordinator import waiters
+from dynamo.core.values.context import seal_context
 from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
 
@@ -191,6 +196,44 @@ def test_a_watch_polls_when_the_waiter_table_is_full(ring, monkeypatch):
     kv["k"] = 1
     assert watch.poll(SOON) is None
     assert watch.poll(watcher.POLL_MS / 1000).value == 1
+
+
+def test_a_slower_clock_does_not_bring_an_expired_value_back():
+    version, value = Version(), [1_000, b"payload", 2_000]
+    context = seal_context(b"secret", b"k", {bytes(12): 1})
+    responses = [m.GetOk(0, context, values, []) for values in ([value], [], [value])]
+    changes = [version.accept(version.without_expired(x, 2_000)) for x in responses]
+    assert changes == [True, True, False]
+
+
+def test_a_sibling_hidden_by_last_write_wins_is_not_taken_for_expired():
+    fake = FakeClient()
+    bucket = fake.bucket("b")
+    for value in (1, 2):
+        bucket.put("k", value, context=None, ttl=3600)
+    watch = bucket.watch("k")
+    for conflicts, siblings in ((None, [2, 1]), ("newest", [2]), (None, [2, 1])):
+        bucket.set_properties(conflicts=conflicts)
+        fake.advance(31)
+        assert watch.poll(SOON).siblings == siblings
+
+
+def test_finished_polls_with_long_timeouts_do_not_accumulate(ring):
+    async def main(kv):
+        idle, watch = kv.watch("idle"), kv.watch("k")
+        await anext(idle)
+        waiting = asyncio.ensure_future(anext(idle))
+        for number in range(40):
+            await kv.put("k", number)
+            await watch.poll(3600)
+            await asyncio.sleep(1)
+        gc.collect()
+        assert sum(type(x) is Limit for x in gc.get_objects()) - before < 15
+        waiting.cancel()
+
+    gc.collect()
+    before = sum(type(x) is Limit for x in gc.get_objects())
+    ring.run_async(main)
 
 
 def test_temporary_errors_are_retried_except_on_the_first_read():

@@ -12,6 +12,7 @@ import pytest
 
 import dynamo
 from dynamo import examples
+from dynamo.examples import devices
 from dynamo.examples.cache import Cache
 from dynamo.examples.cart import Cart
 from dynamo.examples.features import Features
@@ -67,6 +68,25 @@ Another visitor:                  {}
 }
 
 
+DEVICES = """\
+Listed:               {'door': 'locked', 'lamp': 'off'}
+Followed:             {'door': 'locked', 'lamp': 'off'}
+A replica is killed:  {'door': 'locked', 'lamp': 'on'}
+A partition heals:    {'door': 'open', 'lamp': 'on'}
+A node has joined:    {'door': 'open'}
+Listed:               {'door': 'open'}
+"""
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+def test_devices_are_listed_and_followed_through_a_kill_a_partition_and_a_join(capsys):
+    with dynamo.local(nodes=3, partitions=8) as ring:
+        devices.main(ring)
+    assert capsys.readouterr().out == DEVICES
+
+
 @pytest.mark.parametrize("name", STORIES)
 def test_a_story_goes_as_it_should(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     main = import_module(f"dynamo.examples.{name}").main
@@ -80,7 +100,7 @@ def test_a_story_goes_as_it_should(name: str, capsys: pytest.CaptureFixture[str]
 
 def test_every_example_has_its_story_and_is_listed() -> None:
     found = {path.stem for path in Path(examples.__file__).parent.glob("*.py")} - {"__init__"}
-    assert found == STORIES.keys()
+    assert found == {*STORIES, "devices"}
     pages = (examples.__doc__, (DOCS / "client.md").read_text("utf-8"))
     assert all(f"dynamo.examples.{name}" in str(page) for name in found for page in pages)
 

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from dynamo.client.protocol.routing import Node
     from dynamo.client.protocol.wheel import Wheel
 
+# Long timers are set in steps, because the wheel keeps a cancelled one until it is due.
+TIMER_STEP_MS = 5_000
+
 
 class Wait(Op):
     """A WAIT for the replica at `index` in the topic's preference list."""
@@ -95,9 +98,11 @@ class Waits:
         if op.deadline_ms <= now_ms or not (reachable or isinstance(op, Timer)):
             engine.end(now_ms, op)
             return
-        if node is not None:
+        if node is None:
+            self._wheel.add(op, now_ms + TIMER_STEP_MS)
+        else:
             engine.hand(now_ms, op, node)
-        self._wheel.add(op, op.deadline_ms)
+            self._wheel.add(op, op.deadline_ms)
 
     def answered(self, now_ms: int, op: Op, response: m.Message) -> None:
         """Finish a WAIT, and refresh the ring if the response shows that it has changed."""

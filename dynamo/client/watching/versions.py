@@ -23,6 +23,7 @@ from dynamo.core.values.dvv import Context as Vector
 
 DELETED_ACTORS_MAX = 64  # beyond this, a new history is accepted only once the purge is confirmed
 EXPIRED_MAX = 100
+SKEW_MS_MAX = 60_000  # a value that disappears longer before its expiry has another reason
 
 
 class ValueId(NamedTuple):
@@ -46,10 +47,11 @@ def covers(vector: Vector, other: Vector) -> bool:
 class Version:
     """The last accepted state of a key."""
 
-    __slots__ = ("_deleted", "_expired", "_vector", "values")
+    __slots__ = ("_deleted", "_expired", "_vector", "purge_check_ms", "values")
 
     def __init__(self) -> None:
         self.values: tuple[ValueId, ...] = ()
+        self.purge_check_ms = 0  # no purge check of an absent key before this time
         self._vector: Vector = {}
         self._deleted: Vector = {}  # covers all accepted states without a value
         self._expired: tuple[ValueId, ...] = ()
@@ -80,13 +82,16 @@ class Version:
         """Drop the deleted history, which no node holds any longer."""
         self._deleted = {}
 
-    def without_expired(self, response: m.GetOk) -> m.GetOk:
-        """Remove the values that an earlier read showed as expired."""
-        same = peek(response.context) == self._vector
+    def without_expired(self, response: m.GetOk, ring_ms: int | None) -> m.GetOk:
+        """Remove the values that an earlier read showed as expired. `ring_ms` may be unknown."""
         ids = [_identify(value) for value in response.values]
-        if same:
-            differing = sorted({*ids} ^ {*self.values})
-            found = [x for x in differing if x.expires_ms and x not in self._expired]
+        new, old = {*ids} - {*self._expired}, {*self.values}
+        if (new < old or new > old) and peek(response.context) == self._vector:
+            found = [
+                x
+                for x in sorted(new ^ old)
+                if x.expires_ms and (ring_ms is None or x.expires_ms <= ring_ms + SKEW_MS_MAX)
+            ]
             self._expired = (*self._expired, *found)[-EXPIRED_MAX:]
         pairs = zip(response.values, ids, strict=True)
         return replace(response, values=[value for value, x in pairs if x not in self._expired])

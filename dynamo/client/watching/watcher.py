@@ -34,6 +34,7 @@ from dynamo.client.watching.subscriptions import Subscriptions
 from dynamo.client.watching.versions import Version
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek
 
 # The time between full reads when all, most or few of the subscriptions are live.
 REFRESH_MS, DEGRADED_MS, POLL_MS = 30_000, 5_000, 500
@@ -262,7 +263,10 @@ class Watcher:
             return Found(full, op, began)
         # For a key that stays absent, the checks only free memory and must not delay other changes.
         absent = not version.values and not op.answer.values
-        if absent:
+        if absent and version.lacks_deleted(peek(op.answer.context)):
+            if op.ended_ms < version.purge_check_ms:
+                return None
+            version.purge_check_ms = op.ended_ms + REFRESH_MS
             op.deadline_ms = min(op.deadline_ms, op.ended_ms + PURGE_CHECK_MS)
         try:
             lacks = version.lacks_deleted if absent else version.lacks
@@ -278,7 +282,9 @@ class Watcher:
     def _accept(self, found: Found) -> None:
         full, op = found.full, found.op
         version = self._versions.setdefault(full, Version())
-        op.answer = version.without_expired(op.answer)
+        offset_ms = self._subscriptions.clock_offset_ms
+        ring_ms = op.ended_ms + (offset_ms or 0)
+        op.answer = version.without_expired(op.answer, None if offset_ms is None else ring_ms)
         if version.accept(op.answer) or not self._started:
             self.ready.append(found)
         if version.blank:
@@ -286,7 +292,6 @@ class Watcher:
         self._expiries.pop(full, None)
         if expires_ms := version.expires_ms:
             # If the value is overdue, the node that was read has a slower clock: back off.
-            ring_ms = op.ended_ms + (self._subscriptions.clock_offset_ms or 0)
             delay_ms = min(ring_ms - expires_ms + 1, POLL_MS)
             self._expiries[full] = max(expires_ms, ring_ms + delay_ms)
 

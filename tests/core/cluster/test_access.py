@@ -57,6 +57,7 @@ FAULTS = m.Faults(1, 9, [])
 SHOP = full_key(b"shop", b"")
 ALL_THERE_IS: dict[str, Message] = {
     "get": get("shop", "cart:7"),
+    "wait": m.Wait(1, 9, SHOP + b"cart:7", 0, 0, 0, 5),
     "get other key": get("shop", "user:7"),
     "get other bucket": get("shops", "cart:7"),
     "put": put("shop", "cart:7", m.SLOPPY),
@@ -80,13 +81,13 @@ ALL_THERE_IS: dict[str, Message] = {
 @pytest.mark.parametrize(
     ("grant", "may"),
     [
-        (("read", "", ""), "get, range, get other key, get other bucket, scan bucket, scan carts, "
-         "scan all, status of a key, status of no key"),
-        (("read", "shop", ""), "get, range, get other key, scan bucket, "
+        (("read", "", ""), "get, wait, range, get other key, get other bucket, scan bucket, "
+         "scan carts, scan all, status of a key, status of no key"),
+        (("read", "shop", ""), "get, wait, range, get other key, scan bucket, "
          "scan carts, status of a key"),
-        (("read", "shop", "cart:"), "get, range, scan carts, status of a key"),
-        (("write", "shop", "cart:"), "get, range, put, scan carts, status of a key"),
-        (("delete", "shop", "cart:"), "get, range, delete, scan carts, status of a key"),
+        (("read", "shop", "cart:"), "get, wait, range, scan carts, status of a key"),
+        (("write", "shop", "cart:"), "get, wait, range, put, scan carts, status of a key"),
+        (("delete", "shop", "cart:"), "get, wait, range, delete, scan carts, status of a key"),
         (("write", "shop", "cart:77"), ""),
         (("metrics", "", ""), "status"),
         (("admin", "", ""), "status, list of keys, compare now, change, faults, backup"),
