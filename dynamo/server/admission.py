@@ -1,7 +1,7 @@
 """Admission control: which client requests run in a loop iteration, wait, or are rejected.
 
     peers ────────────────────────────────▶ ┐
-    admin: RING STATUS CHANGE ────────────▶ ├─▶ one turn, about TURN_MS of work
+    admin: RING STATUS CHANGE ────────────▶ ├─▶ one turn of bounded CPU time
     PUT GET SCAN ──▶ capacity? ──yes──────▶ ┘
                      no ──▶ wait up to WAIT_MS ──▶ later turns, in order
                      wait would be longer ──▶ OVERLOADED immediately
@@ -31,7 +31,11 @@ from typing import Any
 
 from dynamo.core.base import messages as m
 
-TURN_MS = 3  # of processor time; a put takes some six turns of three nodes
+# A turn gets the CPU time for TURN_BATCH messages, within these bounds. On a slow machine, shorter
+# turns would spend most of their time on frames and commits. A put can take six turns of three
+# nodes, which must fit well within the replica timeout.
+TURN_MS, TURN_MS_MAX = 3, 12
+TURN_BATCH = 512
 # Well below a client's patience with its first try, a third of its timeout; and below the age at
 # which a put has to ask others whether they know it (`writes.LATE_SHARE`).
 WAIT_MS = 40
@@ -55,6 +59,7 @@ class Admission:
 
     __slots__ = (
         "_bytes",
+        "_capacity",
         "_cost_us",
         "_credit",
         "_held",
@@ -74,6 +79,7 @@ class Admission:
         self._held: dict[Any, int] = {}  # client -> how many of its requests wait
         self._bytes = 0
         self._cost_us = 50.0  # of a message
+        self._capacity = _capacity(self._cost_us)
         self._pace = per_s / 1_000 or 10.0  # requests taken up per ms while others wait
         self._peers = 0.0  # messages of other nodes in a turn, a moving average
         self._ran_ms = now_ms
@@ -88,6 +94,7 @@ class Admission:
             # At most twice as much as before: now and then a turn does something else, too.
             cost_us = min(cpu_us / messages, 2 * self._cost_us)
             self._cost_us += (cost_us - self._cost_us) / 8
+            self._capacity = _capacity(self._cost_us)
 
     def patience_ms(self) -> int:
         """How long the next poll may block while requests are queued."""
@@ -102,7 +109,7 @@ class Admission:
         # The average: each request has peers send about three messages in later turns, and a room
         # that went by those of one turn would be full and empty in turn.
         self._peers += (peers - self._peers) / 8
-        room = max(ROOM_MIN, int(TURN_MS * 1_000 / self._cost_us - self._peers))
+        room = max(ROOM_MIN, int(self._capacity - self._peers))
         if self._per_s:
             earned = self._credit + passed_ms * self._per_s
             self._credit = min(self._per_s * BURST_MS, earned)
@@ -163,6 +170,11 @@ class Admission:
             count += 1
             taken.append(request)
         return count
+
+
+def _capacity(cost_us: float) -> float:
+    """The number of messages in a full turn, if each takes `cost_us` of CPU time."""
+    return min(max(TURN_MS * 1_000 / cost_us, TURN_BATCH), TURN_MS_MAX * 1_000 / cost_us)
 
 
 def _size(request: Request) -> int:

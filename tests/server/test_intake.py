@@ -11,7 +11,7 @@ from dynamo.server import admission
 from dynamo.server.admission import Admission
 
 COST_US = 50.0  # of a message, as a new `Admission` takes it to be
-ROOM = int(admission.TURN_MS * 1_000 / COST_US)
+ROOM = int(admission.TURN_MS_MAX * 1_000 / COST_US)
 
 
 def gets(count: int, first: int = 0, client: bytes = b"c") -> list[Any]:
@@ -56,8 +56,8 @@ def test_a_burst_is_served_in_order_over_some_turns_and_nobody_is_refused() -> N
 def test_what_peers_send_comes_first_and_leaves_some_room() -> None:
     half, full = Admission(), Admission()
     for now_ms in range(1, 100):
-        half.admit(gets(100), ROOM // 2, now_ms)
-        full.admit(gets(100), 10 * ROOM, now_ms)
+        half.admit(gets(2 * ROOM), ROOM // 2, now_ms)
+        full.admit(gets(2 * ROOM), 10 * ROOM, now_ms)
     assert len(half.admit([], ROOM // 2, 100)) == ROOM // 2
     assert len(full.admit([], 10 * ROOM, 100)) == admission.ROOM_MIN
 
@@ -100,7 +100,7 @@ def test_many_clients_that_flood_a_node_do_not_make_its_queue_longer() -> None:
 
 def test_questions_of_people_pass_by_those_who_wait() -> None:
     door = Admission()
-    door.admit(gets(200), 0, 1)
+    door.admit(gets(ROOM + 140), 0, 1)
     status = (b"admin", m.Status(1, 1_000, "status"), 0)
     assert door.admit([*gets(10), status], 0, 2)[0] is status
 
@@ -130,7 +130,7 @@ def test_the_loop_sleeps_a_little_while_a_set_limit_holds_clients_back() -> None
     assert len(door)
     assert door.patience_ms() == admission.PAUSE_MS
     busy = Admission()
-    busy.admit(gets(200), 0, 1)
+    busy.admit(gets(ROOM + 140), 0, 1)
     assert len(busy)
     assert busy.patience_ms() == 0
 
@@ -138,7 +138,7 @@ def test_the_loop_sleeps_a_little_while_a_set_limit_holds_clients_back() -> None
 def test_whoever_waited_through_a_pause_of_the_node_is_refused() -> None:
     """Clients have asked others meanwhile, and the work would be done for nobody."""
     door = Admission()
-    door.admit(gets(200), 0, 1)
+    door.admit(gets(ROOM + 140), 0, 1)
     waiting = len(door)
     assert door.admit([], 0, 2 + admission.LATE_MS) == []
     assert len(door.refused) == waiting
@@ -147,7 +147,7 @@ def test_whoever_waited_through_a_pause_of_the_node_is_refused() -> None:
 def test_large_values_do_not_pile_up() -> None:
     door = Admission()
     door.measure(32 * 20_000.0, 32)  # they cost more, too
-    door.admit([put(4 << 20) for _ in range(100)], 0, 1)
+    door.admit([put(4 << 20)] * 2 * ROOM, 0, 1)
     assert len(door) <= admission.WAITING_BYTES_MAX // (4 << 20)
     assert door.refused
 
@@ -157,7 +157,7 @@ def test_the_room_follows_what_messages_cost() -> None:
     for _ in range(50):
         cheap.measure(100 * 25.0, 100)
         dear.measure(100 * 100.0, 100)
-    assert len(cheap.admit(gets(500), 0, 1)) == pytest.approx(2 * ROOM, abs=2)
+    assert len(cheap.admit(gets(500), 0, 1)) == pytest.approx(2 * ROOM, rel=0.01)
     assert len(dear.admit(gets(500), 0, 1)) == pytest.approx(ROOM / 2, abs=2)
 
 
@@ -165,3 +165,11 @@ def test_a_turn_that_did_something_else_hardly_counts() -> None:
     door = Admission()
     door.measure(1e6, 32)  # a second: trees were added up
     assert len(door.admit(gets(500), 0, 1)) > 0.8 * ROOM
+
+
+@pytest.mark.parametrize(("cost_us", "turn_ms"), [(2, 3), (10, 5.12), (200, 12)])
+def test_turns_are_longer_on_slower_machines(cost_us: int, turn_ms: float) -> None:
+    door = Admission()
+    for _ in range(100):
+        door.measure(100 * cost_us, 100)
+    assert len(door.admit(gets(2_000), 0, 1)) * cost_us / 1_000 == pytest.approx(turn_ms, rel=0.02)

@@ -318,8 +318,9 @@ def test_a_frame_that_was_long_under_way_is_as_old_as_it_is(
 def test_more_requests_than_a_step_should_take_wait_in_order(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "TURN_MS", 0.5)  # ten of what a message is taken to cost
+    monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten of what a message is taken to cost
     monkeypatch.setattr(admission, "RESERVED", 0)
+    rig.server._intake = admission.Admission()
     client = rig.client()
     client.send(from_client(*[m.Status(number, 1000, "status") for number in range(25)]))
     client.send(from_client(m.Status(25, 1000, "status")))

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from dynamo.client.calls.results import Results
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
-from dynamo.core.base.messages import OVERLOADED
+from dynamo.core.base.messages import OVERLOADED, Put
 from dynamo.core.base.sort_keys import SortKey
 
 R = TypeVar("R")
@@ -29,6 +29,11 @@ BATCH_BYTES = 16 << 20
 # responses. Otherwise a few batches can keep a ring busy with refusals.
 BATCH_OPS_MIN = 16
 GROWS_EVERY = 32
+# Writes start with a smaller window, which follows their latency: it grows until they queue for
+# QUEUED_MS, which is less than the wait at which a node rejects them (`admission.WAIT_MS`).
+WRITE_OPS, WRITE_OPS_MIN = 96, 64
+QUEUED_MS = 25
+WRITE_STEP = 0.25  # per response, so the window changes by a quarter per round trip
 PROGRESS_KEYS = 100  # are done between two calls of `progress`
 MISSING: Any = object()  # what a get in a batch returns for a key without a value
 
@@ -36,12 +41,25 @@ MISSING: Any = object()  # what a get in a batch returns for a key without a val
 class _Batch:
     """The flows in progress. `ended` is called for each one that finishes."""
 
-    __slots__ = ("_most", "active", "bytes", "ended", "issue", "room")
+    __slots__ = (
+        "_fastest_ms",
+        "_most",
+        "_rejected",
+        "_writes",
+        "active",
+        "bytes",
+        "ended",
+        "issue",
+        "room",
+    )
 
     def __init__(self, ended: Ended, most: int) -> None:
         self.ended = ended
         self._most = most
         self.room = float(most)  # the limit on operations in flight
+        self._writes = False  # whether any operation was a put
+        self._rejected = False  # whether any operation met an overloaded node
+        self._fastest_ms: dict[str, int] = {}  # the lowest put latency of each coordinator
         self.issue: list[Op] = []
         self.active = 0
         self.bytes = 0
@@ -55,6 +73,9 @@ class _Batch:
         except Exception as error:
             self.ended(key, None, error)
         else:
+            if not self._writes and op.kind is Put:
+                self._writes = True
+                self.room = min(self.room, WRITE_OPS)
             op.slot = (key, flow)
             self.issue.append(op)
             self.active += 1
@@ -66,10 +87,23 @@ class _Batch:
         self.bytes -= ended.size
         if ended.failure is not None and ended.failure[1].code == OVERLOADED:
             self.room = max(self.room - 1, min(BATCH_OPS_MIN, self._most))
+            self._rejected = True
+        elif ended.kind is Put and ended.answer is not None and self._was_queued(ended):
+            if self.room > WRITE_OPS_MIN:
+                self.room -= WRITE_STEP
         elif self.room < self._most:
-            self.room += 1 / GROWS_EVERY
+            step = WRITE_STEP if ended.kind is Put and not self._rejected else 1 / GROWS_EVERY
+            self.room = min(self.room + step, self._most)
         key, flow = ended.slot
         self.advance(key, flow, ended)
+
+    def _was_queued(self, put: Op) -> bool:
+        """Whether a put took longer than the network and the disks explain."""
+        took_ms = put.ended_ms - put.asked_ms
+        fastest_ms = self._fastest_ms.get(put.coordinator)
+        if fastest_ms is None or took_ms < fastest_ms:
+            self._fastest_ms[put.coordinator] = fastest_ms = took_ms
+        return took_ms > fastest_ms + QUEUED_MS
 
 
 def stream(

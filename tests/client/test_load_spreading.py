@@ -1,0 +1,86 @@
+"""Reads are spread over the replicas of one primary, and batches of writes follow their latency."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, deque
+from typing import Any
+
+import pytest
+
+from dynamo.client.calls.batch import BATCH_OPS, stream
+from dynamo.client.options import Options
+from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.recent_writes import KEYS_MAX, RECENT_MS, RecentWrites
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.ring import full_key
+from dynamo.server.admission import WAIT_MS
+from tests.support.client_fakes import TAG, ring_is
+
+MEMBERS = [(f"n{i}", "127.0.0.1", i) for i in (1, 2, 3)]
+PRIMARY = "127.0.0.1:1"
+KEYS = [full_key(b"default", b"%d" % i) for i in range(600)]
+PUT = (0, 0, m.SLOPPY, 0, b"v")
+
+
+def requests(engine: Engine, now_ms: int, kind: Any, tail: Any) -> Counter[str]:
+    """Request every key, acknowledge the puts, and count the messages for each node."""
+    for key in KEYS:
+        engine.submit(now_ms, Op(kind, key, now_ms + 900, tail))
+    counts: Counter[str] = Counter()
+    while frames := engine.outgoing(now_ms):
+        for address, message in [(to, one) for to, messages in frames for one in messages]:
+            if isinstance(message, m.Ring):
+                engine.handle(now_ms, address, [ring_is(message.req, MEMBERS, partitions=64)], TAG)
+                continue
+            counts[address] += 1
+            if kind is m.Put:
+                engine.handle(now_ms, address, [m.PutOk(message.req, b"", [], [], [], b"")])
+    return counts
+
+
+@pytest.mark.parametrize("r", [1, 2])
+def test_reads_use_all_replicas_except_just_after_a_write(r: int) -> None:
+    engine = Engine([PRIMARY], random.Random(1))
+    assert requests(engine, 1, m.Put, PUT) == {PRIMARY: 600}
+    assert requests(engine, RECENT_MS, m.Get, (r, 0, m.SLOPPY))[PRIMARY] == 600
+    later = requests(engine, 3 * RECENT_MS, m.Get, (r, 0, m.SLOPPY))
+    assert list(later.values()) == pytest.approx([200 * r] * 3, rel=0.2)
+
+
+def test_recent_writes_are_bounded() -> None:
+    recent, keys = RecentWrites(), [b"%d" % i for i in range(2 * KEYS_MAX + 1)]
+    for key in keys:
+        recent.add(key, 1)
+    assert [key for key in keys if recent.has(key, 1)] == keys[KEYS_MAX:]
+
+
+def queue_of_batch(put_ms: float, link_ms: int) -> tuple[float, int]:
+    """The longest wait and the largest window of a batch on a node with this cost per put."""
+
+    def flow() -> Any:
+        yield Op(m.Put, KEYS[0], 0, PUT)
+
+    run = stream(((i, flow()) for i in range(10**6)), lambda *_: None, Options())
+    issued, in_flight = next(run), deque[Op]()
+    now_ms, free_ms, longest_ms, largest = 0, 0.0, 0.0, 0
+    for _ in range(5_000):
+        for op in issued:
+            free_ms = max(free_ms, now_ms) + put_ms
+            op.asked_ms, op.ended_ms, op.answer = now_ms, int(free_ms) + link_ms, "stored"
+            in_flight.append(op)
+        longest_ms, largest = max(longest_ms, free_ms - now_ms), max(largest, len(in_flight))
+        now_ms = in_flight[0].ended_ms
+        issued = run.send([in_flight.popleft()])
+    return longest_ms, largest
+
+
+@pytest.mark.parametrize("put_ms", [0.1, 0.2, 0.3])
+def test_a_batch_does_not_overload_a_slow_node(put_ms: float) -> None:
+    assert queue_of_batch(put_ms, 1)[0] < WAIT_MS
+
+
+@pytest.mark.parametrize("link_ms", [1, 100])
+def test_a_batch_uses_the_full_window_on_a_fast_node_at_any_distance(link_ms: int) -> None:
+    assert queue_of_batch(0.02, link_ms)[1] == BATCH_OPS
