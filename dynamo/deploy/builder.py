@@ -53,7 +53,7 @@ MODULES = {
     "core/rows": "identity put_ids replica trees",
     "core/values": "context dvv records",
     "storage": "memory",
-    "server": "admission loop peers send_queues timing",
+    "server": "admission loop peers polling send_queues timing",
     "client/protocol": (
         "budget direct_reads engine finder op outbox queues recent_writes routing wheel"
     ),

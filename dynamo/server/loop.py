@@ -55,6 +55,8 @@ from dynamo.server.keyring import CLIENT, PEER
 from dynamo.server.log_events import SENTENCES, LogEvents
 from dynamo.server.logs import Quiet
 from dynamo.server.peers import Peers
+from dynamo.server.polling import IN as IN
+from dynamo.server.polling import Poller
 from dynamo.server.send_queues import NOW, ClientQueues, batches
 from dynamo.server.timing import Timing
 from dynamo.storage.names import is_name
@@ -77,7 +79,6 @@ SLOW_RETRY_MS = 20  # so often the socket of a client is tried that does not rea
 STEP_SLOW_MS = 1_000
 OPEN_DOOR = "--insecure: any host that can reach this node can read and change all data"
 
-IN = int(zmq.POLLIN)
 MORE = int(zmq.RCVMORE)
 NO_TAG = bytes(8)  # a client that has not yet learnt its ring
 
@@ -170,10 +171,8 @@ class Server:
             node.detector.mute_since_ms,
         )
         # Peers before clients: what they send completes requests that are already under way.
-        self._fixed: list[tuple[Any, int]] = [(self._pull, IN), (self._router, IN)]
-        self._fixed += [(descriptor, IN) for descriptor in self._watch]
-        if self._guard is not None:
-            self._fixed.append((self._guard.zap, IN))
+        zap = [] if self._guard is None else [self._guard.zap]
+        self._poller = Poller([self._pull, self._router, *self._watch, *zap])
 
     # --- sockets ----------------------------------------------------------------------------------
 
@@ -270,14 +269,14 @@ class Server:
     def turn(self, wait_ms: int | None = None) -> None:
         """Wait for input or the next due time (at most `wait_ms`), then one step, then flush."""
         inbox: list[tuple[Any, Message, int]] = []
-        ready = zmq.zmq_poll(self._fixed + self._peers.polled, self._patience_ms(wait_ms))
+        ready = self._poller.wait(self._patience_ms(wait_ms), self._peers.polled)
         now_ms = monotonic_ms()
         if now_ms >= self._doors.due_ms:
             self._doors.look(now_ms)
         if self._guard is not None and now_ms >= self._guard.refusals.due_ms:
             self._guard.refusals.look(now_ms)
         clients: list[tuple[Any, m.Request, int]] = []
-        for source, _ in ready:
+        for source in ready:
             if source is self._pull:
                 self._drain_peers(inbox, now_ms)
             elif source is self._router:
@@ -329,7 +328,6 @@ class Server:
 
     def _drain_peers(self, inbox: list[tuple[Any, Message, int]], now_ms: int) -> None:
         socket, budget = self._pull, TURN_PEER_BYTES
-        alone = [(socket, IN)]  # a poll is quicker than to ask for EVENTS
         try:
             while budget > 0 and len(inbox) < TURN_MESSAGES:
                 frame, public = self._receive(socket)
@@ -339,14 +337,13 @@ class Server:
                     self._refuse("peer", "parts", "multipart frames are not supported", now_ms)
                 else:
                     self._take_from_peer(frame, public, inbox, now_ms)
-                if not zmq.zmq_poll(alone, 0):
+                if not self._poller.has_input(socket):
                     return
         except zmq.Again:
             return
 
     def _drain_clients(self, inbox: list[tuple[Any, m.Request, int]], now_ms: int) -> None:
         socket, budget = self._router, TURN_CLIENT_BYTES
-        alone = [(socket, IN)]
         try:
             while budget > 0 and len(inbox) < TURN_MESSAGES:
                 client = socket.recv(NOW)  # ZeroMQ's name for it, always followed by a part
@@ -357,7 +354,7 @@ class Server:
                     self._refuse("client", "parts", "multipart frames are not supported", now_ms)
                 else:
                     self._take_from_client(client, frame, public, inbox, now_ms)
-                if not zmq.zmq_poll(alone, 0):
+                if not self._poller.has_input(socket):
                     return
         except zmq.Again:
             return
@@ -496,10 +493,12 @@ class Server:
             else:
                 self._send_peer(receiver, group, now_ms)
         if self._clients.slow:
+            self._poller.used(self._router)
             self._clients.retry(now_ms)
         self._peers.tidy(now_ms)
 
     def _send_client(self, client: bytes, messages: list[Message], now_ms: int) -> None:
+        self._poller.used(self._router)
         self._timing.answered(client, messages, now_ms)
         for batch in batches(messages):
             if self._clients.slow and self._clients.full(client):
@@ -514,7 +513,7 @@ class Server:
             self._stats["frames_blocked"] += 1
             return
         for batch in batches(messages):
-            grouped = self._node.turn.grouped
+            grouped = self._node.cluster.turn.grouped
             frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, batch, grouped)
             if len(frame) > PEER_FRAME_BYTES_MAX:
                 # The receiver would close the connection, and lose innocent frames with this one.

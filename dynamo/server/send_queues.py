@@ -34,18 +34,19 @@ GONE = zmq.EHOSTUNREACH
 
 
 def _values(message: m.WithValues) -> int:
-    return sum([len(payload) for _, payload, *_ in message.values])
+    size = 0
+    for value in message.values:
+        size += len(value[m.VALUE_PAYLOAD])
+    return size
 
 
-# The bulk that a message carries; kinds that are not here have none.
+# The size of a message's payload. `batches` handles replication inline; other kinds have none.
 _BULK: dict[type[Message], Callable[[Any], int]] = {
     m.PutOk: _values,
     m.GetOk: _values,
     m.Conflict: _values,
     m.RingIs: lambda said: len(said.owners),
     m.StatusIs: lambda said: len(said.body),
-    m.Replicate: lambda said: len(said.obj),
-    m.ReplicateOk: lambda said: len(said.obj),
     m.Fetched: lambda said: len(said.obj),
     m.Forward: lambda said: memoryview(said.request).nbytes,
     m.Forwarded: lambda said: memoryview(said.answer).nbytes,
@@ -64,8 +65,11 @@ def batches(messages: list[Message]) -> Iterator[list[Message]]:
         return
     start = size = 0
     for at, message in enumerate(messages):
-        bulk = _BULK.get(type(message))
-        more = SMALL_BYTES if bulk is None else SMALL_BYTES + bulk(message)
+        more = SMALL_BYTES
+        if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # four of every five
+            more += len(message.obj)
+        elif (bulk := _BULK.get(type(message))) is not None:
+            more += bulk(message)
         if size + more > BATCH_BYTES and at > start:
             yield messages[start:at]
             start, size = at, 0

@@ -1,0 +1,69 @@
+"""Waits for input on ZeroMQ sockets and file descriptors with few system calls.
+
+`zmq_poll` queries every socket before and after it blocks, at the cost of a `getpid` and a `poll`
+each. Here, a socket is queried only if its descriptor has signalled or it has been used since the
+last query. The latter is necessary because the descriptor is edge-triggered, and any operation on
+the socket can consume the edge.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Iterable
+from time import monotonic
+from typing import Any
+
+import zmq
+
+IN = int(zmq.POLLIN)
+EVENTS = int(zmq.EVENTS)
+
+
+class Poller:
+    """Polls a fixed list of sources, each a ZeroMQ socket or a file descriptor."""
+
+    __slots__ = ("_poll", "_sources", "_unchecked")
+
+    def __init__(self, sources: Iterable[Any]) -> None:
+        self._sources: dict[int, Any] = {x if type(x) is int else x.fileno(): x for x in sources}
+        self._poll: Any = select.poll()
+        for descriptor in self._sources:
+            self._poll.register(descriptor, select.POLLIN)
+        # Sockets that may have input although their descriptor is not readable.
+        self._unchecked: set[Any] = {x for x in self._sources.values() if type(x) is not int}
+
+    def used(self, socket: Any) -> None:
+        """Report a send on one of the sockets."""
+        self._unchecked.add(socket)
+
+    def has_input(self, socket: Any) -> bool:
+        """Whether a frame can be received. Until this is False, `wait` reports the socket again."""
+        if socket.get(EVENTS) & IN:
+            self._unchecked.add(socket)
+            return True
+        self._unchecked.discard(socket)
+        return False
+
+    def wait(self, timeout_ms: int, others: list[tuple[Any, int]]) -> list[Any]:
+        """Return the ready sources in order. `others` are further (socket, events) to wait for."""
+        if others:
+            return self._wait_for_all(timeout_ms, others)
+        unchecked = self._unchecked
+        for socket in tuple(unchecked):
+            self.has_input(socket)
+        began_s = monotonic()
+        signalled = dict(self._poll.poll(0 if unchecked else timeout_ms))
+        ready = []
+        for descriptor, source in self._sources.items():
+            if source in unchecked or (
+                descriptor in signalled and (type(source) is int or self.has_input(source))
+            ):
+                ready.append(source)
+        if signalled and not ready:  # an internal event, such as a new connection
+            return self._wait_for_all(max(0, timeout_ms - int((monotonic() - began_s) * 1000)), [])
+        return ready
+
+    def _wait_for_all(self, timeout_ms: int, others: list[tuple[Any, int]]) -> list[Any]:
+        sources = self._sources.values()
+        self._unchecked.update([x for x in sources if type(x) is not int])
+        return [x for x, _ in zmq.zmq_poll([(x, IN) for x in sources] + others, timeout_ms)]
