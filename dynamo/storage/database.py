@@ -115,6 +115,9 @@ def tuned() -> Options:
     options.create_if_missing(True)
     options.set_write_buffer_size(MEMTABLE_BYTES)
     options.set_max_write_buffer_number(3)
+    # Every replica reads a key before writing it. For a new key, this filter saves the search.
+    options.set_memtable_prefix_bloom_ratio(0.01)
+    options.set_memtable_whole_key_filtering(True)
     options.set_max_background_jobs(2)
     options.set_max_open_files(OPEN_FILES_MAX)
     options.set_max_compaction_bytes(COMPACTION_BYTES_MAX)

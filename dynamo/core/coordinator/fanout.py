@@ -161,7 +161,7 @@ class Fanout:
             register.ver,
             register.phase,
             home,
-            int(needed),
+            1 if needed else 0,
             1 if op.flags & DURABLE else 0,
             op.actor,
             op.gone,
@@ -330,7 +330,8 @@ class Fanout:
         """Respond at W, and finish when every replica has the write or a hint."""
         if not op.done and op.met:
             self._answer(op)
-        self._finish(op)
+        if not op.uncovered:
+            self._finish(op)
 
     def _finish(self, op: Put) -> None:
         # Every owner holds it or is owed it, or there is nobody left to wait for.

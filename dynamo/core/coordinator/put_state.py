@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Protocol
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import SLOPPY, TIMED_OUT
+from dynamo.core.cluster.ring import Register
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Operation
+from dynamo.core.coordinator.requests import Client, Operation
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.write_quorum import WriteQuorum, of_write
 from dynamo.core.values import dvv
@@ -70,8 +71,21 @@ class Put(Operation):
     context: dvv.Context
     levels: tuple[int, int]  # w and pw as the client gave them
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(
+        self,
+        client: Client,
+        creq: int,
+        key: bytes,
+        skey: bytes,
+        register: Register,
+        owners: tuple[str, ...],
+        deadline_ms: int,
+        flags: int,
+        size: int,
+    ) -> None:
+        Operation.__init__(
+            self, client, creq, key, skey, register, owners, deadline_ms, flags, size
+        )
         # Makes the value at the mint: an update, or a put where the last write holds.
         self.update: dvv.Mintable | None = None
         self.actor = b""
@@ -95,7 +109,8 @@ class Put(Operation):
         register = self.register = routing.table.registers[self.arc]
         self.owners = routing.table.writers(self.arc)
         self.is_owner = routing.me in self.owners
-        self.quorum = of_write(default_w, register.write_sets, *self.levels)
+        w, pw = self.levels
+        self.quorum = of_write(default_w, register.write_sets, w, pw)
 
     def count(self, node: str, home: str) -> None:
         """Count `node` toward W, as a replica or as the fallback for `home`."""

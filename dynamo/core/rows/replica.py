@@ -273,7 +273,8 @@ class Replica:
         """
         if update is not None:
             context = update.over(clock)
-        self.notice_foresight(arc, clock, context)
+        if context:
+            self.notice_foresight(arc, clock, context)
         prefix = self.identity.prefix(arc)
         for actor, n, values in clock:
             if apart and values and context.get(actor, 0) < n:
@@ -300,32 +301,37 @@ class Replica:
         apart: bool = False,
     ) -> Minted:
         """Store a client's value. `old` is the current record and `clock` is its clock."""
-        if update is None and len(clock) == 1 and (minted := self._follow(arc, clock[0], context)):
-            actor, n = minted
-            gone = [lost[dvv.PUT_ID] for lost in clock[0][dvv.VALUES]]
+        gone: list[bytes] = []
+        if update is None and clock and (actor := self._follow(arc, clock, context)):
+            n = context[actor] + 1
+            new: dvv.Clock = []
+            for known, count, values in clock:
+                new.append((actor, n, [value]) if known == actor else (known, count, []))
+                for lost in values:
+                    gone.append(lost[dvv.PUT_ID])
             self.ids.remember_all(gone, arc, skey)
-            new: dvv.Clock = [(actor, n, [value])]
         else:
             new, actor, n = self.mint(arc, clock, context, value, update, apart)
-            new, gone = self.settle(skey, clock, new)
+            if clock:
+                new, gone = self.settle(skey, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
             self.expiry_index.note(skey, new, self.dead, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, gone
 
-    def _follow(self, arc: int, entry: dvv.Entry, context: dvv.Context) -> tuple[bytes, int] | None:
-        """The dot of a value that replaces all of a row with one entry, an own one; else None.
+    def _follow(self, arc: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
+        """This node's current actor in a row that `context` covers exactly, or b"".
 
-        `mint` comes to the same, in three times the time; it is so with nearly every put.
+        That is true of nearly every overwrite. `mint` gives the same result three times slower.
         """
-        actor, n, _ = entry
-        if (
-            len(context) == 1
-            and context.get(actor) == n
-            and actor.startswith(self.identity.prefix(arc))
-            and actor not in self.identity.retired_actors.met
-        ):
-            return actor, n + 1
-        return None
+        if len(context) != len(clock):
+            return b""
+        own, prefix = b"", self.identity.prefix(arc)
+        for actor, n, _ in clock:
+            if context.get(actor) != n:
+                return b""
+            if not own and actor.startswith(prefix):
+                own = actor
+        return b"" if own in self.identity.retired_actors.met else own
 
     def merge(self, arc: int, skey: bytes, obj: bytes, dead: Iterable[bytes] = ()) -> bytes:
         """Take in an object from elsewhere; return the row that results.
@@ -348,14 +354,15 @@ class Replica:
         if held == obj and not dead:  # else one of these may be in there, and is to be hidden
             return obj, 0
         theirs = dvv.decode(obj)
-        mine = dvv.decode(held)
-        if self._is_next(arc, mine, theirs):
-            self.ids.remember_all(dead, arc, skey)
+        mine = dvv.decode(held) if held else []
+        if (at := self._successor(arc, mine, theirs)) >= 0:
+            if dead:
+                self.ids.remember_all(dead, arc, skey)
             if mine:
-                self.ids.remember_all(
-                    [value[dvv.PUT_ID] for value in mine[0][dvv.VALUES]], arc, skey
-                )
-            value = theirs[0][dvv.VALUES][0]
+                for lost in mine[at][dvv.VALUES]:
+                    if lost[dvv.PUT_ID] not in self.dead:
+                        self.ids.remember_all((lost[dvv.PUT_ID],), arc, skey)
+            value = theirs[at][dvv.VALUES][0]
             if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
                 self.expiry_index.note(skey, theirs, self.dead, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
@@ -373,21 +380,31 @@ class Replica:
         self.expiry_index.note(skey, merged, self.dead, self._now)
         return self._write(skey, old, dvv.encode(merged)), 0
 
-    def _is_next(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
-        """Whether all there is to a merge is that one value of another node follows all of a row.
+    def _successor(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
+        """The index of the entry whose single new value replaces the whole row, or -1.
 
-        The general way comes to the same, in three times the time; it is so with nearly every put.
+        Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
+        true of nearly every put. A full merge gives the same result three times slower.
         """
-        if len(theirs) != 1 or len(mine) > 1:
-            return False
-        actor, n, values = theirs[0]
+        if len(theirs) != (len(mine) or 1):
+            return -1
+        at = 0
+        if len(theirs) > 1:
+            at = -1
+            for index, entry in enumerate(theirs):
+                if entry[dvv.VALUES] or entry != mine[index]:
+                    if at >= 0:
+                        return -1
+                    at = index
+        actor, n, values = theirs[at]
         if (
             len(values) != 1
             or values[0][dvv.PUT_ID] in self.dead
             or actor.startswith(self.identity.prefix(arc))
+            or (mine and (mine[at][dvv.ACTOR] != actor or mine[at][dvv.COUNTER] >= n))
         ):
-            return False
-        return not mine or (mine[0][dvv.ACTOR] == actor and mine[0][dvv.COUNTER] < n)
+            return -1
+        return at
 
     def notice_amnesia(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
         """Retire the partition's actors if `theirs` is ahead for one. Return whether it was.

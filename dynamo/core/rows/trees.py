@@ -37,7 +37,6 @@ from array import array
 from collections.abc import Iterable
 
 from dynamo.core.base import groups
-from dynamo.core.base.storage_keys import skey_arc, skey_leaf
 
 FAN = 64  # parents of a root, and leaves of a parent
 GROUP_BYTES = 8 * FAN
@@ -84,7 +83,7 @@ class Tree:
         self._parents: array[int] | None = None
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
-        leaf = skey_leaf(skey)
+        leaf = skey[2] << 8 | skey[3]  # `skey_leaf`, inlined because every write comes here
         number = leaf >> 6
         group = self.groups[number]
         if group is None:
@@ -217,7 +216,7 @@ class Trees:
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
-        arc = skey_arc(skey)
+        arc = skey[0] << 8 | skey[1]  # `skey_arc`, likewise inlined
         if arc not in self.unknown:
             tree = self._trees.get(arc)
             if tree is None:

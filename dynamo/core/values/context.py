@@ -17,7 +17,6 @@ from hmac import compare_digest
 import msgspec
 
 from dynamo.core.base.messages import Malformed
-from dynamo.core.values import dvv
 from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Clock, Context
 
 VERSION = 1
@@ -31,10 +30,10 @@ _decode = msgspec.msgpack.Decoder(list[bytes | int]).decode
 
 def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
     """The context of everything `clock` knows, for clients."""
-    if len(clock) == 1:  # as nearly always
-        body = _encode(clock[0][: dvv.VALUES])
-    else:
-        body = _encode([part for entry in clock for part in entry[: dvv.VALUES]])
+    flat: list[bytes | int] = []
+    for actor, n, _ in clock:
+        flat += (actor, n)
+    body = _encode(flat)
     return b"\x01" + _tag(secret, key, body) + body
 
 
@@ -49,9 +48,11 @@ def unseal(secret: bytes, key: bytes, token: bytes) -> Context:
         body = token[_START:]
         if not compare_digest(token[1:_START], _tag(secret, key, body)):
             raise Malformed("the context was made for another key or another cluster")
-        if body[:1] == ONE_ACTOR:  # as nearly always; and as `seal` has made it, there is no doubt
+        if body[:1] == ONE_ACTOR:  # the tag proves that the body is well formed
             actor, n = _decode(body)
             return {actor: n}  # type: ignore[dict-item]
+        parts = iter(_decode(body))
+        return dict(zip(parts, parts, strict=True))  # type: ignore[arg-type]
     return peek(token)
 
 

@@ -151,6 +151,8 @@ def put(clock: Clock, context: Context, actor: bytes, value: Value) -> tuple[Clo
     replicated, never the value alone: the list arithmetic needs contiguous knowledge, and
     loses writes without it.
     """
+    if not clock and not context:
+        return [(actor, 1, [value])], 1
     clock = discard(clock, context)
     for at, (known, n, values) in enumerate(clock):
         if known == actor:
@@ -194,7 +196,10 @@ def context_of(clock: Clock) -> Context:
 
 def is_covered(clock: Clock, context: Context) -> bool:
     """Whether a put with this context replaces every value of the clock."""
-    return all(not values or context.get(actor, 0) >= n for actor, n, values in clock)
+    for actor, n, values in clock:  # noqa: SIM110 - a generator takes three times as long
+        if values and context.get(actor, 0) < n:
+            return False
+    return True
 
 
 def overwritten(clock: Clock, context: Context) -> Context:
@@ -237,7 +242,10 @@ def counter(clock: Clock, actor: bytes) -> int:
 
 def values_of(clock: Clock) -> list[Value]:
     """All values, in clock order, with both dots of a put that was applied twice."""
-    return [value for _, _, values in clock for value in values]
+    found: list[Value] = []
+    for _, _, values in clock:
+        found += values
+    return found
 
 
 def ids_of(clock: Clock) -> list[bytes]:

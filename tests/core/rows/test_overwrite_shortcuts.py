@@ -1,0 +1,58 @@
+"""The shortcuts for ordinary overwrites give the same rows as a full mint and merge."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECK_BYTES
+from tests.support.hand import Hand
+
+
+def history(seed: int) -> list[Any]:
+    """Every state of a key under changing coordinators, stale contexts and lost messages."""
+    hand, rng = Hand(3), random.Random(seed)
+    replicas = [node.replica for node in hand.nodes.values()]
+    arc, skey = hand.arc(), hand.skey()
+    contexts: list[dvv.Context] = []
+    states = []
+    for number in range(100):
+        replica = rng.choice(replicas)
+        if rng.random() < 0.03:
+            replica.identity.retire(arc, "test")
+        record = replica.record(skey)
+        clock = dvv.decode(record[CHECK_BYTES:])
+        contexts.append(dvv.context_of(clock))
+        context = contexts[-1] if rng.random() < 0.8 else rng.choice(contexts)
+        value = (b"%16d" % number, 0, 0, 0, b"v")
+        _, obj, actor, n, gone = replica.put(arc, skey, record, clock, context, value, None, True)
+        for other in replicas:
+            if other is not replica and rng.random() < 0.8:
+                other.accept(arc, skey, obj, rng.choice([gone, []]), actor)
+        states.append((actor, n, gone, [(x.record(skey), sorted(x.dead)) for x in replicas]))
+    return states
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_shortcuts_change_no_result(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = history(seed)
+    monkeypatch.setattr(Replica, "_follow", lambda *_: b"")
+    monkeypatch.setattr(Replica, "_successor", lambda *_: -1)
+    assert history(seed) == expected
+
+
+def test_a_key_with_earlier_coordinators_needs_no_full_merge(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    hand = Hand(3)
+    for name in hand.names:
+        hand.put(name, name, context=hand.context(name))
+    context = hand.context("n3")
+    monkeypatch.delattr(dvv, "merge")
+    hand.put("n3", "last", context=context)
+    assert len(hand.row("n1")) == 3
+    assert [hand.values(name) for name in hand.names] == [["last"]] * 3
