@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dynamo.core.base import groups
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
@@ -97,6 +97,31 @@ def test_what_is_not_given_is_refused(grant: tuple[str, str, str], may: str) -> 
     rights = Rights("someone", Key(1, ("x" * 40,), (grant,)))
     allowed = [name for name, message in ALL_THERE_IS.items() if not rights.lacks(message)]
     assert sorted(allowed) == sorted(["ring", *filter(None, may.split(", "))])
+
+
+@pytest.mark.parametrize(
+    ("bucket", "group", "key", "allowed"),
+    [
+        (b"shop", b"cart:7", 1, True),
+        (b"shop", b"user:7", "cart:7", False),
+        (b"shop", b"car", "t:7", False),
+        (b"shops", b"cart:7", 1, False),
+    ],
+)
+def test_a_granted_prefix_selects_groups_by_name(bucket, group, key, allowed) -> None:
+    rights = Rights("app", Key(1, ("x" * 40,), (("write", "shop", "cart:"), ("metrics", "", ""))))
+    head = groups.prefix(bucket, group)
+    full = head + sort_keys.encode(key)
+    for request in (
+        m.Put(1, 9, full, 0, 0, 0, b"", b"", 0, 0, 0, 0, 0, b""),
+        m.Get(1, 9, full, 0, 0, 0, 0, 0),
+        m.Range(1, 9, head, 0, m.Span(b"", sort_keys.END, False, 5)),
+        scan(head),
+        status("key " + full.hex()),
+    ):
+        assert (not rights.lacks(request)) == allowed
+    assert all(rights.lacks(scan(head[:length])) for length in range(12))
+    assert (rights.lacks(status("groups")), rights.lacks(status("groups named"))) == ("", "read")
 
 
 def test_every_request_that_a_client_may_send_is_judged() -> None:
