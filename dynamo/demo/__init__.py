@@ -2,5 +2,6 @@
 
 Start with `stage` (five nodes and their faults) and `traffic` (the verified background load).
 `script` runs the scenario with plain text output; `live`, `scene` and `view` run it interactively.
+`tour` connects `live` to the web console.
 `play` handles setup and cleanup, `keys` and `signals` handle input, and `records` loads the data.
 """

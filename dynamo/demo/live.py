@@ -49,6 +49,10 @@ class Director:
             "h": ("Healing the network", self._heal),
             "w": ("Toggling the load", self._switch),
             "s": ("Reading cart:7", self._siblings),
+            # Buttons of the web page that have no key in the terminal.
+            "partition": ("Partitioning the network", self._partition),
+            "write": ("Writing on both sides", self._write_sides),
+            "resolve": ("Merging the siblings", self._resolve),
         }
         self._asked: queue.Queue[str] = queue.Queue(WAITING_MAX)
         self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
@@ -224,7 +228,7 @@ class Director:
             self._unsettled.clear()
         took = time.monotonic() - self._trouble_over_at
         self._tell(f"Replicas converged in {took:.1f} s; no hints are pending.", sc.GOOD)
-        self._reckon()
+        self._verify(troubles)
         return True
 
     def _unsettle(self) -> None:
@@ -232,9 +236,15 @@ class Director:
             self._troubles += 1
             self._unsettled.set()
 
-    def _reckon(self) -> None:
-        verdict = self._stage.traffic.verify(self._stage.kv)
-        if not verdict.keys:
+    def _verify(self, troubles: int) -> None:
+        """Read back all writes. If a new fault interrupts this, it is repeated after that fault."""
+        try:
+            verdict = self._stage.traffic.verify(self._stage.kv)
+        except DynamoError:
+            if troubles == self._troubles:
+                raise
+            return
+        if not verdict.keys or troubles != self._troubles:
             return
         if verdict.lost:
             self._checked, self._lost = "", self._lost + len(verdict.lost)
@@ -268,14 +278,21 @@ class Director:
         self._done |= {"kill"}
 
     def _split(self) -> None:
-        stage = self._stage
+        self._partition()
+        self._write_sides()
+
+    def _partition(self) -> None:
         self._unsettle()
-        sides = stage.split()
-        self._undecided, self._shown = True, False
+        self._stage.partition()
+        self._unsettle()  # the replicas may have been found equal just before the fault began
         shown = "  |  ".join(
             f"{name}: {' '.join(names)}" for name, names in zip(SIDE_NAMES, SIDES, strict=True)
         )
         self._tell(f"The network is partitioned. {shown}", sc.BAD)
+
+    def _write_sides(self) -> None:
+        sides = self._stage.write_sides()
+        self._undecided, self._shown = True, False
         for name, side in zip(SIDE_NAMES, sides, strict=True):
             kept = listed(side.acked_by)
             self._tell(f"Side {name} wrote {CART} = {words(side.value)} to {kept}.")
@@ -297,10 +314,7 @@ class Director:
         if self._stage.sides:
             raise Cannot("Each side sees only its own value. Press h to heal the network.")
         if self._shown and self._undecided:
-            merged = self._stage.resolve()
-            self._undecided = self._shown = False
-            self._show_cart()
-            self._tell(f"Merged the siblings: {words(merged)}.", sc.GOOD)
+            self._resolve()
             return
         several = self._show_cart()
         self._undecided = self._shown = several
@@ -308,6 +322,16 @@ class Director:
             self._tell(f"{CART} has {len(self._cart)} values, because the writes were concurrent.")
         else:
             self._tell(f"{CART} has one value." if self._cart else f"{CART} has no value yet.")
+
+    def _resolve(self) -> None:
+        try:
+            merged = self._stage.resolve()
+        except Cannot:  # another client has resolved them
+            self._undecided = self._shown = False
+            raise
+        self._undecided = self._shown = False
+        self._show_cart()
+        self._tell(f"Merged the siblings: {words(merged)}.", sc.GOOD)
 
     def _show_cart(self) -> bool:
         values = self._stage.cart()

@@ -1,4 +1,4 @@
-"""Entry points of the scripted and interactive demos, including setup and cleanup."""
+"""Entry points of the scripted, terminal and web demos, including setup and cleanup."""
 
 from __future__ import annotations
 
@@ -78,4 +78,28 @@ def live(records: Records, path: Path | None, program: str) -> tuple[bool, str]:
             screen.update(View(director.scene()), refresh=True)
             for key in keyboard.read(FRAME_S):
                 director.press(key)
+    return director.last_words(path)
+
+
+def web(
+    records: Records, path: Path | None, program: str, port: int, wait: Callable[[str], None]
+) -> tuple[bool, str]:
+    """Serve the demo until `wait`, which receives the link, returns. Return (passed, summary)."""
+    from dynamo.cli.common.shared import Shell
+    from dynamo.console.app import serve_console
+    from dynamo.console.monitor import INTERVAL_S_MIN, Monitor
+    from dynamo.demo.live import Director
+    from dynamo.demo.tour import Tour
+    from dynamo.web.serving import LOOPBACK, listen
+
+    with ExitStack() as opened:
+        listener = opened.enter_context(listen(LOOPBACK, port))
+        stops = opened.enter_context(Stops())
+        stage = _opened(opened, stops, path, records)
+        shell = opened.enter_context(Shell(True, stage.url, INTERVAL_S_MIN))
+        monitor = opened.enter_context(Monitor(shell, INTERVAL_S_MIN))
+        director = opened.enter_context(Director(stage, program))
+        link = opened.enter_context(serve_console(monitor, listener, Tour(director)))
+        opened.callback(stops.closing)
+        wait(link)
     return director.last_words(path)

@@ -164,13 +164,22 @@ class Stage:
 
     def split(self) -> list[Side]:
         """Partition the network, write the cart on both sides, and return the two writes."""
+        self.partition()
+        return self.write_sides()
+
+    def partition(self) -> None:
+        """Read the cart for `write_sides`, then partition the network."""
         if self.sides:
             raise Cannot("The network is already partitioned. Press h to heal it.")
         if len(self.down) > 1:
             raise Cannot("One side would have too few nodes to write. Press r first.")
-        before = self._cart_before()
+        self._shared_cart = self._cart_before()
         self.sides = SIDES
         self.ring.partition(*SIDES)
+
+    def write_sides(self) -> list[Side]:
+        """Add a different item to the cart on each side of the network partition."""
+        before = self._shared_cart
         turn = len(before.siblings[0]) // 2 % len(GOODS)
         return [
             self._write_side(names, item, before)

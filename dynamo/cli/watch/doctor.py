@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from dynamo.cli.common import exits, show
@@ -45,11 +46,14 @@ def all_facts(shell: Shell) -> Facts:
     """Collect the input of every check."""
     facts = ask(shell)
     found = facts.found
+    # In parallel, so that a node that fails after the survey costs one timeout rather than four.
+    with ThreadPoolExecutor() as pool:
+        metrics = pool.submit(further, shell, found, reports.METRICS)
+        hints = pool.submit(further, shell, found, reports.HINTS)
+        transfers = pool.submit(further, shell, found, reports.TRANSFERS)
+        repair = facts.repair or further(shell, found, reports.REPAIR)
     return facts._replace(
-        metrics=further(shell, found, reports.METRICS),
-        repair=facts.repair or further(shell, found, reports.REPAIR),
-        hints=further(shell, found, reports.HINTS),
-        transfers=further(shell, found, reports.TRANSFERS),
+        metrics=metrics.result(), repair=repair, hints=hints.result(), transfers=transfers.result()
     )
 
 

@@ -1,0 +1,75 @@
+"""`dynamo console`: serve the read-only web console."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+
+import click
+
+from dynamo import web
+from dynamo.cli.common.shared import DURATION, Shell, command
+
+INTERVAL_S_MAX = 60
+
+PORT = click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    metavar="PORT",
+    help="Serve the web page on this loopback port. Default: a free port.",
+)
+
+
+@command(
+    examples="""
+    dynamo console
+    dynamo console --url dynamo://db1:7001 --port 8700
+    """
+)
+@PORT
+@click.option(
+    "--interval",
+    type=DURATION,
+    metavar="TIME",
+    help="Time between polls of the ring, from 1s to 1m. Default: 2s.",
+)
+def console(shell: Shell, port: int | None, interval: float | None) -> None:
+    """Show the ring's health, metrics and keys in a web browser.
+
+    The console is read-only and listens on loopback. The link that it prints contains a random
+    access token. Requires the web extra.
+    """
+    web.require("dynamo console")
+    from dynamo.client.options import DEFAULT_URL
+    from dynamo.console.app import serve_console
+    from dynamo.console.monitor import INTERVAL_S, INTERVAL_S_MIN, Monitor
+    from dynamo.web.serving import LOOPBACK, listen
+
+    if interval is not None and not INTERVAL_S_MIN <= interval <= INTERVAL_S_MAX:
+        raise click.UsageError("--interval must be from 1s to 1m")
+    with listen(LOOPBACK, port or 0) as listener:
+        shell.ring()  # may discover a local ring and set its URL
+        # A silent shell with a fixed URL, so that an outage starts no search for another ring.
+        url = shell.url or os.environ.get("DYNAMO_URL") or DEFAULT_URL
+        monitor = Monitor(Shell(True, url, shell.timeout), interval or INTERVAL_S)
+        with monitor, serve_console(monitor, listener) as link:
+            announce_and_wait(shell, link)
+
+
+def announce_and_wait(shell: Shell, link: str) -> None:
+    """Print the console's link, and return on Ctrl-C or SIGTERM."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with suppress(KeyboardInterrupt):
+        shell.say("Open this link in a browser. Press Ctrl-C to stop.")
+        if shell.json:
+            shell.emit({"url": link})
+        else:
+            shell.print(link)
+            sys.stdout.flush()
+        while True:
+            # Unlike an endless wait, this also notices a signal that another thread received.
+            time.sleep(0.2)
+    signal.signal(signal.SIGTERM, previous)

@@ -1,0 +1,68 @@
+"""The list of buckets. Counting their keys reads every row, so it runs in the background."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+from dynamo.cli.bulk.buckets import words
+from dynamo.cli.common import show
+from dynamo.cli.common.shared import Shell, sentence
+from dynamo.cli.common.survey import Survey
+from dynamo.cli.common.usage import bucket_usage
+from dynamo.core.base import reports
+
+AUTO_COUNT_ROWS_MAX = 100_000  # over all replicas; a larger ring is counted only on request
+AUTO_COUNT_S = 60
+BUCKETS_MAX = 1_000
+
+
+class Buckets:
+    """Caches the last count, and runs at most one count at a time."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self._counting = threading.Lock()
+        self._usage: dict[bytes, reports.BucketUsage] | None = None
+        self._counted_s = 0.0
+        self._error = ""
+
+    def state(self, found: Survey, count: bool) -> dict[str, object]:
+        """Return the buckets, largest first. `count` starts a new count."""
+        small = sum(answer["keys"] for answer in found.answers.values()) <= AUTO_COUNT_ROWS_MAX
+        due = small and time.time() - self._counted_s > AUTO_COUNT_S
+        if (count or due) and self._counting.acquire(blocking=False):
+            threading.Thread(target=self._count, name="count", daemon=True).start()
+        replies = self._shell.admin.status(found.ring.nodes, reports.BUCKETS, self._shell.ask_s, 1)
+        properties = {
+            bytes.fromhex(bucket["bucket"]): words(bucket)
+            for reply in replies.values()
+            for bucket in reply.get("buckets", ())
+        }
+        counting, counted = self._counting.locked(), self._usage
+        usage = dict.fromkeys(properties, reports.BucketUsage(keys=0, bytes=0)) | (counted or {})
+        names = sorted(usage, key=lambda name: (-usage[name]["bytes"], name))
+        return {
+            "buckets": [
+                {
+                    "name": name.decode(errors="replace"),
+                    "keys": None if counted is None else usage[name]["keys"],
+                    "size": None if counted is None else show.size(usage[name]["bytes"]),
+                    "properties": properties.get(name, ""),
+                }
+                for name in names[:BUCKETS_MAX]
+            ],
+            "total": len(names),
+            "counting": counting,
+            "counted": self._counted_s,
+            "error": self._error,
+        }
+
+    def _count(self) -> None:
+        try:
+            self._usage, self._error = bucket_usage(self._shell), ""
+        except Exception as error:
+            self._usage, self._error = None, sentence(error)
+        finally:
+            self._counted_s = time.time()
+            self._counting.release()

@@ -1,0 +1,95 @@
+"""Poll the ring on a background thread. The cost does not depend on the number of browsers."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Iterable
+from contextvars import copy_context
+from typing import Self
+
+from dynamo.cli.common import suggest
+from dynamo.cli.common.shared import Shell, sentence
+from dynamo.cli.common.survey import Survey
+from dynamo.cli.group import foreseen
+from dynamo.cli.watch.doctor import all_facts
+from dynamo.console.history import History
+from dynamo.console.snapshot import problems, snapshot
+from dynamo.console.timeline import Event, Timeline
+
+INTERVAL_S = 2.0
+INTERVAL_S_MIN = 1.0  # nodes cache their metrics for this long
+IDLE_RATIO = 9  # on a large ring, polls are spaced by this multiple of their CPU time
+
+log = logging.getLogger(__name__)
+
+
+class Monitor:
+    """The latest state of a ring, and its history. Entering raises if the first poll fails."""
+
+    survey: Survey
+
+    def __init__(self, shell: Shell, interval_s: float = INTERVAL_S) -> None:
+        self.shell = shell
+        self._interval_s = interval_s
+        self._lock = threading.Lock()
+        self._history = History()
+        self._timeline = Timeline()
+        self._snapshot: dict[str, object] = {}
+        self._updated_s = 0.0
+        self._error = ""
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="monitor", daemon=True)
+
+    def __enter__(self) -> Self:
+        copy_context().run(self._poll)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+        self._thread.join(self.shell.ask_s)
+
+    def _poll(self) -> None:
+        """Query all nodes and publish the result."""
+        suggest.running.set(self.shell)
+        facts = all_facts(self.shell)
+        if not facts.found.answers:
+            raise self.shell.unreachable(map(str, facts.found.ring.nodes.values()))
+        now_s, current = time.time(), problems(facts)
+        with self._lock:
+            self._history.record(now_s, facts.metrics)
+            self._timeline.record(now_s, facts.found, current)
+            self._snapshot = snapshot(facts, current, self._history.latest)
+            self.survey, self._updated_s, self._error = facts.found, now_s, ""
+
+    def _run(self) -> None:
+        cpu_s = 0.0
+        while not self._stop.wait(max(self._interval_s, IDLE_RATIO * cpu_s)):
+            started_s = time.thread_time()
+            try:
+                self._poll()
+            except Exception as error:
+                if not foreseen(error) and not self._error:
+                    log.exception("polling the ring failed")
+                with self._lock:
+                    self._error = sentence(error) or type(error).__name__
+                    self._history.record(time.time(), {})
+                    self._timeline.lose(time.time())
+            cpu_s = time.thread_time() - started_s
+
+    def state(self, more_events: Iterable[Event] = ()) -> dict[str, object]:
+        """Return the last good snapshot. `error` says why it is out of date, if it is."""
+        with self._lock:
+            events = sorted([*self._timeline.events, *more_events], key=lambda event: event.at)
+            return self._snapshot | {
+                "updated": self._updated_s,
+                "error": self._error,
+                "events": events[::-1],
+            }
+
+    def series(self, window_s: int, node: str | None) -> dict[str, object]:
+        """Return the metrics of one node or of all nodes (see `History.series`)."""
+        with self._lock:
+            return self._history.series(time.time(), window_s, node)

@@ -1,0 +1,95 @@
+"""Convert the facts and findings of `dynamo doctor` for the page. Performs no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import islice
+
+from dynamo.cli.change.transfers import transfer_rows
+from dynamo.cli.common import show
+from dynamo.cli.common.survey import Survey
+from dynamo.cli.watch import checks, status
+from dynamo.cli.watch.findings import LEVELS, Facts, Finding
+from dynamo.cli.watch.linkchecks import SLOW_MS
+from dynamo.cli.watch.links import link_cell
+from dynamo.cli.watch.verdict import verdict
+from dynamo.console.history import RING, Point
+
+MATRIX_NODES_MAX = 64
+TRANSFERS_MAX = 50
+
+
+@dataclass(frozen=True)
+class Problem:
+    """A finding, the check that produced it, and the members that it names."""
+
+    check: str
+    nodes: tuple[str, ...]
+    finding: Finding
+
+
+def problems(facts: Facts) -> list[Problem]:
+    """Return all findings, worst first."""
+    result = []
+    for check, findings in checks.findings(facts).items():
+        for finding in findings:
+            words = dict.fromkeys(re.findall(r"[\w.-]+", finding.what))
+            nodes = tuple(word for word in words if word in facts.found.ring.nodes)
+            result.append(Problem(check, nodes, finding))
+    return sorted(result, key=lambda problem: -LEVELS.index(problem.finding.level))
+
+
+def snapshot(
+    facts: Facts, current: list[Problem], metrics: Mapping[str, Point]
+) -> dict[str, object]:
+    """Return the output of `dynamo status --json`, extended with what the page draws."""
+    found = facts.found
+    result = status.as_json(found, facts.known, verdict(facts))
+    for node in result["nodes"]:
+        node["zone"] = facts.known.zone(node["name"])
+        node["metrics"] = metrics.get(node["name"], Point())._asdict()
+    return result | {
+        "findings": [{"check": x.check, "nodes": x.nodes, **x.finding.as_json()} for x in current],
+        "checks": [{"name": check.name, "fine": check.fine} for check in checks.CHECKS],
+        "metrics": metrics.get(RING, Point())._asdict(),
+        "away": found.away,
+        "under_replicated": len(found.arcs_below(found.ring.n)),
+        "segments": _segments(facts),
+        "transfers": list(islice(transfer_rows(facts.transfers), TRANSFERS_MAX)),
+        "matrix": _matrix(found, current),
+    }
+
+
+def _segments(facts: Facts) -> list[dict[str, object]]:
+    """Divide the ring into segments of `count` partitions that have the same replicas."""
+    moving = set(facts.known.moving)
+    partitions = [(owners, arc in moving) for arc, owners in enumerate(facts.found.ring.owners)]
+    runs = sorted(Counter(partitions).items(), key=lambda run: [*map(show.rank, run[0][0])])
+    return [{"owners": owners, "moving": moves, "count": count} for (owners, moves), count in runs]
+
+
+def _matrix(found: Survey, current: list[Problem]) -> dict[str, object]:
+    """Return the cells of `dynamo links`. In a large ring, nodes with findings are preferred."""
+    preferred = dict.fromkeys([*(name for x in current for name in x.nodes), *found.ring.nodes])
+    names = sorted(islice(preferred, MATRIX_NODES_MAX), key=show.rank)
+    rows = [[_cell(found, source, target) for target in names] for source in names]
+    return {"nodes": names, "rows": rows, "slow_ms": SLOW_MS}
+
+
+def _cell(found: Survey, source: str, target: str) -> tuple[str, str]:
+    """Return a link's text and CSS class."""
+    text, _ = link_cell(found, source, target)
+    if text.isdigit():
+        return text, "warn" if int(text) >= SLOW_MS else "good"
+    kinds = {
+        "-": "self",
+        "?": "unknown",
+        "down": "bad",
+        "silent": "bad",
+        "<1": "good",
+        "up": "good",
+    }
+    return text, kinds.get(text, "warn")

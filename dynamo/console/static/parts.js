@@ -1,0 +1,83 @@
+// Components that several views use.
+
+import { href } from "./api.js";
+import { h } from "./dom.js";
+import { timestamp } from "./format.js";
+
+export const COLORS = 8;
+export const LEVELS = {
+  healthy: "good", changing: "info", recovering: "warn", degraded: "warn", critical: "bad",
+};
+// A command in a sentence ends at unquoted punctuation, or at a word that resumes the sentence.
+const RESUME = "shows|lists|keeps|exports|returns|compares|generates|for|after|and|or|on|to|if";
+const COMMAND = new RegExp(
+  `(\\bdynamo (?:'[^']*'|"[^"]*"|[^'"])+?)(?=[,;.:](?: (?!-)|$)| (?:${RESUME}) (?!-)|$)`);
+
+export const color = (index) => `c${index % COLORS}`;
+export const badge = (kind, text) => h("span.badge", { class: kind }, text);
+export const swatch = (kind) => h("span.swatch", { class: kind });
+export const empty = (text) => h("p.empty", text);
+export const nodeLink = (node) => h("a", { href: href("nodes", { node }) }, node);
+export const heading = (title, ...more) => h("div.heading", h("h1", title), more);
+export const legend = (...items) =>
+  h("ul.legend", items.map(([kind, text]) => h("li", swatch(kind), text)));
+
+export function card(title, aside, ...body) {
+  return h("section.card", { "aria-label": title },
+    h("header", h("h2", title), h("span.muted", aside)), body);
+}
+
+/** Large numbers, from [label, value, kind] rows. */
+export function stats(...rows) {
+  return h("dl.stats", rows.map(([label, value, kind]) =>
+    h("div", h("dt", label), h("dd", { class: kind || null }, value))));
+}
+
+/** A list of [label, value] rows. Rows without a value are omitted. */
+export function fields(...rows) {
+  return h("dl.fields", rows.map(([label, value]) => value && [h("dt", label), h("dd", value)]));
+}
+
+/** A table that scrolls if it is too wide. A column named ">Name" is right-aligned. */
+export function table(label, columns, rows) {
+  const align = (i) => ({ class: columns[i].startsWith(">") && "right" });
+  return h("div.scroll", { tabindex: 0, role: "group", "aria-label": label },
+    h("table.data",
+      h("thead", h("tr", columns.map((name, i) => h("th", align(i), name.replace(/^>/, ""))))),
+      h("tbody", rows.map((row) => h("tr", row.map((cell, i) => h("td", align(i), cell)))))));
+}
+
+/** Advice, with its commands set as code. */
+export function nextStep(text) {
+  return h("p", h("span.muted", "Next: "),
+    text.split(COMMAND).map((part, i) => (i % 2 ? h("code", part) : part)));
+}
+
+export function findingList(findings) {
+  return h("ul.findings", findings.map(({ level, what, means, fix }) => h("li",
+    level === "healthy" ? badge("warn", "warning") : badge(LEVELS[level], level),
+    h("div",
+      h("p", h("strong", what), means && h("span.muted", `; ${means}.`)),
+      nextStep(fix)))));
+}
+
+export function eventList(events) {
+  if (!events.length) return empty("No events since the console started.");
+  return h("ol.events", events.map(({ at, kind, text }) =>
+    h("li", h("time", timestamp(at)), swatch(kind), h("span", text))));
+}
+
+/** A form that opens a view with its inputs, which are [name, label, value, placeholder] rows. */
+export function searchForm(view, action, ...inputs) {
+  function onsubmit(event) {
+    event.preventDefault();
+    const before = location.href;
+    location.hash = href(view, Object.fromEntries(new FormData(event.currentTarget)));
+    if (location.href === before) dispatchEvent(new Event("hashchange"));
+  }
+  return h("form", { onsubmit },
+    inputs.map(([name, label, value = "", placeholder]) => h("label", label, h("input", {
+      name, value, placeholder, autocomplete: "off", autocapitalize: "off", spellcheck: "false",
+    }))),
+    h("button.primary", action));
+}

@@ -1,0 +1,74 @@
+// The guided tour of `dynamo demo --web`, shown above the overview.
+
+import { api, href } from "../api.js";
+import { chart } from "../chart.js";
+import { h, redraw, refresh } from "../dom.js";
+import { number, plural } from "../format.js";
+import { badge, color, stats, swatch } from "../parts.js";
+
+const STATES = { up: "good", killed: "bad" };
+const REFUSAL_MS = 4000;
+let refusal = { text: "", until: 0 }; // why the last click had no effect
+
+export async function load({ key }) {
+  const [history, cart] = await Promise.all([
+    api("history", { window: 120, node: "" }), api("key", { key }),
+  ]);
+  return { history, cart };
+}
+
+async function start({ name, blocker }) {
+  const send = () => api(`demo/${name}`, {}, { method: "POST" }).catch((error) => error.message);
+  refusal = { text: blocker || await send(), until: Date.now() + REFUSAL_MS };
+  redraw();
+  refresh();
+}
+
+export function render(demo, data) {
+  const { step, actions, busy, last, counts } = demo;
+  const refused = Date.now() < refusal.until && refusal.text;
+  return h("section.card.demo", { "aria-label": "Demo" },
+    // Unlike `disabled`, `aria-disabled` keeps the keyboard focus on a button that was pressed.
+    h("div.actions", actions.map((action, i) => h("button", {
+      class: action.name === step.action && !action.blocker && "primary",
+      "aria-disabled": Boolean(action.blocker),
+      title: action.blocker,
+      onclick: () => start(action),
+    }, h("span.step", { "aria-hidden": true }, i + 1), action.label))),
+    h("div.story",
+      h("div.narration", { "aria-live": "polite" }, h("h1", step.title), h("p", step.text)),
+      network(demo, data?.cart),
+      h("p.progress",
+        h("span", { role: "status" }, swatch(busy || refused ? "warn" : last.mood || "info"),
+          busy ? `${busy}…` : refused || last.text),
+        h("a", { href: href("key", { key: demo.key }) }, `Inspect ${demo.key}`))),
+    h("div.load",
+      stats(
+        ["Writes", number(counts.writes)],
+        ["Failed requests", number(counts.failed), counts.failed ? "warn" : "good"],
+        ["Stale reads", number(counts.older), counts.older && "warn"]),
+      data && chart({ title: "Pending hints", format: number, least: 100 }, data.history,
+        [{ name: "Pending hints", color: "warn", values: data.history.nodes[""]?.hints ?? [] }])));
+}
+
+function network({ nodes, sides, split, key }, cart) {
+  const [left, right] = sides.map((side) =>
+    nodes.map((node, i) => side.includes(node.name) && nodeTile(node, i, key, cart)));
+  return h("div.network", { class: split && "split" },
+    left, h("div.divider", split && h("span", "partition")), right);
+}
+
+function nodeTile({ name, state, owed }, index, key, cart) {
+  const held = cart?.nodes.find((node) => node.name === name);
+  const items = (i) => cart.values[i].text?.replace(/["[\]]/g, "") ?? cart.values[i].title;
+  return h("article.tile", { class: state === "killed" && "killed", "aria-label": name },
+    h("header", h("h3", swatch(color(index)), name), badge(STATES[state] ?? "warn", state)),
+    h("p.note", { class: owed > 0 && "warn" },
+      owed ? `${plural(owed, "hint")} waiting` : "No hints waiting"),
+    h("div.cart",
+      h("p.note", held ? `${held.replica ? "Replica of" : "Hint for"} ${key}` : `No ${key} here`),
+      state !== "killed" && [
+        held?.has.map((i) => h("span.version", { class: color(i) }, items(i))),
+        held?.superseded > 0 && h("span.version.unknown", "old value"),
+      ]));
+}

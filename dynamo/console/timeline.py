@@ -1,0 +1,88 @@
+"""Events, derived from the differences between consecutive polls."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from dynamo.cli.common import show
+from dynamo.cli.common.survey import Survey
+from dynamo.cli.watch.findings import CRITICAL, DEGRADED
+from dynamo.console.snapshot import Problem
+
+EVENTS_MAX = 500
+
+
+@dataclass(frozen=True)
+class Event:
+    """`at` is a Unix time, and `kind` is "info", "good", "warn" or "bad"."""
+
+    at: float
+    kind: str
+    text: str
+    nodes: tuple[str, ...] = ()
+
+
+class Timeline:
+    """The most recent events, oldest first. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self._uptimes_ms: dict[str, int] = {}
+        self._open: dict[tuple[str, ...], list[Problem]] = {}
+        self._lost = False
+
+    def lose(self, now_s: float) -> None:
+        """Record a poll that failed."""
+        if not self._lost:
+            self.events.append(Event(now_s, "bad", "Lost contact with the ring"))
+        self._lost = True
+
+    def record(self, now_s: float, found: Survey, problems: list[Problem]) -> None:
+        """Record a poll that succeeded."""
+        if self._lost:
+            self.events.append(Event(now_s, "good", "Reconnected to the ring"))
+        self._lost = False
+        self._members(now_s, found)
+        self._problems(now_s, problems)
+
+    def _members(self, now_s: float, found: Survey) -> None:
+        before = self._uptimes_ms
+        after = self._uptimes_ms = {
+            name: found.answers[name]["up_ms"] if name in found.answers else before.get(name, 0)
+            for name in found.ring.nodes
+        }
+        if not before:
+            text = f"Started monitoring {show.plural(len(after), 'node')}"
+            self.events.append(Event(now_s, "info", text))
+            return
+        for name in before | after:
+            if name not in before:
+                change = "joined the ring"
+            elif name not in after:
+                change = "left the ring"
+            elif after[name] < before[name]:
+                change = "restarted"
+            else:
+                continue
+            self.events.append(Event(now_s, "info", f"{name} {change}", (name,)))
+
+    def _problems(self, now_s: float, problems: list[Problem]) -> None:
+        """Report new and resolved findings.
+
+        A finding's text contains counts and ages that change with every poll. Findings are
+        therefore identified by their subject, and reported again only if the fix changes.
+        """
+        before, self._open = self._open, {}
+        for problem in problems:
+            finding = problem.finding
+            subject = (problem.check, *(() if finding.passes else problem.nodes))
+            self._open.setdefault(subject, []).append(problem)
+            if all(finding.fix != old.finding.fix for old in before.get(subject, ())):
+                kind = "bad" if finding.level in (DEGRADED, CRITICAL) else "warn"
+                self.events.append(Event(now_s, kind, finding.what, problem.nodes))
+        for subject, (old, *_) in before.items():
+            # A node that stops responding also stops reporting its problems, so this does not
+            # claim that the cause was fixed.
+            if subject not in self._open:
+                self.events.append(Event(now_s, "good", f"Cleared: {old.finding.what}", old.nodes))

@@ -1,0 +1,166 @@
+"""The buttons and explanations of `dynamo demo --web`. `live.Director` performs the actions."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import NamedTuple
+
+from dynamo.console.timeline import Event
+from dynamo.demo.live import Director
+from dynamo.demo.scene import Scene
+from dynamo.demo.stage import CART, LEFT_ALONE, NODES, SIDES, listed
+from dynamo.web.responses import HttpError
+
+# Action -> the button's label, and the director's command.
+ACTIONS = {
+    "kill": ("Kill a node", "k"),
+    "restart": ("Restart it", "r"),
+    "partition": ("Partition the network", "partition"),
+    "write": ("Write on both sides", "write"),
+    "heal": ("Heal the network", "h"),
+    "resolve": ("Resolve the conflict", "resolve"),
+}
+
+
+class Step(NamedTuple):
+    """An explanation of the current state, and the suggested action ("" to wait)."""
+
+    action: str
+    title: str
+    text: str
+
+
+def blocker(scene: Scene, action: str) -> str:
+    """Return the reason why an action is not possible now, or "" if it is."""
+    down = len(scene.down)
+    rules = (
+        (ACTIONS, not scene.load_on, "The data is still loading."),
+        (ACTIONS, scene.busy, "Another action is in progress."),
+        (["kill"], NODES - down <= LEFT_ALONE, "Writes need the last two nodes."),
+        (["restart"], not down, "All nodes are up."),
+        (["partition"], scene.split, "The network is already partitioned."),
+        (["write", "heal"], not scene.split, "The network is not partitioned."),
+        (["write"], scene.undecided, "Both sides have already written."),
+        (["partition"], scene.undecided, "Resolve the conflict first."),
+        (["resolve"], not scene.undecided, "There is no conflict."),
+        (["resolve"], scene.split, "Heal the network first."),
+        (["partition", "write"], down > 1, "Restart the nodes first."),
+        (["resolve"], not scene.settled, "The replicas have not converged yet."),
+    )
+    return next((why for actions, applies, why in rules if applies and action in actions), "")
+
+
+def step(scene: Scene) -> Step:
+    """Return the current step of the tour."""
+    if not scene.load_on:
+        return Step("", "Loading data", f"Stored {scene.loaded:,} of {scene.records:,} cities.")
+    return _during_fault(scene) or _between_faults(scene)
+
+
+def _during_fault(scene: Scene) -> Step | None:
+    if len(scene.down) > 1:
+        return Step(
+            "restart",
+            f"{listed(scene.down)} are down",
+            "A write needs any two connected nodes. A read needs two of the key's three replicas, "
+            "so some reads now fail.",
+        )
+    if scene.split and scene.undecided:
+        return Step(
+            "heal",
+            "Both sides accepted a write",
+            "This is the CAP trade-off. A strongly consistent store would have rejected one of the "
+            "writes. dynamo stays available instead, so the two sides now disagree about the cart.",
+        )
+    if scene.split:
+        return Step(
+            "write",
+            "The network is partitioned",
+            "The two sides cannot reach each other, but clients can reach both. What happens if a "
+            "customer on each side adds an item to the same shopping cart?",
+        )
+    if scene.down:
+        return Step(
+            "restart",
+            f"{scene.down[0]} is down, and writes continue",
+            "Other nodes accept the writes that it misses and store them as hints. Watch the hints "
+            "accumulate, then restart the node to see them delivered.",
+        )
+    return None
+
+
+def _between_faults(scene: Scene) -> Step:
+    if not scene.settled:
+        return Step(
+            "",
+            "The replicas are converging",
+            "Hinted handoff delivers the missed writes, and anti-entropy repairs any that remain. "
+            "The demo then reads back every key that it has written.",
+        )
+    if scene.undecided:
+        return Step(
+            "resolve",
+            "Both writes were kept, as siblings",
+            "Vector clocks show that the writes were concurrent, so every replica keeps both. This "
+            "is the cost of availability: the application has to merge them.",
+        )
+    if "kill" not in scene.done:
+        return Step(
+            "kill",
+            "Five nodes are serving reads and writes",
+            "Each node is a process on this machine, and each key has three replicas. There is no "
+            "leader. Kill a node with SIGKILL, and watch the failed requests counter.",
+        )
+    if "split" not in scene.done:
+        return Step(
+            "partition",
+            "All hints were delivered",
+            "The replicas are identical again. Next, try a harder failure: all nodes keep running, "
+            "but the network splits in two.",
+        )
+    return Step(
+        "",
+        "The cart has the items from both sides",
+        "The merged value replaced both siblings. That is eventual consistency: replicas may "
+        "disagree during a failure, and converge after it. Repeat the steps in any order.",
+    )
+
+
+class Tour:
+    """Connects the console to a director."""
+
+    def __init__(self, director: Director) -> None:
+        self._director = director
+        self._started_s = time.time() - director.scene().elapsed_s
+        self._lock = threading.Lock()
+
+    def state(self) -> dict[str, object]:
+        scene = self._director.scene()
+        return {
+            "step": step(scene)._asdict(),
+            "actions": [
+                {"name": name, "label": label, "blocker": blocker(scene, name)}
+                for name, (label, _) in ACTIONS.items()
+            ],
+            "busy": scene.busy,
+            "last": scene.events[-1]._asdict(),
+            "nodes": [node._asdict() for node in scene.nodes],
+            "sides": SIDES,
+            "split": scene.split,
+            "counts": scene.counts._asdict(),
+            "key": CART,
+        }
+
+    def events(self) -> list[Event]:
+        events = self._director.scene().events
+        return [Event(self._started_s + x.at_s, x.mood or "info", x.text) for x in events]
+
+    def start(self, action: str) -> None:
+        """Start an action without waiting for it."""
+        if action not in ACTIONS:
+            raise HttpError(404, f"unknown action; available: {', '.join(ACTIONS)}")
+        with self._lock:
+            if why := blocker(self._director.scene(), action):
+                raise HttpError(409, why)
+            self._director.press(ACTIONS[action][1])

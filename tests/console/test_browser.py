@@ -1,0 +1,207 @@
+"""The page in headless Chromium. The commands run from an installed wheel."""
+
+import os
+import re
+import signal
+import threading
+from contextlib import contextmanager
+
+import pytest
+from playwright.sync_api import expect
+
+import dynamo
+from dynamo.cli.common.shared import Shell
+from tests.support import wheel
+from tests.support.browser import WAIT_MS, chromium, press, region, served
+from tests.support.large_ring import LargeRing, console_of
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
+
+MARKUP = "<script>window.ran = 1</script><img src=x onerror='window.ran = 1'>"
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def installed(browser, tmp_path_factory):
+    return wheel.install(tmp_path_factory.mktemp("wheel"))
+
+
+@pytest.fixture
+def page(browser):
+    """A page that fails the test on a script error or a violation of the security policy."""
+    opened, errors = browser.new_page(), []
+    opened.set_default_timeout(WAIT_MS)
+    opened.on("pageerror", lambda error: errors.append(error.stack))
+    opened.on("console", lambda message: errors.append(message.text))
+    yield opened
+    opened.close()
+    assert [error for error in errors if not error.startswith("Failed to load resource")] == []
+
+
+@pytest.fixture
+def ring(page, installed):
+    """Five real nodes, whose console is open in `page`."""
+    with (
+        dynamo.local(nodes=5) as started,
+        served("console", "--url", started.url, "--interval", "1s", **installed) as link,
+    ):
+        page.goto(link)
+        expect(region(page, "Health")).to_contain_text("5 of 5")
+        yield started
+
+
+def follow(page, name):
+    page.get_by_role("link", name=name, exact=True).first.press("Enter")
+
+
+def assert_fits(page):
+    for width in (400, 1280):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+@pytest.mark.thorough
+def test_the_whole_demo_by_keyboard(page, installed):
+    options = installed | {"env": installed["env"] | {"DYNAMO_KEY": "another-ring.key"}}
+    with served("demo", "--web", "--records", "400", **options) as link:
+        page.goto(link)
+        demo = region(page, "Demo")
+        hints = demo.locator(".legend strong")
+        carts = demo.locator(".cart", has_text="Replica of").locator(".version")
+        expect(carts).to_have_text(["tea"] * 3)
+        expect(page.get_by_role("button", name="Heal")).to_be_disabled()
+
+        press(page, "Kill a node", then="n3 is down")
+        expect(region(page, "Findings")).to_contain_text("n3 is down")
+        expect(hints).to_have_text(re.compile(r"\d{3}"))
+        expect(page.get_by_role("button", name="Kill a node")).to_be_focused()
+        press(page, "Restart it", then="All hints were delivered")
+        expect(hints).to_have_text("0")
+
+        press(page, "Partition the network", then="The network is partitioned")
+        expect(region(page, "Findings")).to_contain_text("n1 n2 | n3 n4 n5")
+        press(page, "Write on both sides", then="Both sides accepted")
+        expect(carts).to_have_text(["tea, milk", "tea, jam", "tea, jam"])
+        assert_fits(page)
+        follow(page, "Inspect cart:7")
+        expect(region(page, "Siblings").locator("pre")).to_have_count(2)
+        expect(region(page, "Replicas").get_by_text("stale")).to_have_count(3)
+        page.go_back()
+
+        press(page, "Heal the network", then="kept, as siblings")
+        expect(carts).to_have_count(6)
+        press(page, "Resolve the conflict", then="items from both sides")
+        expect(carts).to_have_text([re.compile("(?=.*tea)(?=.*milk)(?=.*jam)")] * 3)
+        follow(page, "Events")
+        expect(region(page, "Timeline")).to_contain_text("no acknowledged write is lost")
+        expect(region(page, "Timeline")).not_to_contain_text("keys failed")
+    expect(page.get_by_role("alert")).to_contain_text("Lost contact with the console process")
+
+
+@contextmanager
+def stalling(pid):
+    """Keep a process stopped for most of the time, as CPU steal would."""
+    done = threading.Event()
+
+    def stall():
+        while not done.wait(0.05):
+            os.kill(pid, signal.SIGSTOP)
+            done.wait(0.35)
+            os.kill(pid, signal.SIGCONT)
+
+    thread = threading.Thread(target=stall)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+@pytest.mark.thorough
+def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page, ring):
+    findings, shell = region(page, "Findings"), Shell(True, ring.url, None)
+    nodes = shell.nodes()
+    with stalling(ring._process("n2").pid):
+        expect(findings).to_contain_text("n2 is slow")
+
+    shell.admin.faults({"n1": ["n4"], "n4": ["n1"]}, nodes, 10)
+    expect(findings).to_contain_text("n1 and n4 cannot reach each other")
+    expect(page.get_by_title("n1 to n4")).to_have_class("bad")
+    shell.admin.faults({}, nodes, 10)
+
+    ring.kill("n5")
+    expect(findings).to_contain_text("n5 is down")
+    command = f"dynamo cluster remove n5 --url {ring.url}"
+    expect(findings.get_by_text(command, exact=True)).to_have_count(1)
+    expect(page.locator(".ring path.bad")).to_have_text("n5")
+
+    for name in ("n1", "n2", "n3", "n4"):
+        ring.kill(name)
+    expect(page.get_by_role("alert")).to_contain_text("Lost contact with the ring")
+    expect(page.get_by_role("banner")).to_contain_text("disconnected")
+    ring.start("n1")
+    expect(page.get_by_role("alert")).to_be_empty()
+    expect(region(page, "Health")).to_contain_text("1 of 5")
+
+
+@pytest.mark.thorough
+def test_markup_in_keys_and_values_is_text(page, ring):
+    with ring.client(w="all") as kv:
+        kv.bucket("shop").put(MARKUP, MARKUP)
+        kv.bucket("shop").put(MARKUP, "x" * 1500, context=None)
+    follow(page, "Buckets")
+    follow(page, "shop")
+    follow(page, MARKUP)
+    expect(region(page, "Siblings").get_by_text(MARKUP, exact=True)).to_be_visible()
+    expect(region(page, "Summary").locator("h2")).to_have_text(MARKUP)
+    assert page.locator("main script, main img").count() == 0
+    assert page.evaluate("window.ran") is None
+    assert_fits(page)
+
+    # Typed input survives a refresh.
+    page.get_by_label("Key", exact=True).fill("absent")
+    expect(page.locator("footer")).not_to_have_text(page.locator("footer").inner_text())
+    page.keyboard.press("Enter")
+    expect(region(page, "Summary")).to_contain_text("never written")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", ["n{}", "dynamo-{}.dynamo.production.svc.cluster.local"])
+def test_fifty_nodes_fit_both_widths(page, name):
+    with console_of(LargeRing(50, name)) as link:
+        page.goto(link)
+        expect(page.locator(".heat-map rect.bad")).to_have_count(49)
+        assert len(set(page.locator(".heat-map text").all_text_contents())) == 50
+        expect(region(page, "Transfers")).to_contain_text("1.0 MiB")
+        assert_fits(page)
+        follow(page, "Nodes")
+        expect(page.locator("tbody tr").first).to_contain_text(f"{name.format(50)}down")
+        expect(region(page, "Disk used")).to_contain_text("25%")
+        assert_fits(page)
+        follow(page, name.format(2))
+        expect(region(page, "Links").locator("tbody tr")).to_have_count(49)
+        expect(region(page, "Anti-entropy lag")).to_contain_text("7 s")
+        region(page, "Requests").get_by_role("img").press("ArrowLeft")
+        expect(page.locator(".cursor")).to_have_count(7)
+        assert_fits(page)
+
+
+def test_the_page_needs_the_token_once_and_loads_only_from_its_server(page):
+    requests = []
+    page.on("request", lambda request: requests.append(request.url))
+    with console_of(LargeRing(6)) as link:
+        base, _, token = link.partition("#token=")
+        page.goto(base)
+        expect(page.get_by_role("alert")).to_contain_text("Access token required")
+        page.goto(link)
+        expect(region(page, "Health")).to_contain_text("n6 is down")
+        page.emulate_media(color_scheme="dark")
+        page.reload()
+        expect(region(page, "Health")).to_have_css("background-color", "rgb(22, 28, 40)")
+    assert all(url.startswith(base) and token not in url for url in [page.url, *requests])

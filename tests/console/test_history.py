@@ -1,0 +1,82 @@
+"""Rates, percentiles and events derived from consecutive polls."""
+
+import math
+
+import pytest
+
+from dynamo.cli.common.shared import Shell
+from dynamo.cli.watch.doctor import all_facts
+from dynamo.console.history import POINTS, RING, History, Point, quantile
+from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
+from dynamo.console.timeline import Timeline
+from tests.support.large_ring import LargeRing, metrics
+from tests.support.troubled_ring import Troubled
+
+
+def facts_of(ring):
+    shell = Shell(True, "dynamo://127.0.0.1:7001", None)
+    shell._admin = ring
+    return all_facts(shell)
+
+
+def test_points_describe_only_the_requests_since_the_previous_poll():
+    history = History()
+    history.record(0, {"a": metrics(ok=5000, slow=5000), "b": metrics()})
+    assert history.latest["a"] == Point(disk=0.25, hints=0, lag=7)
+    history.record(2, {"a": metrics(5090, 10, slow=5020, hints=3), "b": metrics(100, hints=4)})
+    assert history.latest["a"] == Point(50, 5, 0.00125, 0.195, 0.25, 3, 7)
+    assert history.latest[RING] == Point(100, 5, 0.00111, 0.19, 0.25, 7, 7)
+
+
+def test_restarts_and_outages_leave_gaps():
+    history = History()
+    polls = [metrics(100), metrics(110), metrics(1, started=2), metrics(3, started=2), None]
+    for second, report in enumerate(polls):
+        history.record(second, {"a": report} if report else {})
+    assert history.series(4, 120, "a")["nodes"]["a"]["requests"] == (None, 10, None, 2, None)
+
+
+def test_an_hour_is_kept_and_downsampling_preserves_a_spike():
+    history = History()
+    for second in range(0, 7201, 10):
+        report = metrics(10 * second, slow=30 * (second >= 5000), hints=9 * (second == 4990))
+        history.record(second, {"a": report} | ({"removed": report} if second < 100 else {}))
+    series = history.series(7200, 3600)
+    assert (series["times"][0], len(series["times"])) == (3620, POINTS + 1)
+    assert set(series["nodes"]) == {"a", RING}
+    node = series["nodes"]["a"]
+    assert (set(node["requests"]), max(node["hints"]), max(node["p99"])) == ({10}, 9, 0.19)
+
+
+@pytest.mark.parametrize(
+    ("counts", "expected"), [({}, None), ({1: 0, math.inf: 0}, None), ({1: 0, math.inf: 4}, 1)]
+)
+def test_quantile_of_an_empty_or_overflowing_histogram(counts, expected):
+    assert quantile(counts, 0.99) == expected
+
+
+def test_the_timeline_reports_each_change_once():
+    ring, timeline = Troubled(), Timeline()
+
+    def poll():
+        facts = facts_of(ring)
+        timeline.events.clear()
+        timeline.record(0, facts.found, problems(facts))
+        return [event.text for event in timeline.events]
+
+    assert poll() == ["Started monitoring 3 nodes"]
+    ring.nodes["n3"].state, ring.nodes["n1"].hints = "down", {"n3": 5}
+    assert poll() == ["n3 is down", "5 hints pending for n3"]
+    ring.nodes["n1"].hints = {"n3": 900}
+    assert poll() == []
+    ring.nodes["n3"].state, ring.says["n3"]["up_ms"] = "up", 10
+    timeline.lose(0)
+    assert poll() == ["Reconnected to the ring", "n3 restarted", "Cleared: n3 is down"]
+
+
+def test_a_truncated_matrix_keeps_the_node_that_is_down():
+    facts = facts_of(LargeRing(MATRIX_NODES_MAX + 1))
+    result = snapshot(facts, problems(facts), {})
+    assert len(result["matrix"]["nodes"]) == MATRIX_NODES_MAX
+    assert result["matrix"]["rows"][0][-1] == ("down", "bad")
+    assert sum(segment["count"] for segment in result["segments"]) == 1024
