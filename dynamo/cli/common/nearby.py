@@ -42,6 +42,7 @@ READING = (
     "status",
     "health",
     "doctor",
+    "console",
     "ring",
     "hints",
     "gossip",
