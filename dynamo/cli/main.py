@@ -26,6 +26,7 @@ COMMANDS = {
     "bucket": "dynamo.cli.bulk.buckets:bucket",
     "scan": "dynamo.cli.bulk.commands:scan",
     "top": "dynamo.cli.bulk.top:top",
+    "range": "dynamo.cli.bulk.ranges:range_",
     "import": "dynamo.cli.bulk.commands:import_",
     "export": "dynamo.cli.bulk.commands:export",
     "status": "dynamo.cli.watch.status:status",
@@ -71,6 +72,7 @@ SECTIONS = {
     "Many keys": {
         "bucket": "Show or set bucket properties, or empty a bucket",
         "scan": "List keys",
+        "range": "List the keys of a group in order",
         "top": "List the largest keys, the keys with most siblings, or the hottest keys",
         "import": "Import keys and values from JSON lines",
         "export": "Export keys and values as JSON lines",

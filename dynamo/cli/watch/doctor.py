@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
+from dynamo.cli.common.survey import Survey
 from dynamo.cli.watch.checks import CHECKS, findings
 from dynamo.cli.watch.findings import Facts, Finding
 from dynamo.cli.watch.verdict import ask, further
@@ -46,15 +48,31 @@ def all_facts(shell: Shell) -> Facts:
     """Collect the input of every check."""
     facts = ask(shell)
     found = facts.found
-    # In parallel, so that a node that fails after the survey costs one timeout rather than four.
+    # In parallel, so that a node that fails after the survey costs one timeout rather than five.
     with ThreadPoolExecutor() as pool:
         metrics = pool.submit(further, shell, found, reports.METRICS)
         hints = pool.submit(further, shell, found, reports.HINTS)
         transfers = pool.submit(further, shell, found, reports.TRANSFERS)
+        groups = pool.submit(_large_groups, shell, found)
         repair = facts.repair or further(shell, found, reports.REPAIR)
     return facts._replace(
-        metrics=metrics.result(), repair=repair, hints=hints.result(), transfers=transfers.result()
+        metrics=metrics.result(),
+        repair=repair,
+        hints=hints.result(),
+        transfers=transfers.result(),
+        groups=groups.result(),
     )
+
+
+def _large_groups(shell: Shell, found: Survey) -> dict[str, reports.LargeGroups]:
+    """Ask for oversized groups, with their names if the access key may read data."""
+    from dynamo.server.admin import Denied
+
+    replies = further(shell, found, reports.LARGE_GROUPS)
+    if any(reply["groups"] for reply in replies.values()):
+        with suppress(Denied):
+            return further(shell, found, reports.LARGE_GROUPS_NAMED) or replies
+    return replies
 
 
 def _print(shell: Shell, facts: Facts, found: dict[str, list[Finding]]) -> None:
