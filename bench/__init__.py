@@ -1,1 +1,1 @@
-"""Measurements of dynamo, on this machine alone: see README.md beside this file."""
+"""The project's benchmark suites, built on `dynamo.bench`. See README.md in this folder."""

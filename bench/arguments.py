@@ -1,409 +1,240 @@
-"""The command line: what may be asked for, within which bounds, and what goes together."""
+"""The command line of `python -m bench`. Defaults come from each suite's dataclass."""
 
 from __future__ import annotations
 
-import argparse
 import re
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from collections.abc import Callable
 from dataclasses import fields
-from typing import Any
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
 
-# Bounds, so that a slip of the finger does not occupy a machine for an hour.
-NODES_MAX = 12
-SECONDS_MAX = 600.0
-OPS_MAX = 5_000_000
-IN_FLIGHT_MAX = 4096
-SIZE_MAX = 1 << 20
-REPEATS_MAX = 20
-RATE_MAX = 1_000_000.0
-PROCESSES_MAX = 16
-KEYS_MAX = 10_000_000
+from bench.compare import suite as compare
+from bench.faults import outage, overload, reunion
+from bench.load.measure import Setup
+from bench.micro import client_overhead, components
+from bench.peers import suite as peers
+from bench.scale import suite as scale
 
-
-def number(kind: type, low: float, high: float) -> Any:
-    """An argparse type: a number within bounds, refused in words otherwise."""
-
-    def parse(text: str) -> Any:
-        try:
-            value = kind(text.replace(",", "").replace("_", ""))
-        except ValueError:
-            value = None
-        if value is None or not low <= value <= high:
-            raise argparse.ArgumentTypeError(f"{text!r} is not from {low:,} to {high:,}")
-        return value
-
-    return parse
+T = TypeVar("T")
+EXITS = "exit codes: 0 success, 1 wrong data, missed goal or regression, 2 usage, 5 invalid result"
 
 
-def levels(text: str) -> list[tuple[int, int]]:
-    """ "1/1,2/2": R and W of each variant."""
-    pairs = [re.fullmatch(r"(\d+)/(\d+)", part.strip()) for part in text.split(",")]
-    if not all(pairs):
-        raise argparse.ArgumentTypeError(f"{text!r} is not R/W pairs such as 1/1,1/2,2/2")
-    return [(int(pair[1]), int(pair[2])) for pair in pairs if pair]
+def number(low: float, high: float) -> Callable[[str], float]:
+    """Return an argument type for a bounded number, which has the type of `low`."""
+
+    def value(text: str) -> float:
+        if not low <= (found := type(low)(text.replace(",", ""))) <= high:
+            raise ArgumentTypeError(f"{text!r} is not from {low:,} to {high:,}")
+        return found
+
+    value.__name__ = type(low).__name__  # argparse says "invalid int value"
+    return value
 
 
-def counts(text: str) -> list[int]:
-    """ "1,16,64": numbers in flight."""
-    parse = number(int, 1, IN_FLIGHT_MAX)
-    return [parse(part) for part in text.split(",")]
+def listed(item: Callable[[str], T]) -> Callable[[str], tuple[T, ...]]:
+    def comma_separated(text: str) -> tuple[T, ...]:
+        return tuple(item(part.strip()) for part in text.rstrip(",").split(","))
+
+    return comma_separated
 
 
-def knob(text: str) -> tuple[str, int]:
-    """ "name=value": an option of `dynamo.local`, which says itself what it does not know."""
-    name, _, value = text.partition("=")
-    if not name.isidentifier() or not value.replace("_", "").isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is not name=number, as in hedge_ms_max=20")
-    return name, int(value)
+def pattern(regex: str, example: str, convert: Callable[..., T]) -> Callable[[str], T]:
+    def value(text: str) -> T:
+        if not (found := re.fullmatch(regex, text)):
+            raise ArgumentTypeError(f"{text!r} is not a value such as {example}")
+        return convert(*found.groups())
+
+    return value
 
 
-def words(text: str) -> list[str]:
-    """Names with commas between them."""
-    return [part.strip() for part in text.split(",") if part.strip()]
+LEVELS = listed(pattern(r"(\d+)/(\d+)", "1/1,2/2", lambda r, w: (int(r), int(w))))
+SETTING = pattern(r"(\w+)=([\d_]+)", "hedge_ms_max=20", lambda name, value: (name, int(value)))
+GOAL = pattern(r"([\d.]+)(m?)s", "20ms", lambda value, milli: float(value) / (1e3 if milli else 1))
+RATE, SECONDS, SHARE = number(0.1, 1_000_000), number(0.1, 600), number(0.0, 1)
+IN_FLIGHT, KEYS, REPLICAS = number(1, 4096), number(1, 10_000_000), number(1, 7)
+COMMON = {
+    "--nodes": (number(1, 12), "number of nodes"),
+    "--durability": (("memory", "interval", "fsync"), "when writes reach the disk"),
+    "--partitions": (number(1, 65_536), "number of partitions"),
+    "--keys": (KEYS, "keys to load first"),
+    "--size": (number(1, 1 << 20), "value size in bytes"),
+    "--rate": (RATE, "operations per second, in an open loop"),
+    "--in-flight": (IN_FLIGHT, "concurrent operations, in a closed loop"),
+    "--seconds": (SECONDS, "length of each measurement"),
+    "--warm-up": (number(0.0, 60), "unmeasured seconds before each measurement"),
+    "--timeout": (number(0.01, 10), "timeout of an operation, in seconds"),
+    "--repeats": (number(1, 20), "number of repeats"),
+    "--processes": (number(1, 16), "load generator processes"),
+    "--seed": (number(0, 2**32), "random seed"),
+    "--only": (str, "measure only the components whose name contains this text"),
+    "--json": (bool, "print the result as JSON"),
+    "--out": (Path, "folder for result.json and report.html"),
+    "--png": (bool, "also save each plot as an image in the --out folder"),
+}
+OUTPUT = "--json --out --png"
+NEED_WORKLOAD = "rate pinned levels faults r w n partitions set keys out p99_s"
 
 
-def parser(epilog: str) -> argparse.ArgumentParser:
-    top = argparse.ArgumentParser(
-        prog="python -m bench", description="Measure dynamo on this machine.", epilog=epilog
+class Command:
+    """A subcommand. Calling it adds an argument: `kind` is a type, bool, or a tuple of choices."""
+
+    def __init__(self, commands: Any, name: str, about: str, config: type | None, common: str):
+        self._parser = commands.add_parser(name, help=about, description=about)
+        self._config = config
+        for flag in common.split():
+            self(flag, *COMMON[flag])
+
+    def __call__(self, flag: str, kind: Any, text: str, **more: Any) -> None:
+        name = flag.lstrip("-").replace("-", "_")
+        if hasattr(self._config, f"{name}_s"):
+            name = more["dest"] = f"{name}_s"
+        if default := more.get("default", getattr(self._config, name, None)):
+            text += (
+                f" (default: {','.join(map(str, default)) if type(default) is tuple else default})"
+            )
+        more |= (
+            {"action": "store_true"}
+            if kind is bool
+            else {"type" if callable(kind) else "choices": kind}
+        )
+        self._parser.add_argument(flag, help=text, **more)
+
+
+def _load_commands(command: Callable[..., Command]) -> None:
+    common = "--nodes --durability --partitions --keys --size --warm-up --timeout --repeats"
+    common += f" --processes --seed {OUTPUT}"
+    about = "run a workload; without one, run puts and then gets in a closed loop for 3 s each"
+    run = command("run", about, Setup, f"--rate --in-flight --seconds {common}")
+    sweep = command("sweep", "measure latency at increasing rates", Setup, common)
+    for add, default in ((run, None), (sweep, "a")):
+        add(
+            "workload",
+            str,
+            "a name from `list`, or a TOML or YCSB file",
+            nargs="?",
+            default=default,
+        )
+        add("--n", REPLICAS, "replication factor")
+        add("--r", REPLICAS, "read consistency level")
+        add("--w", REPLICAS, "write consistency level")
+        add("--set", SETTING, "a node setting; repeatable", action="append", metavar="NAME=N")
+        add("--arrivals", ("poisson", "fixed"), "spacing of operations in an open loop")
+    run("--p99", GOAL, "a latency goal, such as 20ms, that decides the exit code", metavar="TIME")
+    run(
+        "--ops", number(1, 5_000_000), "without a workload: operations to run, instead of --seconds"
     )
-    commands = top.add_subparsers(dest="command", required=True)
-    go = commands.add_parser(
-        "run",
-        help="a workload on a ring of processes; without one the quick closed loop",
-        description="With a workload: an open loop at --rate, or a closed loop of --in-flight, "
-        "checked and judged. Without: puts, then gets, in a closed loop, for a quick figure.",
-        epilog="python -m bench run a --rate 2000 --out results/a",
+    run("--pinned", bool, "connect each process to one node, as behind a load balancer")
+    run("--levels", LEVELS, "run once for each R/W pair, as in 1/1,1/2,2/2")
+    run("--faults", str, "kill, partition, slow, rolling, or steps such as 'kill n3 @ 5s'")
+    sweep("--from", RATE, "lowest rate", dest="low", default=500.0)
+    sweep("--to", RATE, "highest rate", dest="high", default=32_000.0)
+    sweep("--steps", number(2, 30), "number of rates", default=10)
+    sweep("--seconds", *COMMON["--seconds"], default=5.0)
+
+    common = f"--nodes --durability --size --in-flight --seconds --only {OUTPUT}"
+    add = command("compare", "test for a regression between two versions", compare.Config, common)
+    add("a", str, "the earlier checkout or result file")
+    add("b", str, "the later checkout or result file")
+    add("--pairs", number(1, 200), "pairs of alternating measurements")
+    add("--what", ("ring", "micro"), "measure a whole ring or the microbenchmarks")
+    add("--relevant", SHARE, "the smallest relative change that counts as a regression")
+    add("--plant", SHARE, "slow B down by this fraction, to test the comparison's sensitivity")
+
+    common = f"--keys --size --seconds --warm-up --repeats --processes --seed {OUTPUT}"
+    add = command("peers", "compare dynamo with other stores", peers.Config, common)
+    add("--stores", listed(str), "stores from `list` (default: all that are installed)")
+    add("--workloads", listed(str), "workloads from `list`")
+    add("--in-flight", listed(IN_FLIGHT), "numbers of concurrent operations")
+    add("--durability", ("fsync", "interval", "both"), "when writes reach the disk")
+
+    common = f"--durability --size --in-flight --seconds --repeats {OUTPUT}"
+    add = command("scale", "measure cost by ring size and data size", scale.Config, common)
+    add("--nodes", listed(number(1, 24)), "ring sizes, each measured with the first key count")
+    add("--keys", listed(KEYS), "key counts, each measured with the first ring size")
+
+
+def _fault_commands(command: Callable[..., Command]) -> None:
+    about = "measure availability during a node failure and network partitions"
+    common = f"--durability --keys --size --rate --timeout --seed {OUTPUT}"
+    add = command("outage", about, outage.Config, common)
+    add("--nodes", number(4, 12), "number of nodes")
+    add("--seconds", number(1.0, 600), "how long the node is down")
+    add("--cuts", number(1, 10_000), "number of network partitions")
+    add("--cut", SECONDS, "length of each network partition, in seconds")
+
+    about = "measure goodput during an overload, and the recovery"
+    add = command(
+        "overload", about, overload.Config, f"--durability --processes --timeout {OUTPUT}"
     )
-    go.add_argument("workload", nargs="?", help="a name from `list`, or a .toml file")
-    _store(go)
-    _load(go)
-    _output(go)
-    go.add_argument("--rate", type=number(float, 0.1, RATE_MAX), help="operations due per second")
-    go.add_argument("--in-flight", type=number(int, 1, IN_FLIGHT_MAX), help="a closed loop instead")
-    length = go.add_mutually_exclusive_group()
-    length.add_argument("--seconds", type=number(float, 0.1, SECONDS_MAX), help="measured part")
-    length.add_argument("--ops", type=number(int, 1, OPS_MAX), help="of the quick closed loop")
-    pinned = "each process talks to one node only, as behind a load balancer"
-    go.add_argument("--pinned", action="store_true", help=pinned)
-    go.add_argument("--levels", type=levels, help="R/W variants, each a run: 1/1,1/2,2/2")
-    go.add_argument(
-        "--faults", default="", help="kill, partition, slow, rolling, or 'kill n3 @ 5s'"
+    add("--nodes", number(3, 12), "number of nodes")
+    add("--capacity", number(0, 1_000_000), "the ring's rate limit in requests/s, or 0 for none")
+    add("--times", number(0.1, 100), "offered load, as a multiple of the limit or measured peak")
+    add("--seconds", number(2.0, 600), "length of the overload")
+    add("--calm", number(2.0, 600), "seconds at half load before; three times as long afterwards")
+    add("--nuisances", bool, "add a slow node, a stalled client, idle connections and garbage")
+
+    about = "measure anti-entropy for a node that returns after its hints have stopped"
+    add = command("reunion", about, reunion.Config, f"--keys --size --partitions {OUTPUT}")
+    add("--nodes", number(3, 12), "number of nodes")
+    add("--durability", ("interval", "fsync"), "when writes reach the disk")
+    add("--changed", SHARE, "fraction of the keys that change while the node is down")
+    add("--rate", RATE, "background operations per second (default: half of the machine's CPU)")
+    add("--steady", SECONDS, "seconds of load before the node is killed")
+    add("--limit", number(1.0, 600), "seconds to wait for convergence")
+    add("--quiet", bool, "run no background load, and compare the traffic with its budget")
+
+
+def parse(argv: list[str] | None) -> Namespace:
+    about = "Benchmark dynamo on this machine. To measure a running ring, use `dynamo bench`."
+    parser = ArgumentParser(prog="python -m bench", description=about, epilog=EXITS)
+    command = partial(Command, parser.add_subparsers(dest="command", required=True))
+    _load_commands(command)
+    _fault_commands(command)
+    add = command("micro", "time individual components", components.Config, "--only --json")
+    add("--seconds", number(0.001, 10), "time per component")
+    add("--save", bool, "save the result as the new baseline")
+    add = command(
+        "toll", "compare clients with raw sockets", client_overhead.Config, "--nodes --json"
     )
-
-    up = commands.add_parser("sweep", help="latency against offered load, and the knee")
-    up.add_argument("workload", nargs="?", default="a")
-    _store(up)
-    _load(up)
-    _output(up)
-    up.add_argument("--from", dest="low", type=number(float, 0.1, RATE_MAX), default=500.0)
-    up.add_argument("--to", dest="high", type=number(float, 0.1, RATE_MAX), default=32_000.0)
-    up.add_argument("--steps", type=number(int, 2, 30), default=10)
-    up.add_argument("--seconds", type=number(float, 0.1, SECONDS_MAX), default=5.0, help="per step")
-
-    _compare(commands)
-    _peers(commands)
-
-    back = commands.add_parser(
-        "reunion",
-        help="a node comes back after more than hints cover: how long until all agree",
-        description="A ring with data loses a node, keys change, the node comes back, and reads "
-        "and writes go on that keep the machine half busy.",
-        epilog="python -m bench reunion --keys 50_000 --out results/reunion --png",
-    )
-    back.add_argument("--nodes", type=number(int, 3, NODES_MAX), default=5)
-    back.add_argument("--durability", choices=("interval", "fsync"), default="interval")
-    back.add_argument("--keys", type=number(int, 100, 10_000_000), default=1_000_000)
-    back.add_argument("--size", type=number(int, 1, 1 << 20), default=100, help="of a value [B]")
-    back.add_argument("--changed", type=number(float, 0.0, 1.0), default=0.01, help="share of keys")
-    back.add_argument("--partitions", type=number(int, 1, 1 << 16), default=1024)
-    rate = "operations due per second; default: what keeps the machine half busy"
-    back.add_argument("--rate", type=number(float, 0.1, RATE_MAX), default=0.0, help=rate)
-    steady = "seconds of load before the node goes away"
-    back.add_argument(
-        "--steady", dest="steady_s", type=number(float, 0.1, SECONDS_MAX), default=10.0, help=steady
-    )
-    limit = "seconds after which it is given up"
-    back.add_argument(
-        "--limit", dest="limit_s", type=number(float, 1, SECONDS_MAX), default=600.0, help=limit
-    )
-    quiet = "no reads and writes while it comes back; then the bytes are held against their limit"
-    back.add_argument("--quiet", action="store_true", help=quiet)
-    _output(back)
-
-    _overload(commands)
-    _outage(commands)
-
-    page = commands.add_parser("report", help="tables and one HTML page of result files")
-    page.add_argument("files", nargs="+")
-    page.add_argument("--out", default=".", help="folder for report.html")
-    page.add_argument("--png", action="store_true", help="every picture as a file, too")
-
-    again = commands.add_parser(
-        "verify",
-        help="compute the figures of a result anew, from the log of its operations",
-        description="With --out the commands run, sweep, peers and outage keep what became of each "
-        "operation. Exits with 1 if any printed figure is more than 1 % off.",
-    )
-    again.add_argument("files", nargs="+", help="folders that --out has written")
-    again.add_argument("--json", action="store_true", help="print one JSON object, no table")
-
-    names = commands.add_parser("list", help="workloads, generators, faults and stores")
-    names.add_argument("--json", action="store_true")
-
-    pieces = commands.add_parser("micro", help="the pieces alone, in one process, without IO")
-    pieces.add_argument("--seconds", type=number(float, 0.001, 10.0), default=0.2, help="per line")
-    pieces.add_argument("--only", default="", help="lines whose name contains this")
-    pieces.add_argument("--save", action="store_true", help="as the baseline of later ones")
-    pieces.add_argument("--json", action="store_true", help="print one JSON object, no table")
-
-    own = commands.add_parser("toll", help="what the clients cost, beside bare sockets")
-    own.add_argument("--nodes", type=number(int, 1, NODES_MAX), default=1)
-    own.add_argument("--seconds", type=number(float, 0.01, 60.0), default=1.0, help="of each turn")
-    own.add_argument("--rounds", type=number(int, 1, 100), default=5)
-    own.add_argument("--json", action="store_true", help="print one JSON object, no table")
-    return top
+    add("--seconds", number(0.01, 60), "length of each measurement")
+    add("--rounds", number(1, 100), "number of rounds")
+    add = command("report", "print results and combine them in one HTML page", None, "--png")
+    add("files", str, "result files or folders", nargs="+")
+    add("--out", Path, "folder for report.html", default=".")
+    add = command("verify", "recompute results from their operation logs", None, "--json")
+    add("files", str, "folders written by --out", nargs="+")
+    command("list", "list workloads, faults and stores", None, "--json")
+    options = parser.parse_args(argv)
+    if problem := _conflict(options):
+        parser.error(problem)
+    return options
 
 
-def _overload(commands: Any) -> None:
-    much = commands.add_parser(
-        "overload",
-        help="more is asked of a ring than it takes: goodput, refusals, and how soon it is well",
-        description="Looks for the peak, then offers several times as much, from clients that try "
-        "again, and half of it before and after.",
-        epilog="python -m bench overload --out results/overload --png",
-    )
-    much.add_argument("--nodes", type=number(int, 3, NODES_MAX), default=3)
-    capacity = "requests per second that the nodes are set to take, together; 0: no limit"
-    much.add_argument("--capacity", type=number(int, 0, 1_000_000), default=2_000, help=capacity)
-    times = "times the capacity, or the peak that was found"
-    much.add_argument("--times", type=number(float, 0.1, 100), default=5.0, help=times)
-    much.add_argument("--seconds", type=number(float, 2, SECONDS_MAX), default=60.0)
-    calm = "seconds of half the load before; afterwards three times as long"
-    much.add_argument("--calm", dest="calm_s", type=number(float, 2, 600), default=10.0, help=calm)
-    much.add_argument("--durability", choices=("memory", "interval", "fsync"), default="interval")
-    much.add_argument("--processes", type=number(int, 1, PROCESSES_MAX), default=2)
-    much.add_argument(
-        "--timeout",
-        dest="timeout_s",
-        type=number(float, 0.01, 10),
-        default=1.0,
-        help="of a call [s]",
-    )
-    annoyed = "a slow node, a stopped client, idle connections and garbage besides"
-    much.add_argument("--nuisances", action="store_true", help=annoyed)
-    _output(much)
+def _conflict(options: Namespace) -> str:
+    given = {name for name, value in vars(options).items() if value}
+    if options.command == "run" and not options.workload:
+        if names := sorted(given.intersection(NEED_WORKLOAD.split())):
+            return f"--{names[0].removesuffix('_s')} needs a workload: python -m bench run a ..."
+    elif "ops" in given:
+        return "--ops cannot be used with a workload: use --seconds"
+    for pair in ("rate in_flight", "ops seconds", "levels r", "levels w", "save only"):
+        if given.issuperset(pair.split()):
+            return "--{} cannot be used with --{}".format(*pair.replace("_", "-").split())
+    if "plant" in given and options.what == "micro":
+        return "--plant cannot be used with --what micro, which takes the best of short timings"
+    return "--png needs --out" if "png" in given and "out" not in given else ""
 
 
-def _outage(commands: Any) -> None:
-    out = commands.add_parser(
-        "outage",
-        help="a node is dead, networks are cut: what fails, and how soon all copies are equal",
-        description="Reads and writes go on while a node is dead, and while nodes are cut off and "
-        "come back, again and again.",
-        epilog="python -m bench outage --out results/outage --png",
-    )
-    out.add_argument("--nodes", type=number(int, 4, NODES_MAX), default=5)
-    out.add_argument("--keys", type=number(int, 100, 1_000_000), default=10_000)
-    out.add_argument("--size", type=number(int, 1, 1 << 20), default=100, help="of a value [B]")
-    due = "operations due per second"
-    out.add_argument("--rate", type=number(float, 1, RATE_MAX), default=500.0, help=due)
-    dead = "that a node is dead"
-    out.add_argument("--seconds", type=number(float, 1, SECONDS_MAX), default=30.0, help=dead)
-    out.add_argument("--cuts", type=number(int, 1, 10_000), default=30)
-    length = "seconds that a cut lasts"
-    out.add_argument(
-        "--cut", dest="cut_s", type=number(float, 0.1, SECONDS_MAX), default=2.0, help=length
-    )
-    out.add_argument(
-        "--timeout",
-        dest="timeout_s",
-        type=number(float, 0.01, 10),
-        default=1.0,
-        help="of a call [s]",
-    )
-    out.add_argument("--durability", choices=("memory", "interval", "fsync"), default="interval")
-    out.add_argument("--seed", type=number(int, 0, 2**32), default=1, help="of who is cut off")
-    _output(out)
+def config(kind: type[T], options: Namespace, **others: object) -> T:
+    """Build a suite's dataclass from the options that were given."""
+    values = {field.name: getattr(options, field.name, None) for field in fields(kind)}
+    return kind(**{name: value for name, value in values.items() if value is not None} | others)
 
 
-def _store(command: argparse.ArgumentParser) -> None:
-    group = command.add_argument_group("the ring")
-    group.add_argument("--nodes", type=number(int, 1, NODES_MAX), default=3)
-    group.add_argument("--durability", choices=("memory", "interval", "fsync"), default="fsync")
-    group.add_argument("--r", type=number(int, 1, 7), help="answers of a read; default: the ring's")
-    group.add_argument("--w", type=number(int, 1, 7), help="copies of a write; default: the ring's")
-    group.add_argument("--n", type=number(int, 1, 7), help="copies of a key; default 3")
-    tuning = "a setting of every node, such as pending_ops_max=200; may be given again"
-    group.add_argument("--set", type=knob, action="append", metavar="NAME=N", help=tuning)
-    group.add_argument("--partitions", type=number(int, 1, 65_536), help="arcs; default 64")
-
-
-def _load(command: argparse.ArgumentParser) -> None:
-    group = command.add_argument_group("the load")
-    group.add_argument("--size", type=number(int, 16, SIZE_MAX), help="bytes of a value")
-    group.add_argument("--keys", type=number(int, 1, KEYS_MAX), help="loaded before the run")
-    group.add_argument("--arrivals", choices=("poisson", "fixed"), default="poisson")
-    group.add_argument("--processes", type=number(int, 1, PROCESSES_MAX), default=2)
-    group.add_argument(
-        "--warm-up",
-        dest="warm_up_s",
-        type=number(float, 0, 60),
-        default=2.0,
-        help="seconds, not counted",
-    )
-    group.add_argument("--repeats", type=number(int, 1, REPEATS_MAX), default=3)
-    group.add_argument("--seed", type=number(int, 0, 2**32), default=1)
-    group.add_argument(
-        "--timeout",
-        dest="timeout_s",
-        type=number(float, 0.01, 10),
-        default=2.0,
-        help="seconds, of an operation",
-    )
-
-
-def _output(command: argparse.ArgumentParser) -> None:
-    group = command.add_argument_group("output")
-    group.add_argument("--json", action="store_true", help="print one JSON object, no table")
-    group.add_argument("--out", help="folder for result.json and report.html")
-    group.add_argument("--png", action="store_true", help="every picture as a file in --out, too")
-
-
-def _compare(commands: Any) -> None:
-    two = commands.add_parser(
-        "compare",
-        help="tell a difference between two checkouts, or two results, from noise",
-        description="Two checkouts are measured in turns, A B B A ..., and compared pair by pair. "
-        "Two result files are compared as they are: what changed on the machine in between "
-        "counts as difference.",
-        epilog="python -m bench compare ../before . --pairs 20",
-    )
-    two.add_argument("a", help="a checkout, or a result file: before")
-    two.add_argument("b", help="the same: after")
-    two.add_argument("--pairs", type=number(int, 1, 200), default=20)
-    two.add_argument("--seconds", type=number(float, 0.1, 60), default=1.0, help="per measurement")
-    two.add_argument("--what", choices=("ring", "micro"), default="ring")
-    two.add_argument("--only", default="", help="of micro's pieces, whose name contains this")
-    two.add_argument("--in-flight", type=number(int, 1, IN_FLIGHT_MAX), default=64)
-    two.add_argument("--size", type=number(int, 16, SIZE_MAX), default=100)
-    two.add_argument("--nodes", type=number(int, 1, NODES_MAX), default=3)
-    two.add_argument("--durability", choices=("memory", "interval", "fsync"), default="memory")
-    two.add_argument(
-        "--relevant", type=number(float, 0, 1), default=0.05, help="share that matters"
-    )
-    planted = "make B slower by this share, to see what a comparison can tell on this machine"
-    two.add_argument("--plant", type=number(float, 0, 1), default=0.0, help=planted)
-    _output(two)
-
-
-def _peers(commands: Any) -> None:
-    them = commands.add_parser(
-        "peers",
-        help="the same load on dynamo and on what one would use instead",
-        description="Stores take turns, repeat by repeat. What is not installed is named with the "
-        "command that installs it.",
-    )
-    them.add_argument("--stores", type=words, help="only these; see `list`")
-    them.add_argument("--workloads", type=words, default=["put", "get", "get-any"])
-    them.add_argument("--in-flight", type=counts, default=[1, 16, 64], help="default 1,16,64")
-    them.add_argument("--durability", choices=("fsync", "interval", "both"), default="both")
-    them.add_argument("--seconds", type=number(float, 0.1, 60), default=2.0)
-    them.add_argument("--warm-up", dest="warm_up_s", type=number(float, 0, 60), default=0.5)
-    them.add_argument("--repeats", type=number(int, 1, REPEATS_MAX), default=3)
-    them.add_argument("--size", type=number(int, 40, SIZE_MAX), default=100)
-    them.add_argument("--keys", type=number(int, 1, 100_000), default=2_000)
-    them.add_argument("--processes", type=number(int, 1, PROCESSES_MAX), default=1)
-    them.add_argument("--seed", type=number(int, 0, 2**32), default=1)
-    _output(them)
-
-
-ONLY_WITH_WORKLOAD = (
-    *("rate", "pinned", "levels", "faults", "r", "w", "n", "partitions", "set", "keys", "out"),
-)
-
-
-def contradiction(options: argparse.Namespace) -> str:
-    """What does not go together, in words, or ""."""
-    if options.command == "run":
-        if options.workload is None:
-            given = [f"--{name}" for name in ONLY_WITH_WORKLOAD if getattr(options, name)]
-            if given:
-                return f"{', '.join(given)} needs a workload: python -m bench run a ..."
-        elif options.rate and options.in_flight:
-            return "--rate is an open loop, --in-flight a closed one: give one of them"
-        elif options.ops:
-            return "--ops is for the quick closed loop, without a workload: give --seconds"
-        elif options.levels and (options.r or options.w):
-            return "--levels gives R and W already: leave out --r and --w"
-    if options.command == "compare" and options.plant and options.what == "micro":
-        return "--plant slows whole processes, and micro takes the best of short times"
-    if options.command == "micro" and options.save and options.only:
-        return "--save needs all pieces: leave out --only"
-    if (
-        options.command in ("run", "sweep", "compare", "peers", "reunion", "overload", "outage")
-        and options.png
-        and not options.out
-    ):
-        return "--png needs --out with a folder"
-    return ""
-
-
-def _made(kind: Any, options: argparse.Namespace, **others: Any) -> Any:
-    """A record of that kind: each field from the option of its name, but those given here.
-
-    An option that was not given leaves a field at its default.
-    """
-    names = {field.name for field in fields(kind)} - others.keys()
-    given = {name: value for name, value in vars(options).items() if value is not None}
-    return kind(**{name: given[name] for name in names & given.keys()}, **others)
-
-
-def setup(options: argparse.Namespace) -> Any:
-    """The setup of a run or a sweep."""
-    from bench.measure import Setup
-
-    closed = getattr(options, "in_flight", None) or 0
+def setup(options: Namespace) -> Setup:
+    """Build the setup of a run or a sweep."""
     knobs = {name: getattr(options, name) for name in ("n", "partitions") if getattr(options, name)}
-    return _made(
-        Setup,
-        options,
-        in_flight=closed,
-        processes=min(options.processes, closed or options.processes),
-        knobs=knobs | dict(options.set or []),
-        **({"rate": 0.0} if closed else {}),
-    )
-
-
-def reunion(options: argparse.Namespace) -> Any:
-    """The story of a node that comes back."""
-    from bench.reunion import Reunion
-
-    return _made(Reunion, options)
-
-
-def overload(options: argparse.Namespace) -> Any:
-    """How much is asked of which ring."""
-    from bench.overload import Overload
-
-    return _made(Overload, options)
-
-
-def outage(options: argparse.Namespace) -> Any:
-    """What fails, and how often."""
-    from bench.outage import Outage
-
-    return _made(Outage, options)
-
-
-def trial(options: argparse.Namespace) -> Any:
-    """How two checkouts are compared."""
-    from bench.compare import Trial
-
-    return _made(Trial, options)
-
-
-def contest(options: argparse.Namespace) -> Any:
-    """Which stores meet under which loads."""
-    from bench.contest import Contest
-
-    lists = {name: tuple(getattr(options, name) or ()) for name in ("stores", "workloads")}
-    return _made(Contest, options, in_flight=tuple(options.in_flight), **lists)
+    made = config(Setup, options, knobs=knobs | dict(options.set or []))
+    return made.closed(made.in_flight) if made.in_flight else made

@@ -1,11 +1,8 @@
-"""`python -m bench.guard`: cost ratios that a change must not break, for `.ci/run`.
+"""`python -m bench.guard`: the performance regression check of `.ci/run`.
 
-Ratios only: both sides of each are measured here and now, so a slow or a busy machine moves both,
-and in processor time of this thread, so that the time of others does not count.
-Limits leave about twice the room of what was measured when they were set; a ratio that is over
-its limit is measured again, and fails if it is over three times. The pieces of `bench.micro` are
-held against `baseline.json` in the same way: each may cost three times what it did, for on a
-machine that is busy with other work the same piece was seen at 1.9.
+It checks ratios of thread CPU time, so a slow or busy machine affects both sides. Each limit is
+about twice the measured ratio, and a check fails only after three attempts. A component may cost
+three times its baseline, because a busy machine alone has caused a factor of 1.9.
 """
 
 from __future__ import annotations
@@ -48,7 +45,7 @@ def reference_us() -> float:
 
 
 def batching() -> float:
-    """A put among many must cost less than a put alone: cost falls as load grows."""
+    """A put in a batch must cost less than a single put."""
     alone, many = Trio(), Trio()
     return _best_us(lambda: many.put(BATCH, same=False), BATCH) / _best_us(
         lambda: alone.put(1, same=False)
@@ -84,7 +81,7 @@ RATIOS = (
 
 
 def pieces() -> list[Ratio]:
-    """Each piece against the baseline, in units of the yardstick measured beside it."""
+    """Compare each component with its baseline, relative to the yardstick."""
     before = micro.baseline()
     return [
         Ratio(f"{name} / baseline", PIECE_LIMIT, _against(before[name], call, per_call))
@@ -102,7 +99,7 @@ def _against(before: float, call: Callable[[], object], per_call: int) -> Callab
 
 
 def verdict(ratio: Ratio) -> tuple[float, bool]:
-    """The least of up to three measurements, and whether even that is over the limit."""
+    """Return the lowest of up to three measurements, and whether it exceeds the limit."""
     least = float("inf")
     for _ in range(ATTEMPTS):
         least = min(least, ratio.measure())

@@ -1,20 +1,19 @@
-"""`python -m bench list`: what there is to choose from, and what is not installed."""
+"""`list`: the available workloads, faults and stores."""
 
 from __future__ import annotations
 
 import textwrap
 from typing import Any
 
-from bench import workloads
-from bench.generators import ARRIVALS, CHOOSERS
-from bench.stores import STORES, store
-from bench.timeline import PRESETS
+from bench.common.stores import STORES, store
+from bench.faults.timeline import PRESETS
+from dynamo.bench.workloads import files as workloads
+from dynamo.bench.workloads.generators import ARRIVALS, CHOOSERS
 
 WIDTH = 96
 
 
 def everything() -> dict[str, Any]:
-    """All of it, for programs."""
     return {
         "workloads": {name: _workload(name) for name in workloads.names()},
         "choosers": list(CHOOSERS),
@@ -26,12 +25,10 @@ def everything() -> dict[str, Any]:
 
 def _workload(name: str) -> dict[str, str]:
     found = workloads.load(name)
-    does = f"not offered: {found.not_offered}" if found.not_offered else found.describe()
-    return {"title": found.title, "about": found.about, "does": does}
+    return {"title": found.title, "about": found.about, "does": found.describe()}
 
 
 def text() -> str:
-    """All of it, for people."""
     found = everything()
     lines = ["Workloads (python -m bench run NAME):"]
     for name, workload in found["workloads"].items():

@@ -1,13 +1,8 @@
-"""The pieces alone, in one process and without IO: where the microseconds of a request go.
+"""`micro`: the CPU time of individual components, in one process.
 
-The last lines run whole requests through three `Node` objects over memory stores, delivering
-their outboxes by hand: all that a replicated put or get costs three nodes in Python, without
-frames, sockets and disks. What a real ring needs on top is transport. The update of an arc's root
-is an exclusive or, and part of these.
-
-`baseline.json` holds what each piece cost when it was last looked at, in units of a yardstick that
-is no code of ours, so that a slower machine changes neither. Save a new one with the change that
-moved it: `python -m bench micro --save`.
+The "step" rows pass whole requests between three in-memory `Node` objects, without frames, sockets
+or disks. `baseline.json` stores costs relative to a fixed Python workload, the yardstick, so that
+it applies to any machine. After a deliberate change, run `python -m bench micro --save`.
 """
 
 from __future__ import annotations
@@ -19,14 +14,20 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from time import perf_counter, thread_time
 from typing import Any
 
-from bench.figures import conditions, heading
+from bench.common.machine import commit
+from dynamo.bench.engine.pool import Progress
+from dynamo.bench.results.document import document
+from dynamo.bench.results.report import Report, Table, compose, digits
+from dynamo.bench.results.summary import Json
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
+from dynamo.core.base.config import Config as NodeConfig
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import planner, ring
 from dynamo.core.node import Cluster, Node
@@ -36,7 +37,7 @@ from dynamo.storage.memory import MemoryStore
 from dynamo.storage.rocks import RocksStore
 from dynamo.testing import FakeClient
 
-BATCH = 64  # requests that one step of a node finds in its inbox
+BATCH = 64  # requests per step of a busy node
 REPEATS = 5
 TAG = b"bench..."
 SECRET = b"s" * 32
@@ -51,53 +52,50 @@ Clock = Callable[[], float]
 Piece = tuple[str, int, Callable[[], Any]]  # name, operations per call, the call
 
 
-def measure(seconds: float, only: str = "") -> dict[str, Any]:
-    """Best and median of `REPEATS` for every piece, in microseconds per operation.
+@dataclass(frozen=True)
+class Config:
+    seconds: float = 0.2
+    only: str = ""
+    save: bool = False
 
-    `ratio` is the best in units of the yardstick, `change` that against the baseline.
-    """
-    unit = yardstick_us(seconds, thread_time)
-    before = baseline()
-    rows = []
-    for name, per_call, call in pieces():
-        if only in name:
-            # Where nothing is waited for, only the time of this thread counts: others do not.
-            clock = perf_counter if on_disk(name) else thread_time
-            row: dict[str, Any] = {"name": name, **timed(call, per_call, seconds, clock)}
-            row["ratio"] = round(row["best_us"] / unit, 4)
-            row["change"] = round(row["ratio"] / before[name], 3) if name in before else None
-            rows.append(row)
-    return {
-        "bench": "micro",
-        **conditions(),
-        "seconds": seconds,
-        "yardstick_us": unit,
-        "pieces": rows,
-    }
+
+def run(config: Config, progress: Progress) -> Json:
+    """Time each component. `ratio` is relative to the yardstick, and `change` to the baseline."""
+    unit, before, rows = yardstick_us(config.seconds, thread_time), baseline(), []
+    chosen = [piece for piece in pieces() if config.only in piece[0]]
+    for name, per_call, call in chosen:
+        progress("Timing components", len(rows) / len(chosen))
+        row = timed(call, per_call, config.seconds, perf_counter if on_disk(name) else thread_time)
+        ratio = round(row["best_us"] / unit, 4)
+        change = round(ratio / before[name], 3) if name in before else None
+        rows.append({"name": name, **row, "ratio": ratio, "change": change})
+    found = {"seconds": config.seconds, "yardstick_us": unit, "pieces": rows}
+    result = document("micro", config, about=f"{REPEATS} timings per component", **found)
+    if config.save:
+        save(result)
+    return result
 
 
 def baseline() -> dict[str, float]:
-    """Piece -> what it cost when the baseline was saved, in units of the yardstick."""
+    """Return each component's saved cost, relative to the yardstick."""
     found: dict[str, float] = json.loads(BASELINE.read_text("utf-8"))["ratios"]
     return found
 
 
-def save(result: dict[str, Any]) -> None:
-    """Make a whole result the baseline; pieces that wait for a disk are left out."""
-    ratios = {
-        row["name"]: row["ratio"] for row in result["pieces"] if not on_disk(str(row["name"]))
-    }
-    about = {"machine": result["machine"]["cpu"], "commit": result["commit"], "ratios": ratios}
+def save(result: Json) -> None:
+    """Save a result as the baseline, except for components that wait for the disk."""
+    ratios = {row["name"]: row["ratio"] for row in result["pieces"] if not on_disk(row["name"])}
+    about = {"machine": result["machine"]["cpu"], "commit": commit(), "ratios": ratios}
     BASELINE.write_text(json.dumps(about, indent=1) + "\n", "utf-8")
 
 
 def on_disk(name: str) -> bool:
-    """Whether a piece waits for a disk, so that no yardstick of the processor fits it."""
+    """Return whether a component waits for the disk, so that CPU time does not describe it."""
     return "synced" in name
 
 
 def yardstick_us(seconds: float, clock: Clock = perf_counter) -> float:
-    """Python at work that is not ours: dicts, bytes, tuples, a hash."""
+    """Time a fixed Python workload that uses none of dynamo's code."""
 
     def work() -> None:
         rows = {str(number): (number, b"v" * number) for number in range(60)}
@@ -110,11 +108,7 @@ def yardstick_us(seconds: float, clock: Clock = perf_counter) -> float:
 def timed(
     call: Callable[[], Any], per_call: int, seconds: float, clock: Clock = perf_counter
 ) -> dict[str, float]:
-    """Microseconds per operation. The best is nearest to the piece; noise only ever adds.
-
-    `clock`: `time.thread_time` where a comparison on a busy machine should not count the time in
-    which others ran; the piece must not wait for anything then.
-    """
+    """Return microseconds per operation. Noise only adds time, so the best is the most accurate."""
     calls = 1
     while (first := _elapsed(call, calls, clock)) < seconds / REPEATS / 4:
         calls *= 2
@@ -219,8 +213,7 @@ def _frame_pieces() -> list[Piece]:
 
 
 class Commits:
-    """Batches of records of 1 KB over 10,000 keys, committed to RocksDB in a directory that goes
-    with this object. Opened when first used: a run of other pieces should not wait for it."""
+    """Commits batches of 1 KB records to a temporary RocksDB, which is opened on first use."""
 
     def __init__(self, durability: str) -> None:
         self._durability = durability
@@ -249,13 +242,9 @@ def _remove(store: RocksStore, folder: str) -> None:
 def _commit_pieces() -> list[Piece]:
     synced = Commits("fsync")
     return [
-        (f"commit: 1 KB records to RocksDB, synced, {batch} at once", batch, _commit(synced, batch))
+        (f"commit: 1 KB records to RocksDB, synced, {batch} at once", batch, partial(synced, batch))
         for batch in COMMITS
     ]
-
-
-def _commit(commits: Commits, batch: int) -> Callable[[], None]:
-    return lambda: commits(batch)
 
 
 def _step_pieces() -> list[Piece]:
@@ -263,29 +252,14 @@ def _step_pieces() -> list[Piece]:
     for batch in (1, BATCH):
         fresh, again = Trio(), Trio()
         again.put(batch, same=True)
-        found += [
-            (f"step: put of a new key, 3 nodes, {batch} at once", batch, _new(fresh, batch)),
-            (f"step: overwrite, 3 nodes, {batch} at once", batch, _same(again, batch)),
-            (f"step: get, R=2 of 3 nodes, {batch} at once", batch, _get(again, batch)),
-            (f"step: get, asked of 2 owners, {batch} at once", batch, _get_direct(again, batch)),
-        ]
+        calls = {
+            "put of a new key, 3 nodes": partial(fresh.put, batch, same=False),
+            "overwrite, 3 nodes": partial(again.put, batch, same=True),
+            "get, R=2 of 3 nodes": partial(again.get, batch),
+            "get, asked of 2 owners": partial(again.get_direct, batch),
+        }
+        found += [(f"step: {name}, {batch} at once", batch, call) for name, call in calls.items()]
     return found
-
-
-def _new(trio: Trio, batch: int) -> Callable[[], None]:
-    return lambda: trio.put(batch, same=False)
-
-
-def _same(trio: Trio, batch: int) -> Callable[[], None]:
-    return lambda: trio.put(batch, same=True)
-
-
-def _get(trio: Trio, batch: int) -> Callable[[], None]:
-    return lambda: trio.get(batch)
-
-
-def _get_direct(trio: Trio, batch: int) -> Callable[[], None]:
-    return lambda: trio.get_direct(batch)
 
 
 def _key(number: int) -> bytes:
@@ -294,22 +268,8 @@ def _key(number: int) -> bytes:
 
 def _put(req: int, number: int, context: bytes = b"") -> m.Message:
     put_id = req.to_bytes(16, "big")
-    return m.Put(
-        req,
-        5000,
-        _key(number),
-        1,
-        0,
-        m.CAUSAL if context else m.AUTO,
-        context,
-        put_id,
-        0,
-        0,
-        0,
-        m.SLOPPY,
-        0,
-        PAYLOAD,
-    )
+    key, mode = _key(number), m.CAUSAL if context else m.AUTO
+    return m.Put(req, 5000, key, 1, 0, mode, context, put_id, 0, 0, 0, m.SLOPPY, 0, PAYLOAD)
 
 
 def _ask(req: int, number: int, extra: int = 0) -> m.Message:
@@ -317,10 +277,10 @@ def _ask(req: int, number: int, extra: int = 0) -> m.Message:
 
 
 class Trio:
-    """Three nodes in one process; what they send is handed over by reference, nothing is lost."""
+    """Three nodes in one process, which exchange messages by reference."""
 
     def __init__(self) -> None:
-        config = Config(partitions=PARTITIONS)
+        config = NodeConfig(partitions=PARTITIONS)
         members = [ring.Member(name, "127.0.0.1", 1, 2) for name in ("n1", "n2", "n3")]
         cluster = Cluster("bench", SECRET)
         self._nodes = {
@@ -340,7 +300,7 @@ class Trio:
         raise AssertionError("three nodes in one process do not become ready")
 
     def _turn(self) -> None:
-        """Virtual time moves one millisecond; each node takes what arrived since its last step."""
+        """Advance virtual time by a millisecond, and step each node."""
         self._now_ms += 1
         inboxes, self._inboxes = self._inboxes, {name: [] for name in self._nodes}
         for name, node in self._nodes.items():
@@ -351,8 +311,7 @@ class Trio:
                     self._inboxes[receiver].append((name, message, self._now_ms))
 
     def _run(self, messages: list[m.Message], answer: type[m.Message]) -> list[m.Message]:
-        """Give each message to its first owner, or to the second a question for a brief answer; go
-        on until all are answered and all is quiet."""
+        """Send requests to the first replica, digest reads to the second, and run until idle."""
         table = self._nodes["n1"].table
         for message in messages:
             owners = table.owners(ring.arc_of(message.key, self._config.partitions))
@@ -373,32 +332,29 @@ class Trio:
         seen = self._seen if same else {}
         puts = [_put(first + i, key, seen.get(key, b"")) for i, key in enumerate(keys)]
         answers = self._run(puts, m.PutOk)
-        if same:  # as a client that goes on writing what it has written
+        if same:  # keep the contexts, as a client would
             self._seen = {answer.req - first: answer.context for answer in answers}
 
     def get(self, batch: int) -> None:
         self._run([_ask(i, i) for i in range(batch)], m.GetOk)
 
     def get_direct(self, batch: int) -> None:
-        """As a client that asks both owners itself."""
+        """Read from two replicas without a coordinator."""
         asked = [
             _ask(i, i, extra) for i in range(batch) for extra in (m.DIRECT, m.DIRECT | m.BRIEF)
         ]
         answers = self._run(asked, m.GetOk)
-        assert all(answer.part for answer in answers), "each has its own copy"
+        assert all(answer.part for answer in answers), "each replica must respond from its own row"
 
 
-def table(result: dict[str, Any]) -> str:
-    width = max((len(row["name"]) for row in result["pieces"]), default=0)
-    lines = [
-        heading(result),
-        "",
-        f"{'piece':{width}}   best us  median us  / yardstick  / baseline   (us per operation)",
+def report(result: Json) -> Report:
+    rows = [
+        [
+            row["name"],
+            *(digits(row[name]) for name in ("best_us", "median_us", "ratio")),
+            f"{row['change']:.2f}x" if row["change"] else "–",
+        ]
+        for row in result["pieces"]
     ]
-    for row in result["pieces"]:
-        change = f"{row['change']:10.2f}x" if row["change"] is not None else " " * 10 + "-"
-        lines.append(
-            f"{row['name']:{width}}  {row['best_us']:8.2f}  {row['median_us']:9.2f}"
-            f"  {row['ratio']:11.3f}  {change}"
-        )
-    return "\n".join(lines)
+    names = ["component", "best µs/op", "median", "/ yardstick", "/ baseline"]
+    return compose(result, [], [Table(names, rows)])

@@ -1,30 +1,24 @@
-"""etcd: three members, every write synced by a majority. Spoken to over gRPC, its own protocol.
-
-The few messages that are needed are encoded by hand: generated code would be slower, and a driver
-that is slower than it need be would flatter us.
-"""
+"""etcd over gRPC. Messages are encoded directly, since slower generated code would bias results."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from bench.drivers import ERROR, MAYBE, TIMEOUT, read_modify_write
+from bench.common.stores import Running
 from bench.peers.servers import HOST, absent, binary, ports, servers
-from bench.stores import Running
+from dynamo.bench.engine.drivers import Driver
+from dynamo.bench.engine.loops import ERROR, MAYBE, TIMEOUT
 
 KV = "/etcdserverpb.KV/"
 STATUS = "/etcdserverpb.Maintenance/Status"
 MEMBERS = 3
-PROMISE = (
-    "linearizable: synced by 2 of 3 members before the answer; reads ask the leader, which asks "
-    "the others; no writes and no such reads without a majority"
-)
+PROMISE = "synced on 2 of 3 members; linearizable reads; unavailable without a majority"
 
 
 def varint(value: int) -> bytes:
-    """A number as protocol buffers write it."""
+    """Encode a Protocol Buffers varint."""
     out = bytearray()
     while value > 127:
         out.append(value & 127 | 128)
@@ -33,12 +27,12 @@ def varint(value: int) -> bytes:
 
 
 def field(number: int, data: bytes) -> bytes:
-    """A bytes field."""
+    """Encode a length-delimited field."""
     return varint(number << 3 | 2) + varint(len(data)) + data
 
 
 def fields(data: bytes) -> Iterator[tuple[int, Any]]:
-    """(number, value) of each field of a message: ints and bytes."""
+    """Yield (number, value) for each field of a message."""
     at = 0
 
     def number() -> int:
@@ -65,15 +59,8 @@ def fields(data: bytes) -> Iterator[tuple[int, Any]]:
             raise ValueError(f"a field of kind {kind} is not expected from etcd")
 
 
-def raw(data: bytes) -> bytes:
-    """What gRPC calls to encode and decode: the bytes are messages already."""
-    return data
-
-
 class Etcd:
     """Three members on loopback."""
-
-    name = "etcd"
 
     def missing(self) -> str:
         return absent([("etcd", "apt-get install etcd-server")], [("grpc", "grpcio")])
@@ -83,7 +70,7 @@ class Etcd:
         found = ports(2 * MEMBERS)
         clients, peers = found[:MEMBERS], found[MEMBERS:]
         cluster = ",".join(f"m{i}=http://{HOST}:{port}" for i, port in enumerate(peers))
-        with servers("etcd") as them:
+        with servers("etcd") as group:
             for i, (client, peer) in enumerate(zip(clients, peers, strict=True)):
                 urls = [f"http://{HOST}:{client}", f"http://{HOST}:{peer}"]
                 command = [binary("etcd"), "--name", f"m{i}", "--data-dir", f"m{i}"]
@@ -92,47 +79,37 @@ class Etcd:
                 command += ["--initial-advertise-peer-urls", urls[1]]
                 command += ["--initial-cluster", cluster, "--initial-cluster-token", "bench"]
                 command += ["--logger", "zap", "--log-level", "error"]
-                them.launch(f"m{i}", command)
+                group.launch(f"m{i}", command)
             leaders: list[int] = []
 
             def led() -> bool:
                 leaders[:] = [port for port in clients if leads(port)]
                 return bool(leaders)
 
-            them.await_true("etcd", led)
-            spec = {
-                "driver": "etcd",
-                "address": f"{HOST}:{leaders[0]}",
-                "timeout_s": options["timeout_s"],
-            }
-            yield Running(
-                spec=spec,
-                final=spec,
-                promise=PROMISE,
-                any_replica={"serializable": True},
-                pids=them.pids,
-            )
+            group.await_true("etcd", led)
+            spec = EtcdDriver.spec(address=f"{HOST}:{leaders[0]}", timeout_s=options["timeout_s"])
+            yield Running(spec, PROMISE, {"serializable": True}, group.pids)
 
 
 def leads(port: int) -> bool:
-    """Whether the member at this port answers and is the leader."""
+    """Return whether the member at this port is the leader."""
     import grpc
 
     with grpc.insecure_channel(f"{HOST}:{port}") as channel:
         try:
-            answer = channel.unary_unary(STATUS, raw, raw)(b"", timeout=0.5)
+            answer = channel.unary_unary(STATUS)(b"", timeout=0.5)
         except grpc.RpcError:
             return False
     status = dict(fields(answer))
     return status.get(4, 0) != 0 and dict(fields(status[1])).get(2) == status[4]
 
 
-class EtcdDriver:
+class EtcdDriver(Driver):
     """One gRPC channel to the leader."""
 
     def __init__(self, address: str, timeout_s: float, serializable: bool = False) -> None:
         self._address = address
-        # Of a read: the member's own copy will do, which may be behind.
+        # A serializable read uses the member's own replica, which may be stale.
         self._suffix = varint(7 << 3) + varint(1) if serializable else b""
         self._timeout_s = timeout_s
 
@@ -140,9 +117,9 @@ class EtcdDriver:
         import grpc.aio
 
         self._channel = grpc.aio.insecure_channel(self._address)
-        self._put = self._channel.unary_unary(KV + "Put", raw, raw)
-        self._range = self._channel.unary_unary(KV + "Range", raw, raw)
-        self._remove = self._channel.unary_unary(KV + "DeleteRange", raw, raw)
+        self._put = self._channel.unary_unary(KV + "Put")
+        self._range = self._channel.unary_unary(KV + "Range")
+        self._remove = self._channel.unary_unary(KV + "DeleteRange")
         await self.read("connected?")
 
     async def read(self, key: str) -> list[bytes]:
@@ -159,13 +136,8 @@ class EtcdDriver:
     async def update(self, key: str, value: bytes) -> None:
         await self._put(field(1, key.encode()) + field(2, value), timeout=self._timeout_s)
 
-    insert = update
-
     async def delete(self, key: str) -> None:
         await self._remove(field(1, key.encode()), timeout=self._timeout_s)
-
-    async def modify(self, key: str, change: Callable[[list[bytes]], bytes]) -> None:
-        await read_modify_write(self, key, change)
 
     async def close(self) -> None:
         await self._channel.close()

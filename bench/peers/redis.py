@@ -5,48 +5,34 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from bench.drivers import ERROR, MAYBE, TIMEOUT, read_modify_write
+from bench.common.stores import DURABILITY, Running
 from bench.peers.servers import HOST, absent, binary, ports, servers
 from bench.peers.wire import Wire, end
-from bench.stores import Running
+from dynamo.bench.engine.drivers import Driver
 
 REPLICAS = 2
 SYNCS = {"fsync": "always", "interval": "everysec", "memory": "no"}
 
 
-def promise(durability: str) -> str:
-    kept = {
-        "fsync": "synced by the primary",
-        "interval": "written by the primary, synced within a second",
-        "memory": "in the primary's memory",
-    }[durability]
-    return (
-        f"{kept}, received by 1 of 2 replicas; a fail-over may drop acknowledged writes; reads "
-        "from the primary alone"
-    )
+PROMISE = "{} on the primary, and received by 1 of 2 replicas; a failover may lose writes"
 
 
 class Redis:
     """A primary and two replicas on loopback."""
 
-    name = "redis"
-
     def missing(self) -> str:
-        return absent(
-            [("redis-server", "apt-get install redis-server")],
-            [("hiredis", "hiredis")],
-        )
+        return absent([("redis-server", "apt-get install redis-server")], [("hiredis", "hiredis")])
 
     @contextmanager
     def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[Running]:
         found = ports(1 + REPLICAS)
-        with servers("redis") as them:
+        with servers("redis") as group:
             for number, port in enumerate(found):
-                folder = them.folder / f"r{number}"
+                folder = group.folder / f"r{number}"
                 folder.mkdir()
                 command = [binary("redis-server"), "--port", str(port), "--bind", HOST]
                 command += ["--dir", str(folder), "--save", "", "--daemonize", "no"]
@@ -55,21 +41,17 @@ class Redis:
                 command += ["--repl-diskless-sync-delay", "0"]
                 if number:
                     command += ["--replicaof", HOST, str(found[0])]
-                them.launch(f"r{number}", command)
-            them.await_true("redis with two replicas", lambda: _replicated(found[0]))
-            spec = {"driver": "redis", "port": found[0], "read_port": found[0]}
-            spec["timeout_s"] = options["timeout_s"]
-            yield Running(
-                spec=spec,
-                final=spec,
-                promise=promise(durability),
-                any_replica={"read_port": found[1]},
-                pids=them.pids,
+                group.launch(f"r{number}", command)
+            group.await_true("redis with two replicas", lambda: _replicated(found[0]))
+            spec = RedisDriver.spec(
+                port=found[0], read_port=found[0], timeout_s=options["timeout_s"]
             )
+            promise = PROMISE.format(DURABILITY[durability])
+            yield Running(spec, promise, {"read_port": found[1]}, group.pids)
 
 
 def _replicated(port: int) -> bool:
-    """Whether the primary has all its replicas online. Asked by hand: it takes four lines."""
+    """Return whether all of the primary's replicas are online."""
     try:
         with socket.create_connection((HOST, port), 0.5) as wire:
             wire.settimeout(0.5)
@@ -84,10 +66,7 @@ class NotReplicated(Exception):
 
 
 class Pipe:
-    """One connection: commands of one turn of the loop travel together, answers come in order.
-
-    With `replicated` one WAIT follows them, and its answer is that of all of them.
-    """
+    """A pipelined connection. With `replicated`, each batch of commands shares one WAIT."""
 
     def __init__(self, replicated: bool, timeout_s: float) -> None:
         import hiredis
@@ -97,7 +76,7 @@ class Pipe:
         self._loop = asyncio.get_running_loop()
         self._wait = self._pack(("WAIT", 1, int(timeout_s * 1_000))) if replicated else b""
         self._turn: list[asyncio.Future[Any]] = []
-        # For each answer that is to come whom it concerns, and whether they wait for another one.
+        # For each expected response: its callers, and whether they also await a WAIT.
         self._waiting: deque[tuple[list[asyncio.Future[Any]], bool]] = deque()
         self.wire = Wire(self._arrived, self._broken)
 
@@ -134,8 +113,8 @@ class Pipe:
                 end(caller, error)
 
 
-class RedisDriver:
-    """Two connections: reads do not stand behind writes that wait for a replica."""
+class RedisDriver(Driver):
+    """Uses two connections, so that reads do not queue behind WAIT."""
 
     def __init__(self, port: int, read_port: int, timeout_s: float) -> None:
         self._ports = port, read_port
@@ -155,20 +134,10 @@ class RedisDriver:
         async with asyncio.timeout(self._timeout_s):
             await self._writes.ask("SET", key, value)
 
-    insert = update
-
     async def delete(self, key: str) -> None:
         async with asyncio.timeout(self._timeout_s):
             await self._writes.ask("DEL", key)
 
-    async def modify(self, key: str, change: Callable[[list[bytes]], bytes]) -> None:
-        await read_modify_write(self, key, change)
-
     async def close(self) -> None:
         for pipe in (self._writes, self._reads):
             pipe.wire.close()
-
-    def outcome(self, error: Exception, writing: bool) -> str:
-        if writing:
-            return MAYBE
-        return TIMEOUT if isinstance(error, TimeoutError) else ERROR

@@ -1,4 +1,4 @@
-"""Server processes of peers: on loopback, in a scratch directory, ended by their handles."""
+"""Runs other stores' servers on loopback, in a temporary directory."""
 
 from __future__ import annotations
 
@@ -12,29 +12,28 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
+from dynamo.bench.results import document
 from dynamo.embedded.processes import free_ports
 
 START_S = 30.0
-STOP_S = 10.0
 HOST = "127.0.0.1"
 PLACES = (Path(sys.executable).parent, Path("/usr/sbin"), Path("/usr/local/sbin"))
 
 
 class PeerFailed(ValueError):
-    """A server of a peer did not start."""
+    """A server did not start."""
 
 
 def binary(name: str) -> str:
-    """Where a program is, also beside this Python; "" if nowhere."""
+    """Return a program's path, also looking next to the interpreter, or ""."""
     path = os.pathsep.join([*map(str, PLACES), os.environ.get("PATH", "")])
     return shutil.which(name, path=path) or ""
 
 
 def absent(binaries: Sequence[tuple[str, str]], packages: Sequence[tuple[str, str]]) -> str:
-    """ "" if all is there, else what to run: (program, command) and (module, package)."""
+    """Return install commands for missing (program, command) and (module, package) pairs."""
     commands = [command for name, command in binaries if not binary(name)]
     missing = [package for module, package in packages if importlib.util.find_spec(module) is None]
     if missing:
@@ -43,22 +42,18 @@ def absent(binaries: Sequence[tuple[str, str]], packages: Sequence[tuple[str, st
 
 
 def versions() -> dict[str, str]:
-    """What the servers that are installed say of themselves, and the clients' versions."""
+    """Return the versions of the installed servers and client libraries."""
     found = {}
     for name in ("etcd", "redis-server", "nats-server"):
         if path := binary(name):
             said = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=10)
             found[name] = said.stdout.partition("\n")[0].strip()[:80]
-    for name in ("grpcio", "hiredis", "nats-py", "lmdb"):
-        try:
-            found[f"python {name}"] = version(name)
-        except PackageNotFoundError:
-            continue
-    return found
+    clients = document.versions("grpcio", "hiredis", "nats-py", "lmdb")
+    return found | {f"python {name}": v for name, v in clients.items() if v != "missing"}
 
 
 class Servers:
-    """Some processes with one scratch directory."""
+    """Server processes that share a directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -69,7 +64,7 @@ class Servers:
         return [popen.pid for popen in self._popens]
 
     def launch(self, name: str, command: Sequence[str]) -> None:
-        """Start one; what it prints goes to a file beside its data."""
+        """Start a server, with its output in a log file."""
         with open(self.folder / f"{name}.log", "wb") as log:
             self._popens.append(
                 subprocess.Popen(
@@ -83,7 +78,7 @@ class Servers:
             )
 
     def await_true(self, what: str, ready: Callable[[], bool]) -> None:
-        """Until `ready`; raises PeerFailed if a process ends or time runs out."""
+        """Wait for `ready()`. Raises PeerFailed on timeout or if a server exits."""
         deadline = time.monotonic() + START_S
         while not ready():
             ended = [popen for popen in self._popens if popen.poll() is not None]
@@ -96,32 +91,25 @@ class Servers:
         return " / ".join(text[-300:].strip() for text in texts)
 
     def stop(self) -> None:
-        """End them all; none outlives this."""
+        """Kill the servers and their children. Their data is disposable."""
         for popen in self._popens:
             if popen.poll() is None:
-                popen.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_S
-        for popen in self._popens:
-            try:
-                popen.wait(max(0.1, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                popen.kill()
-                popen.wait()
-        self._popens.clear()
+                os.killpg(popen.pid, signal.SIGKILL)
+        while self._popens:
+            self._popens.pop().wait()
 
 
 @contextmanager
 def servers(prefix: str) -> Iterator[Servers]:
-    """Servers that end, and whose directory goes, with the block."""
+    """Stop the servers and delete their directory when the block ends."""
     folder = Path(tempfile.mkdtemp(prefix=f"bench-{prefix}-"))
-    them = Servers(folder)
+    group = Servers(folder)
     try:
-        yield them
+        yield group
     finally:
-        them.stop()
+        group.stop()
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def ports(count: int) -> list[int]:
-    """Free ports of this machine."""
     return free_ports(count)

@@ -1,7 +1,6 @@
-"""A connection of asyncio on which what is asked in one turn of the loop leaves in one write.
+"""An asyncio connection that sends all requests of one event loop turn in a single write.
 
-Several times cheaper than a general client library, whose cost would count against its server. Only
-what the drivers need: the owner of a wire parses answers and ends the futures.
+It is several times cheaper than a general client library, whose cost would count against the store.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Any, cast
 
 
 class Wire(asyncio.Protocol):
-    """`arrived` gets whatever comes, `broken` is called once the other side has gone."""
+    """Calls `arrived` with received data, and `broken` when the connection is lost."""
 
     def __init__(
         self, arrived: Callable[[bytes], None], broken: Callable[[Exception], None]
@@ -27,7 +26,7 @@ class Wire(asyncio.Protocol):
         await self._loop.create_connection(lambda: self, host, port)
 
     def send(self, data: bytes) -> None:
-        """Leaves with all that is sent in this turn."""
+        """Queue data until the end of this turn."""
         if not self._out:
             self._loop.call_soon(self.flush)
         self._out.append(data)
@@ -53,7 +52,7 @@ class Wire(asyncio.Protocol):
 
 
 def end(waiting: asyncio.Future[Any], answer: Any) -> None:
-    """End a future, unless its caller has given up."""
+    """Resolve a future, unless it was cancelled."""
     if waiting.done():
         return
     if isinstance(answer, Exception):

@@ -1,0 +1,1 @@
+"""Starting, filling and monitoring the stores that the suites measure."""

@@ -1,0 +1,76 @@
+"""The registry of stores that can be measured, and the launcher for dynamo itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from pkgutil import resolve_name
+from typing import Protocol
+
+import dynamo
+from bench.common.monitor import pids_of
+from dynamo.bench.engine.drivers import DynamoDriver, Spec
+from dynamo.bench.results.summary import Json
+from dynamo.embedded.ring import Ring
+
+STORES = {
+    "dynamo": "bench.common.stores:Dynamo",
+    "etcd": "bench.peers.etcd:Etcd",
+    "redis": "bench.peers.redis:Redis",
+    "nats": "bench.peers.nats:Nats",
+    "rocksdb": "bench.peers.embedded:Rocks",
+    "lmdb": "bench.peers.embedded:Lmdb",
+}
+DURABILITY = {
+    "fsync": "synced to disk",
+    "interval": "written, and synced within a second,",
+    "memory": "held in memory",
+}
+
+
+@dataclass
+class Running:
+    """A store that has been started."""
+
+    spec: Spec
+    promise: str  # what an acknowledged write guarantees
+    any_replica: Spec = field(default_factory=dict)  # driver options for possibly stale reads
+    pids: list[int] = field(default_factory=list)
+    ring: Ring | None = None
+
+
+class Store(Protocol):
+    def missing(self) -> str:
+        """Return installation instructions, or "" if the store is installed."""
+
+    def start(self, nodes: int, durability: str, options: Json) -> AbstractContextManager[Running]:
+        """Run an empty store on loopback."""
+
+
+def store(name: str) -> Store:
+    if name not in STORES:
+        raise ValueError(f"unknown store {name!r}: use {', '.join(STORES)}")
+    return resolve_name(STORES[name])()
+
+
+class Dynamo:
+    def missing(self) -> str:
+        return ""
+
+    @contextmanager
+    def start(self, nodes: int, durability: str, options: Json) -> Iterator[Running]:
+        levels = {name: options[name] for name in ("r", "w") if options.get(name)}
+        knobs = options.get("knobs", {})
+        client = levels | {"bucket": "default", "key": "", "timeout": options["timeout_s"]}
+        with dynamo.local(nodes=nodes, durability=durability, **knobs) as ring:
+            spec = DynamoDriver.spec(url=ring.url, **client)
+            yield Running(
+                spec, promise(nodes, durability, knobs | levels), {"r": 1}, pids_of(ring), ring
+            )
+
+
+def promise(nodes: int, durability: str, settings: Json) -> str:
+    n = min(nodes, settings.get("n", 3))
+    w, r = (settings.get(name) or n // 2 + 1 for name in ("w", "r"))
+    return f"{DURABILITY[durability]} on {w} of {n} replicas; reads from {r}; siblings are kept"

@@ -1,0 +1,1 @@
+"""`compare`: paired comparison of two checkouts or two results."""

@@ -1,0 +1,67 @@
+"""One side of a comparison: a process that runs this harness on another checkout's dynamo.
+
+It is started as a script with the configuration as its argument, and prints one line of JSON
+results for each line of input.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from itertools import count
+from pathlib import Path
+from time import thread_time
+
+import dynamo
+
+METRICS = ("ops_s", "p50_ms", "p99_ms", "cpu_us")
+
+
+def use_this_harness() -> None:
+    """Take `bench` and `dynamo.bench` from here, so that both sides are measured the same way."""
+    root, own = Path(__file__).resolve().parents[2], dynamo.__path__
+    dynamo.__path__ = [str(root / "dynamo")]
+    __import__("dynamo.bench")
+    dynamo.__path__ = own
+    sys.path.insert(0, str(root))
+
+
+def send(message: object) -> None:
+    print(json.dumps(message), flush=True)
+
+
+async def measure_ring(
+    nodes: int, durability: str, in_flight: int, size: int, seconds: float
+) -> None:
+    """Use one ring and client throughout, since startup varies more than the effect sought."""
+    from bench.load import quick
+
+    config = quick.Config(nodes, durability, in_flight, size, seconds / 2)
+    with dynamo.local(nodes=nodes, durability=durability) as ring:
+        async with ring.async_client() as kv:
+            send(dynamo.__file__)
+            turns = count()
+            while await asyncio.to_thread(sys.stdin.readline):
+                found = await quick.puts_and_gets(kv, config, f"turn-{next(turns)}")
+                send({f"{op} {name}": found[op][name] for op in found for name in METRICS})
+
+
+def measure_components(only: str, seconds: float) -> None:
+    from bench.micro.components import on_disk, pieces, timed
+
+    send(dynamo.__file__)
+    for _ in sys.stdin:
+        chosen = [piece for piece in pieces() if only in piece[0] and not on_disk(piece[0])]
+        each_s = seconds / max(1, len(chosen))
+        send({f"{name} us": timed(f, n, each_s, thread_time)["best_us"] for name, n, f in chosen})
+
+
+if __name__ == "__main__":
+    use_this_harness()
+    given = json.loads(sys.argv[1])
+    if given["what"] == "ring":
+        names = ("nodes", "durability", "in_flight", "size", "seconds")
+        asyncio.run(measure_ring(*(given[name] for name in names)))
+    else:
+        measure_components(given["only"], given["seconds"])

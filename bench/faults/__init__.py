@@ -1,0 +1,1 @@
+"""Behaviour during failures: `outage`, `overload`, `reunion` and the timeline of `run --faults`."""

@@ -1,0 +1,1 @@
+"""`run` and `sweep`: workloads on a local ring."""

@@ -1,0 +1,1 @@
+"""Reading, plotting and independently verifying result files."""

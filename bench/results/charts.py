@@ -1,0 +1,230 @@
+"""Plots for the suites. Those of a single run are in `dynamo.bench.results.plots`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from bench.peers.suite import EMBEDDED
+from dynamo.bench.results import plots
+from dynamo.bench.results.plots import Picture, canvas, colour, draw_marks, plain, plain_ms
+from dynamo.bench.results.report import digits, figures
+from dynamo.bench.results.summary import Json, failed_of
+
+
+@plots.styled()
+def of_results(results: list[Json]) -> list[list[Picture]]:
+    """Return each result's plots. The staleness of all runs is plotted with the first of them."""
+    single = {draw.__name__: draw for draw in (sweep, compare, reunion, overload, outage)}
+    found, runs = [], []
+    for result in results:
+        if (kind := result["bench"]) == "run" and "workload" in result:
+            found.append(plots.of_run(result))
+            if any(sum(each["staleness"]["reads"]) for each in result["repeats"]):
+                runs.append(result)
+        elif kind == "peers" and result["cells"]:
+            found.append(peers(result))
+        else:
+            found.append([single[kind](result)] if kind in single else [])
+    if runs:
+        found[results.index(runs[0])].append(plots.staleness(runs))
+    return found
+
+
+def sweep(result: Json) -> Picture:
+    """Latency against offered load, with the knee."""
+    figure, (top, bottom) = canvas(2, 5.4, sharex=True, height_ratios=(3, 2))
+    steps = result["steps"]
+    offered = [step["offered_s"] for step in steps]
+    shown = (("p50_ms", "p50"), ("p99_ms", "p99"), ("p999_ms", "p99.9"))
+    for number, (name, label) in enumerate(shown):
+        values = [step["ops"]["all"]["response"][name] for step in steps]
+        top.plot(offered, values, marker="o", markersize=4, color=colour(number), label=label)
+    plain_ms(top, "response [ms]")
+    top.set_title("Latency against offered load")
+    achieved = [step["ops"]["all"]["ops_s"] for step in steps]
+    bottom.plot(offered, offered, color="#999999", linestyle="--", label="offered")
+    bottom.plot(offered, achieved, marker="o", markersize=4, color=colour(0), label="acknowledged")
+    failed = [failed_of(step["ops"]["all"]) / step["seconds"] for step in steps]
+    if any(failed):
+        bottom.plot(offered, failed, marker="s", markersize=4, color=colour(1), label="failed")
+    bottom.set_xlabel("offered load [ops/s]")
+    bottom.set_ylabel("[ops/s]")
+    bottom.yaxis.set_major_formatter(plain)
+    bottom.set_ylim(bottom=0)
+    for axis in (top, bottom):
+        axis.set_xscale("log")
+        axis.xaxis.set_major_formatter(plain)
+        axis.xaxis.set_minor_formatter("")
+    bottom.set_xticks(offered, [plain(round(rate)) for rate in offered], rotation=30)
+    bottom.set_xticks([], minor=True)
+    invalid = [step for step in steps if not step["harness"]["valid"]]
+    for step in invalid:
+        for axis in (top, bottom):
+            axis.axvspan(step["offered_s"] / 1.06, step["offered_s"] * 1.06,
+                         color="#eeeeee", zorder=0)  # fmt: skip
+    knee = result.get("knee_s")
+    if knee:
+        for axis in (top, bottom):
+            axis.axvline(knee, color=colour(3), linestyle=":")
+        top.annotate(
+            f"knee: {knee:,.0f}/s", (knee, 0.97), xycoords=("data", "axes fraction"),
+            xytext=(-5, 0), textcoords="offset points", ha="right", va="top", color=colour(3),
+        )  # fmt: skip
+    top.legend(loc="upper left")
+    bottom.legend(loc="upper left")
+    grey = " Grey steps are invalid, because the load generator fell behind." if invalid else ""
+    return Picture("sweep", f"Knee: {result['knee_rule']}. {plots.FAILED}{grey}", figure)
+
+
+def compare(result: Json) -> Picture:
+    """The change in each metric, with its confidence interval."""
+    rows = result["figures"]
+    figure, (axis,) = canvas(1, 1.6 + 0.42 * len(rows))
+    for number, row in enumerate(reversed(rows)):
+        change, low, high = (100 * (row[name] - 1) for name in ("ratio", "low", "high"))
+        worse = row["real"] and (change > 0) != row["higher_is_better"]
+        tint = "#999999" if not row["real"] else colour(1) if worse else colour(2)
+        axis.errorbar(change, number, xerr=[[max(0, change - low)], [max(0, high - change)]],
+                      fmt="o", color=tint, capsize=4)  # fmt: skip
+    axis.axvline(0, color="#333333", linewidth=1)
+    axis.set_yticks(range(len(rows)), [row["name"] for row in reversed(rows)])
+    axis.set_ylim(-0.6, len(rows) - 0.4)
+    axis.set_xlabel("change from A to B [%]")
+    axis.set_title("Before and after")
+    text = "Median ratios with 95% intervals. Grey: within noise. Orange: worse. Green: better."
+    return Picture("compare", text, figure)
+
+
+def peers(result: Json) -> list[Picture]:
+    """Throughput and latency of every store under every workload."""
+    return [
+        _bars(result, "peers-throughput", "Throughput", "ops_s", "ops/s"),
+        _bars(result, "peers-p50", "Median latency", "response.p50_ms", "p50 [ms]"),
+        _bars(result, "peers-p99", "99th percentile", "response.p99_ms", "p99 [ms]"),
+    ]
+
+
+def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> Picture:
+    """A row of panels per workload, a panel per number in flight, a bar per store."""
+    workloads = list(dict.fromkeys(cell["workload"] for cell in result["cells"]))
+    loads = sorted({cell["in_flight"] for cell in result["cells"]})
+    stores = list(reversed(result["stores"]))
+    height = 0.9 + len(workloads) * (0.8 + 0.27 * len(stores))
+    figure, grid = canvas(len(workloads), height, len(loads), sharey=True)
+    figure.suptitle(title, x=0.01, ha="left", fontsize=11)
+    for row, workload in enumerate(workloads):
+        for column, in_flight in enumerate(loads):
+            values = {
+                cell["store"]: figures(cell)[figure_name]
+                for cell in result["cells"]
+                if cell["workload"] == workload and cell["in_flight"] == in_flight
+            }
+            axis = grid[row * len(loads) + column]
+            axis.set_title(f"{workload}, {in_flight} in flight", fontsize=9.5)
+            _panel(axis, stores, values)
+            if row == len(workloads) - 1:
+                axis.set_xlabel(unit)
+    return Picture(name, "Pale bars are embedded engines, and are clipped to the scale.", figure)
+
+
+def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
+    served = [values.get(store["label"], 0.0) for store in stores if store["name"] not in EMBEDDED]
+    top = max([*served, 1e-9]) if any(served) else max([*values.values(), 1e-9])
+    for number, store in enumerate(stores):
+        value = values.get(store["label"])
+        length = min(value or 0.0, top * 1.08)
+        local = store["name"] in EMBEDDED
+        tint = colour(0) if store["name"] == "dynamo" else "#dfe4e8" if local else "#9aa7b2"
+        axis.barh(number, length, height=0.7, color=tint)
+        text = ("–" if local else "not run") if value is None else digits(value)
+        axis.text(length + top * 0.02, number, text, va="center", fontsize=7.5)
+    axis.set_xlim(0, top * 1.45)
+    axis.set_yticks(range(len(stores)), [store["label"] for store in stores], fontsize=8.5)
+    axis.grid(axis="y", visible=False)
+    axis.locator_params(axis="x", nbins=3)
+    axis.xaxis.set_major_formatter(plain)
+
+
+def reunion(result: Json) -> Picture:
+    """Latency, unsynced partitions and repair traffic while a node catches up."""
+    series, points = result["series"], result["points"]
+    ratios = (3, 2, 2) if series else (2, 2)  # a --quiet run has no latencies
+    figure, axes = canvas(len(ratios), 1 + 0.8 * sum(ratios), sharex=True, height_ratios=ratios)
+    middle, bottom = axes[-2:]
+    if series:
+        times = [each["at_s"] + 0.5 for each in series]
+        for number, name in enumerate(("p50_ms", "p99_ms")):
+            line = [each[name] for each in series]
+            axes[0].plot(times, line, color=colour(number), label=name[:3])
+        plain_ms(axes[0], "response [ms]")
+        axes[0].legend(loc="upper left", ncols=2)
+    unsynced = [(each["at_s"], each["open"]) for each in points]
+    if unsynced:
+        middle.plot(*zip(*unsynced, strict=True), color=colour(2), drawstyle="steps-post")
+    middle.set_ylabel("unsynced\npartitions")
+    for number, (name, label) in enumerate((("bytes", "objects"), ("compare_bytes", "comparison"))):
+        line = [(each["at_s"], each[name] / 1e6) for each in points]
+        if line:
+            bottom.plot(*zip(*line, strict=True), color=colour(number + 3), label=label)
+    bottom.set_ylabel("exchanged [MB]")
+    bottom.legend(loc="upper left", ncols=2)
+    bottom.set_xlabel("time [s]")
+    for axis in (middle, bottom):
+        axis.set_ylim(bottom=0)
+        axis.yaxis.set_major_formatter(plain)
+    axes[0].set_title("Anti-entropy after a node returns")
+    draw_marks(axes, {"repeats": [result]})
+    return Picture("reunion", result["about"], figure)
+
+
+def overload(result: Json) -> Picture:
+    """Outcomes, latency and memory for each second."""
+    series, points = result["series"], result["points"]
+    figure, (top, middle, bottom) = canvas(3, 7.2, sharex=True, height_ratios=(3, 3, 1))
+    times = [each["at_s"] + 0.5 for each in series]
+    shown = (("due", "offered", 7), ("refused", "rejected", 1), ("ok", "served", 0))
+    for name, label, number in shown:
+        top.plot(times, [each[name] for each in series], color=colour(number), label=label)
+    top.axhline(result["peak"], color=colour(2), linestyle=":", label="peak")
+    top.set_ylabel("[ops/s]")
+    latencies = (("p50_ms", "served, p50", 5), ("p99_ms", "served, p99", 0),
+                 ("refused_p99_ms", "rejected, p99", 1))  # fmt: skip
+    for name, label, number in latencies:
+        line = [max(1.0, each[name]) if each[name] is not None else None for each in series]
+        middle.plot(times, line, color=colour(number), label=label)
+    plain_ms(middle, "latency [ms]")
+    bottom.plot([each["at_s"] for each in points], [each["memory_mb"] for each in points],
+                color=colour(3))  # fmt: skip
+    bottom.set_ylabel("largest\nnode [MB]")
+    bottom.set_xlabel("time [s]")
+    for axis in (top, bottom):
+        axis.set_ylim(bottom=0)
+        axis.yaxis.set_major_formatter(plain)
+    for axis in (top, middle):
+        axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+    top.set_title("Overload and recovery")
+    draw_marks([top, middle, bottom], {"repeats": [result]})
+    return Picture("overload", result["about"], figure)
+
+
+def outage(result: Json) -> Picture:
+    """Latency and failures over time, and the convergence time after each network partition."""
+    figure, (top, middle, bottom) = canvas(3, 7.2, height_ratios=(3, 1, 2))
+    series, heals = result["series"], sorted(result["heals_s"])
+    times = [each["at_s"] + 0.5 for each in series]
+    for number, name in enumerate(("p50_ms", "p99_ms")):
+        top.plot(times, [each[name] for each in series], color=colour(number), label=name[:3])
+    plain_ms(top, "response [ms]")
+    top.legend(loc="upper left", ncols=2)
+    plots.draw_failures(middle, times, [each["failed"] for each in series], 1.0)
+    middle.set_xlabel("time [s]")
+    top.sharex(middle)
+    top.tick_params(labelbottom=False)
+    bottom.bar(range(1, len(heals) + 1), heals, color=colour(2))
+    bottom.set_xlabel("network partitions, sorted by convergence time")
+    bottom.set_ylabel("convergence [s]")
+    bottom.set_xlim(0.4, len(heals) + 0.6)
+    bottom.xaxis.get_major_locator().set_params(integer=True)
+    top.set_title("Node failure and network partitions")
+    draw_marks([top, middle], {"repeats": [result]})
+    return Picture("outage", result["about"], figure)

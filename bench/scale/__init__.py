@@ -1,0 +1,1 @@
+"""`scale`: cost by number of nodes and by number of keys."""

@@ -1,0 +1,1 @@
+"""Load generation. A `pool` starts each `worker`, whose `loops` call an `executor`."""

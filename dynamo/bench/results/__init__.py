@@ -1,0 +1,1 @@
+"""Turns operation logs into a `summary`, and summaries into a `report`."""

@@ -1,0 +1,1 @@
+"""What a benchmark sends. The TOML files here are the built-in workloads."""

@@ -1,0 +1,138 @@
+"""The load loops and the executor, against in-process drivers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+import dynamo
+from bench.load.measure import Noop
+from dynamo.bench.engine import loops
+from dynamo.bench.engine.drivers import Driver, DynamoDriver, merge_fields
+from dynamo.bench.engine.executor import Executor
+from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN
+from dynamo.bench.engine.loops import ERROR, MAYBE, OK, UNANSWERED, UNSENT, Load, Ops, for_each
+from dynamo.bench.workloads import files
+from dynamo.bench.workloads.values import Corrupt
+from dynamo.testing import FakeAsyncClient
+
+
+@pytest.fixture
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeAsyncClient:
+    client = FakeAsyncClient()
+    monkeypatch.setattr(dynamo, "connect_async", lambda url, **options: client)
+    return client
+
+
+def run(name: str, driver: Driver, preload: bool = True) -> tuple[Executor, Ops]:
+    workload = files.load(name).changed(20, None)
+    executor = Executor(workload, driver, 0, 1)
+
+    async def both() -> Ops:
+        await for_each(range(20 * (preload and not workload.adds)), executor.write)
+        return await Load(executor.execute, executor.choose).closed(4, count=60)
+
+    return executor, asyncio.run(both())
+
+
+async def hang(_: int) -> int:
+    return await asyncio.sleep(3600, OK)
+
+
+def test_an_open_loop_sends_on_schedule_without_waiting_for_responses() -> None:
+    schedule, barrier = [time.monotonic() + i / 500 for i in range(50)], asyncio.Barrier(50)
+
+    async def execute(_: int) -> int:
+        await barrier.wait()
+        return OK
+
+    ops = asyncio.run(Load(execute).open(schedule))
+    assert sorted(ops.due) == schedule
+    assert all(outcome == OK and sent >= due for _, outcome, due, sent, _ in ops)
+
+
+def test_unsent_and_unanswered_operations_are_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loops, "IN_FLIGHT_MAX", 10)
+    monkeypatch.setattr(loops, "DRAIN_S", -9.95)
+    ops = asyncio.run(Load(hang).open([time.monotonic()] * 100))
+    assert list(ops.outcome) == [UNSENT] * 90 + [UNANSWERED] * 10
+    assert list(asyncio.run(Load(hang).open([time.monotonic() - 11])).outcome) == [UNSENT]
+    assert list(asyncio.run(Load(hang).closed(4, 0.3)).outcome) == [UNANSWERED] * 4
+
+
+def test_stop_interrupts_a_long_pause() -> None:
+    async def stopped() -> Ops:
+        load = Load(hang)
+        asyncio.get_running_loop().call_soon(load.stop)
+        return await load.open([time.monotonic() + 3600])
+
+    assert len(asyncio.run(stopped())) == 0
+
+
+@pytest.mark.parametrize("name", files.names())
+def test_every_workload_writes_only_expiring_keys_to_its_bucket(
+    name: str, fake: FakeAsyncClient
+) -> None:
+    executor, ops = run(name, DynamoDriver("", "own", ttl=60, groups=int(name == "e")))
+    assert list(ops.outcome) == [OK] * 60, executor.errors
+    assert set(executor.writes.state) == {ACKED}
+
+    async def ttls() -> list[float | None]:
+        view = fake.bucket("own").group("thread0") if name == "e" else fake.bucket("own")
+        return [await view.ttl(entry.key) async for entry in view.scan()]
+
+    found = asyncio.run(ttls())
+    assert len(found) == len(set(executor.writes.key))
+    assert all(found)
+
+
+def test_a_corrupt_value_aborts_the_run() -> None:
+    class Corrupting(Noop):
+        async def read(self, key: str) -> list[bytes]:
+            return [self.data[key][0][:-1] + b"?"]
+
+    with pytest.raises(Corrupt, match="never written"):
+        run("c", Corrupting())
+
+
+def test_scans_must_be_sorted_and_complete(fake: FakeAsyncClient) -> None:
+    class Mangling(DynamoDriver):
+        async def scan(self, key: str, limit: int) -> list[tuple[int, list[bytes]]]:
+            return (await super().scan(key, limit))[::step]
+
+    step = 2
+    assert run("e", Mangling("", "a", groups=1))[0].errors["IncompleteScan"]
+    step = -1
+    with pytest.raises(Corrupt, match="a scan"):
+        run("e", Mangling("", "b", groups=1))
+
+
+@pytest.mark.parametrize(("outcome", "state"), [(MAYBE, UNKNOWN), (ERROR, FAILED)])
+@pytest.mark.parametrize("name", ["a", "f"])
+def test_failed_writes_record_whether_they_may_apply(name: str, outcome: int, state: int) -> None:
+    class Failing(Noop):
+        async def update(self, key: str, value: bytes) -> None:
+            raise KeyError(key)
+
+        def outcome(self, error: Exception, writing: bool) -> int:
+            return outcome
+
+    executor, ops = run(name, Failing(), preload=False)
+    assert ops.outcome.count(outcome) == executor.errors["KeyError"] == len(executor.writes)
+    assert set(executor.writes.state) == {state}
+
+
+def test_fields_merge_by_maximum() -> None:
+    assert merge_fields([{"a": 1, "b": 5}, {"a": 3, "b": 2}, {"c": 1}]) == {"a": 3, "b": 5, "c": 1}
+
+
+def test_the_tasks_of_a_worker_share_one_causal_context(fake: FakeAsyncClient) -> None:
+    async def calls(driver: Driver) -> list[bytes]:
+        await driver.read("k")
+        await asyncio.create_task(driver.update("k", b"1"))
+        await driver.update("k", b"2")
+        return await driver.read("k")
+
+    assert asyncio.run(calls(DynamoDriver("", "b"))) == [b"2"]
