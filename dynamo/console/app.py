@@ -21,7 +21,7 @@ from starlette.types import ASGIApp
 
 from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import Shell
-from dynamo.client.errors import DynamoError
+from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.console import keys
 from dynamo.console.buckets import Buckets
 from dynamo.console.history import WINDOWS_S
@@ -115,7 +115,7 @@ def _api(
         suggest.running.set(shell)
         try:
             return json_response(handler(request))
-        except Denied as error:
+        except (Denied, AccessDenied) as error:
             raise HttpError(403, str(error), error="Denied") from error
         except DynamoError as error:
             status = 400 if exits.of_error(error) == exits.USAGE else 503

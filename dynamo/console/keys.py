@@ -13,13 +13,18 @@ from dynamo.cli.common.survey import Survey
 from dynamo.cli.values import explain, keyview
 from dynamo.cli.values.keyview import Holding, KeyView, Value
 from dynamo.cli.watch.ring import full_key
-from dynamo.client.calls.scan import PAGE_ROWS, from_cursor, to_cursor
-from dynamo.client.errors import KeyInvalid
+from dynamo.client.api.blocking import connect
+from dynamo.client.api.raw import Raw
+from dynamo.client.calls.answers import answered
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, to_cursor
+from dynamo.client.deadlines import until_ms
+from dynamo.client.errors import AccessDenied, KeyInvalid
 from dynamo.client.options import bucket_name
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.server.admin import REQ, Denied
 
 PAGE_KEYS = 50  # a listing stops once it has this many keys, or after SEARCH_S
 SEARCH_S = 3.0
@@ -66,13 +71,19 @@ def list_keys(
     arc, start = from_cursor(after, match)[1] if after else (0, b"")
     partitions, deadline = found.ring.partitions, time.monotonic() + SEARCH_S
     keys: set[bytes] = set()
-    skipped = 0
-    while arc < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
-        pages = _pages(shell, found, match, arc, start)
-        skipped += not pages
-        keys.update(key for page in pages for key in page.keys)
-        start = min((page.upto for page in pages if page.upto), default=b"")
-        arc += not start
+    skipped, window = 0, 1
+    seeds = ",".join(str(found.ring.nodes[name]) for name in found.answers)
+    with connect(f"dynamo://{seeds}", key=shell.options().key) as client:
+        while arc < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
+            starts = dict.fromkeys(range(arc, min(arc + window, partitions)), b"") | {arc: start}
+            for pages in _pages(Raw(client), found, match, starts, shell.ask_s):
+                skipped += not pages
+                keys.update(key for page in pages for key in page.keys)
+                start = min((page.upto for page in pages if page.upto), default=b"")
+                arc += not start
+                if start or len(keys) >= PAGE_KEYS:
+                    break
+            window = 1 if start else min(2 * window, WINDOW_MAX)
     return {
         "keys": [_entry(full) for full in sorted(keys)],
         "after": to_cursor(partitions, (arc, start), match) if arc < partitions else None,
@@ -81,16 +92,33 @@ def list_keys(
     }
 
 
-def _pages(shell: Shell, found: Survey, match: bytes, arc: int, start: bytes) -> list[m.ScanIs]:
-    """Request one page from each live replica of a partition."""
-    nodes = {x: found.ring.nodes[x] for x in found.ring.owners[arc] if x in found.answers}
-    timeout_ms = int(shell.ask_s * 1000)
-    request = m.Scan(REQ, timeout_ms, arc, found.ring.version, 0, match, start, PAGE_ROWS, groups=1)
-    replies = shell.admin.ask(nodes, request, shell.ask_s).values()
-    for reply in replies:
-        if isinstance(reply, m.Failed) and reply.code == m.DENIED:
-            raise Denied(reply.text)
-    return [reply for reply in replies if isinstance(reply, m.ScanIs)]
+def _pages(
+    raw: Raw, found: Survey, match: bytes, starts: dict[int, bytes], timeout_s: float
+) -> list[list[m.ScanIs]]:
+    """For each partition in `starts`, request one page from each of its live replicas."""
+    pages: dict[int, list[m.ScanIs]] = {arc: [] for arc in starts}
+    denials: list[AccessDenied] = []
+
+    def request(arc: int, node: str) -> Flow[m.ScanIs]:
+        fields = (arc, found.ring.version, 0, match, starts[arc], PAGE_ROWS, "", 1)
+        op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=node)
+        yield op
+        page: m.ScanIs = answered(op)
+        return page
+
+    def collect(arc: int, page: m.ScanIs, error: Exception | None) -> None:
+        if error is None:
+            pages[arc].append(page)
+        elif isinstance(error, AccessDenied):
+            denials.append(error)
+
+    live = [
+        (arc, node) for arc in starts for node in found.ring.owners[arc] if node in found.answers
+    ]
+    raw.stream(((arc, request(arc, node)) for arc, node in live), collect)
+    if denials:
+        raise denials[0]
+    return list(pages.values())
 
 
 def inspect(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> dict[str, object]:

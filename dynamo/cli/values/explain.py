@@ -52,7 +52,9 @@ def explain(shell: Shell, key: SortKey, bucket: str | None) -> int:
 
 def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
     """Fetch and merge every responding node's version of a full key."""
-    answers = ask_those(shell, found, reports.KEY.about(full.hex()))
+    replies = ask_those(shell, found, reports.KEY.about(full.hex()))
+    # Releases before 0.4.0 reply to a grouped key with an error.
+    answers = {name: reply for name, reply in replies.items() if "owners" in reply}
     if not answers:
         raise exits.Unhealthy(
             "no node returned details for this key; the nodes may be running an older version"

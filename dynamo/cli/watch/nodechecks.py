@@ -42,6 +42,9 @@ def keys(facts: Facts) -> Iterator[Finding]:
     """Whether reads and writes have the nodes that they need."""
     found = facts.found
     away, live = found.away, len(found.ring.nodes) - len(found.away)
+    if len(sides := found.sides()) > 1:
+        # Without a majority side, most nodes consider every node down, but each side may write.
+        live = max(live, *map(len, sides))
     gone = f"{who(found)}; " if away else ""
     full = [name for name in found.full if name not in away]
     drained = [name for name, answer in found.answers.items() if answer.get("draining")]

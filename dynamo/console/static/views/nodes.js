@@ -53,7 +53,7 @@ export function render(page) {
     charts(page),
     h("div.columns",
       links(state.matrix, node.name),
-      card("Events", "", eventList(state.events.filter(mentions).slice(0, 20)))),
+      card("Events", "", eventList(state.events.filter(mentions).slice(0, 8)))),
   ];
 }
 

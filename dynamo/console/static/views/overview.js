@@ -26,11 +26,12 @@ export function render({ state, data }) {
   ];
 }
 
-function health({ verdict, message, nodes, away, metrics, hints, under_replicated: under }) {
+function health({ verdict, message, nodes, metrics, hints, under_replicated: under }) {
+  const up = nodes.filter(({ answers }) => answers).length;
   return h("section.card.health", { "aria-label": "Health" },
     h("div.verdict", h("h1", swatch(LEVELS[verdict]), verdict), h("p.muted", message)),
     stats(
-      ["Nodes up", `${nodes.length - away.length} of ${nodes.length}`, away.length && "bad"],
+      ["Nodes responding", `${up} of ${nodes.length}`, up < nodes.length && "bad"],
       ["Under-replicated partitions", number(under), under && "bad"],
       ["Pending hints", number(hints), hints && "warn"],
       ["Requests/s", number(metrics.requests)],

@@ -1,11 +1,13 @@
-"""Rates, percentiles and events derived from consecutive polls."""
+"""Metrics, events and snapshots, derived from scripted replies."""
 
 import math
 
 import pytest
 
+from dynamo.cli.common.exits import Unhealthy
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.watch.doctor import all_facts
+from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
 from dynamo.console.timeline import Timeline
@@ -80,3 +82,21 @@ def test_a_truncated_matrix_keeps_the_node_that_is_down():
     assert len(result["matrix"]["nodes"]) == MATRIX_NODES_MAX
     assert result["matrix"]["rows"][0][-1] == ("down", "bad")
     assert sum(segment["count"] for segment in result["segments"]) == 1024
+
+
+def test_an_even_network_partition_is_not_reported_as_unwritable():
+    ring = LargeRing(5)  # n5 is down
+    facts = facts_of(ring)
+    for name, answer in facts.found.answers.items():
+        answer["peers"] |= dict.fromkeys(("n3", "n4") if name < "n3" else ("n1", "n2"), "down")
+    result = snapshot(facts, problems(facts), {})
+    assert result["verdict"] == "degraded"
+    assert result["message"].startswith("network partition: n1 n2 | n3 n4;")
+
+
+def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
+    ring, shell = Troubled(), Shell(True, "dynamo://127.0.0.1:7001", None)
+    found, shell._admin = facts_of(ring).found, ring
+    ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
+    with pytest.raises(Unhealthy, match="older version"):
+        keys.inspect(shell, found, "default", "ada", "int:1")
