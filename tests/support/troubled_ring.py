@@ -49,6 +49,9 @@ class Troubled(FakeRing):
     def _repair(self, name: str) -> dict[str, Any]:
         return {"paused": False, "pairs": [], "lost": []}
 
+    def _groups(self, name: str) -> dict[str, Any]:
+        return {}
+
     def _hints(self, name: str) -> dict[str, Any]:
         return {"hints": []}
 
