@@ -25,8 +25,8 @@ from dynamo.bench.results.report import Report, Table, compose, others_busy
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
 from dynamo.client.calls.converged import Verdict
+from dynamo.core.base.config import Config as NodeConfig
 from dynamo.embedded.ring import Ring
-from dynamo.embedded.shape import KNOBS
 
 POLL_S = 5.0  # status requests are expensive: polling twice a second triples p99
 TIMEOUT_S, PROBE_S = 5.0, 4.0
@@ -134,7 +134,7 @@ def _exchanged(ring: Ring, before: dict[str, int]) -> dict[str, int]:
 
 def _idle(ring: Ring, seconds: float) -> dict[str, float]:
     """Return the busiest idle node's share of a core, and the age of the oldest comparison."""
-    time.sleep(2.0 + KNOBS["id_memory_ms"] / 1000)  # expiring the load's put ids also takes CPU
+    time.sleep(2.0 + NodeConfig().id_memory_ms / 1000)  # expiring the load's put ids takes CPU
     before = {pid: cpu_seconds(pid) for pid in pids_of(ring)}
     time.sleep(seconds)
     used = max(cpu_seconds(pid) - then for pid, then in before.items())

@@ -50,6 +50,7 @@ COMMANDS = {
     "config": "dynamo.cli.nodes.config:config",
     "keys": "dynamo.cli.nodes.keys:keys",
     "sim": "dynamo.cli.simulator.sim:sim",
+    "bench": "dynamo.cli.bench:bench",
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
@@ -104,6 +105,7 @@ SECTIONS = {
         "keys": "Manage access keys and their permissions",
     },
     "More": {
+        "bench": "Test a ring against a throughput and latency goal",
         "sim": "Search for protocol bugs with the simulator",
         "completion": "Print a shell completion script",
         "version": "Show the versions of this program and of reachable nodes",

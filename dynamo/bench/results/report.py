@@ -148,6 +148,9 @@ def run_report(result: Json) -> Report:
         notes = [text for _, text in verdicts if text != result["summary"]] + notes
         verdicts = [(result["verdict"] == "pass", result["summary"])]
     if steps := result.get("steps"):
+        notes.insert(
+            0, "The second table lists the steps of the search; the first details the last."
+        )
         tables.append(steps_table(steps, verdict=[step["verdict"] for step in steps]))
     return compose(result, verdicts, tables, notes)
 

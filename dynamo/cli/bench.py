@@ -1,0 +1,200 @@
+"""`dynamo bench`: test a ring against a throughput and latency goal."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from contextlib import ExitStack
+from copy import copy
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+import dynamo
+from dynamo.bench import goal
+from dynamo.bench.engine.loops import OPS_MAX
+from dynamo.bench.engine.pool import WorkerFailed
+from dynamo.bench.engine.worker import Settings
+from dynamo.bench.results import hdr, oplog, page, plots
+from dynamo.bench.results.report import run_report
+from dynamo.bench.results.summary import Json
+from dynamo.bench.target import PRODUCTION, Benchmark
+from dynamo.bench.workloads import files
+from dynamo.bench.workloads.definition import Workload
+from dynamo.bench.workloads.values import Corrupt
+from dynamo.cli import benchview
+from dynamo.cli.common import exits, show, suggest
+from dynamo.cli.common.changing import confirm
+from dynamo.cli.common.shared import DURATION, Shell, command
+from dynamo.demo.signals import Stops
+
+EXITS = {goal.PASS: exits.OK, goal.FAIL: exits.FAILED, goal.INCONCLUSIVE: exits.UNHEALTHY}
+KEYS = 1_000  # for built-in workloads, as in YCSB's files; keeps loading and cleanup short
+SECONDS_MAX, TIMEOUT_MAX_S = 3_600, 10.0
+_SIZE = r"([0-9]{1,9}) ?(?:([km])i?)?b?"
+_UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
+
+
+@command(
+    examples="""
+    dynamo bench --rate 2000 --p99 20ms     does the ring meet this goal?
+    dynamo bench --p99 20ms                 find the highest rate that does
+    dynamo bench workloads/workloadb        run a YCSB property file
+    dynamo bench b --records orders.csv     use your own records as values
+    """
+)
+@click.argument("name", metavar="[WORKLOAD]", default="a")
+@click.option("--rate", type=float, metavar="N", help="Operations per second. Default: search.")
+@click.option("--p99", default="50ms", metavar="TIME", help="Latency goal. Default: 50ms.")
+@click.option("--seconds", type=DURATION, metavar="N", help="Run time. Default: 10; 5 in a search.")
+@click.option("--keys", type=int, metavar="N", help="Keys to load. Default: 1,000, or the file's.")
+@click.option("--size", metavar="BYTES", help="Value size or range, such as 8, 4k or 100-2k.")
+@click.option("--records", metavar="FILE", help="Use JSON Lines or CSV records as values.")
+@click.option(
+    "--processes", type=click.IntRange(1, 64), metavar="N",
+    help="Load generator processes. Default: half the cores, up to 4.",
+)  # fmt: skip
+@click.option("--out", type=Path, metavar="DIR", help="Save the result and a report with plots.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask before loading an existing ring.")
+def bench(
+    shell: Shell, name: str, rate: float | None, p99: str, seconds: float | None,
+    keys: int | None, size: str | None, records: str | None, processes: int | None,
+    out: Path | None, yes: bool,
+) -> int:  # fmt: skip
+    """Test a ring against a throughput and latency goal.
+
+    The goal is met if 99% of each operation type succeed within --p99. The exit code is 0 if it is
+    met, 1 if it is not, and 5 if the load generator was too slow to tell.
+
+    The benchmark writes only to a new bucket and deletes its keys afterwards. Without --url or
+    DYNAMO_URL, it starts a temporary ring.
+
+    WORKLOAD is a YCSB property file, a .toml file or a built-in name: a to f (YCSB), get, get-any,
+    put, cart, counter, hot-key or large-value. The default, a, is half reads and half updates.
+    """
+    try:
+        settings = _settings(shell, rate, p99, seconds, processes)
+        workload = _workload(name, keys, size)
+        if records is not None:
+            if size is not None:
+                raise ValueError("--size cannot be used with --records")
+            workload = files.with_records(workload, records)
+        if out:
+            hdr.require("hdrh", "matplotlib")
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    for warning in workload.warnings:
+        shell.say(show.escaped(warning))
+    settings = replace(settings, log=str(out / oplog.FOLDER) if out else "")
+    try:
+        if url := shell.url or os.environ.get("DYNAMO_URL"):
+            result = _on_existing_ring(shell, url, workload, settings, yes)
+        else:
+            result = _on_temporary_ring(shell, workload, settings)
+    except (WorkerFailed, Corrupt) as error:
+        raise dynamo.DynamoError(f"the benchmark was aborted: {error}") from None
+    report = run_report(result)
+    if shell.json:
+        shell.emit(result)
+    else:
+        shell.say("")
+        benchview.print_report(report)
+    if out:
+        page.save(result, out)
+        shell.say(f"Report: {page.write([(result, report, plots.of_run(result))], out)[0]}")
+    return EXITS[result["verdict"]]
+
+
+# Unlike other commands, this one never connects to a default address.
+_HELP = {
+    "url": "Ring to test. Default: DYNAMO_URL, or else a temporary ring.",
+    "timeout": "Timeout of each operation. Default: 1s, or twice --p99 if that is longer.",
+}
+bench.params = [copy(param) for param in bench.params]
+for _param in bench.params:
+    if isinstance(_param, click.Option) and _param.name in _HELP:
+        _param.help = _HELP[_param.name]
+
+
+def _settings(
+    shell: Shell, rate: float | None, p99: str, seconds: float | None, processes: int | None
+) -> Settings:
+    if shell.url == "":
+        raise ValueError("--url is empty")
+    p99_s, seconds = DURATION.convert(p99, None, None), seconds or (10.0 if rate else 5.0)
+    if not p99[-1].isalpha() or p99_s > TIMEOUT_MAX_S:
+        raise ValueError(
+            f"--p99 needs a unit and can be up to {TIMEOUT_MAX_S:g}s, as in --p99 20ms"
+        )
+    if not 0.1 <= seconds <= SECONDS_MAX:
+        raise ValueError(f"--seconds must be from 0.1 to {SECONDS_MAX:,}")
+    if rate is not None and not 0 < rate * (seconds + 1) <= 0.99 * OPS_MAX:
+        raise ValueError(
+            f"--rate must be positive, and a run must have under {OPS_MAX:,} operations"
+        )
+    timeout_s = shell.timeout or max(shell.options().timeout_ms / 1000, 2 * p99_s)
+    return Settings(
+        rate=rate or 0.0,
+        seconds=seconds,
+        warm_up_s=min(1.0, seconds),
+        processes=processes or max(1, min(4, (os.cpu_count() or 1) // 2)),
+        timeout_s=min(timeout_s, TIMEOUT_MAX_S),
+        p99_s=p99_s,
+    )
+
+
+def _workload(name: str, keys: int | None, size: str | None) -> Workload:
+    workload = files.load(name)
+    if keys is None and name in files.names():
+        keys = min(KEYS, workload.count)
+    if size is None:
+        return workload.changed(keys, None)
+    if workload.adds:
+        raise ValueError(f"--size does not apply to workload {name}, which builds its own values")
+    found = re.fullmatch(rf"{_SIZE}(?:(?:-|\.\.){_SIZE})?", size.lower())
+    if not found or (found[3] and not int(found[3])):
+        raise ValueError(f"--size {size!r} is not a size or a range, such as 8, 4k or 100-2k")
+    return workload.changed(keys, *(int(found[i] or 0) * _UNITS[found[i + 1]] for i in (1, 3)))
+
+
+def _on_temporary_ring(shell: Shell, workload: Workload, settings: Settings) -> Json:
+    about = "a temporary ring of 3 nodes on this machine, with production defaults"
+    shell.say(f"Neither --url nor DYNAMO_URL is set. Starting {about}.")
+    with Stops() as stops, ExitStack() as stack:
+        with stops.held():
+            ring = stack.enter_context(dynamo.local(nodes=3, **PRODUCTION))
+        stack.callback(stops.closing)
+        with benchview.progress(shell.json) as progress:
+            return Benchmark(ring.url, workload, settings, key="").run(about, progress)
+
+
+def _on_existing_ring(
+    shell: Shell, url: str, workload: Workload, settings: Settings, yes: bool
+) -> Json:
+    ring, benchmark = shell.ring(), Benchmark(url, workload, settings, shell.options().key)
+    about = f"ring {ring.cluster!r} ({show.plural(len(ring.nodes), 'node')}) at {url}"
+    load = f"send {settings.rate:,.7g} ops/s for {settings.seconds:g} s"
+    plan = (
+        f"This will load {workload.count:,} keys into the new bucket {benchmark.bucket} of "
+        f"{about}, then "
+        f"{load if settings.rate else 'raise the rate until the ring misses the goal'}"
+    )
+    shell.say(show.escaped(f"{plan}."))
+    confirm(shell, "yes", yes, "The benchmark can slow down other clients")
+    with Stops() as stops, benchview.progress(shell.json) as progress:
+        try:
+            result = benchmark.run(about, progress)
+        finally:
+            with stops.held():
+                problem = benchmark.clean_up(progress)
+            if problem:
+                clear = suggest.command("bucket clear", benchmark.bucket)
+                text = (
+                    f"Cleanup is incomplete: {problem}.\nThe remaining keys expire within "
+                    f"{show.span(benchmark.ttl_s)}. To delete them sooner: {clear}"
+                )
+                print(show.wrapped(show.escaped_lines(text), sys.stderr), file=sys.stderr)
+    notes = [] if problem else [f"Cleanup: deleted all keys in bucket {benchmark.bucket}."]
+    return result | {"cleaned_up": not problem, "notes": notes}

@@ -1,0 +1,153 @@
+"""`dynamo bench` against real rings."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from dynamo.bench import goal
+from dynamo.cli.common import exits
+from dynamo.embedded.ring import Ring
+from tests.support.commands import Out, run_json, run_text
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
+SHORT = ("--seconds", "0.3", "--keys", "30", "--p99", "5s")
+
+
+@pytest.fixture(scope="module")
+def ring() -> Iterator[Ring]:
+    with dynamo.local(nodes=1, durability="memory") as ring:
+        yield ring
+
+
+def contents(ring: Ring, bucket: str) -> dict[object, float | None]:
+    """Return each key's TTL."""
+    with ring.client(timeout=10, bucket=bucket) as kv:
+        return {entry.key: kv.ttl(entry.key) for entry in kv.scan()}
+
+
+@contextmanager
+def measuring(ring: Ring, words: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """Start the command, and yield it and its bucket once the keys are loaded."""
+    command = [sys.executable, "-m", "dynamo", "bench", "-y", "--url", ring.url, *words.split()]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as run:
+        try:
+            bucket = re.findall(r"bench-\w+", run.stderr.readline())[0]
+            assert any("Measuring" in line for line in run.stderr)
+            yield run, bucket
+        finally:
+            run.kill()
+
+
+@pytest.mark.parametrize("words", ["a --size 1-8", "e", "cart"])
+def test_a_pass_leaves_the_ring_as_it_was(
+    ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch, words: str
+) -> None:
+    monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/app?codec=json")
+    monkeypatch.setitem(sys.modules, "hdrh.histogram", None)  # the extra is not needed
+    with ring.client(timeout=10, bucket="app") as kv:
+        kv["user1"] = "mine"
+    result = run_json(capsys, "bench", *words.split(), *SHORT, "--rate=99", "--processes=2", "-y")
+    assert (result["verdict"], result["cleaned_up"]) == ("pass", True)
+    assert result["repeats"][0]["check"]["keys"]
+    assert contents(ring, result["bucket"]) == contents(ring, "default") == {}
+    assert contents(ring, "app") == {"user1": None}
+
+
+def test_a_miss_leads_both_reports(ring: Ring, capsys: Out, tmp_path: Path) -> None:
+    words = "bench", "--url", ring.url, *SHORT, "--rate=99", "--p99=0.001ms", f"--out={tmp_path}"
+    out, _ = run_text(capsys, *words, "--yes", code=exits.FAILED)
+    assert out.startswith("FAIL: at 99 ops/s")
+    assert re.findall("<p .*", (tmp_path / "report.html").read_text())[0].startswith(
+        "<p class='bad'>FAIL"
+    )
+
+
+def test_an_existing_ring_needs_confirmation(ring: Ring, capsys: Out) -> None:
+    out, err = run_text(capsys, "bench", "--url", ring.url, code=exits.REFUSED)
+    assert "--yes" in err
+    assert "Loading" not in out + err
+
+
+def test_a_search_without_a_url_starts_a_ring(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("DYNAMO_URL", raising=False)
+    monkeypatch.setattr(goal, "RATE_FIRST", 40.0)
+    monkeypatch.setattr(goal, "PROBES_MAX", 2)
+    out, err = run_text(capsys, "bench", *SHORT)
+    assert "production defaults" in err
+    assert out.startswith("PASS: 80 ops/s is the highest rate")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_keys_are_deleted_or_expire_after_a_signal(ring: Ring, number: signal.Signals) -> None:
+    with measuring(ring, "put --rate 100 --seconds 600 --keys 5") as (process, bucket):
+        while len(contents(ring, bucket)) < 10:
+            assert process.poll() is None
+        process.send_signal(number)
+        _, err = process.communicate(timeout=60)  # returns once the workers have exited too
+    assert "Traceback" not in err
+    left = contents(ring, bucket)
+    if number == signal.SIGKILL:
+        assert 600 < min(left.values()) < 7_200
+    else:
+        assert (process.returncode, left) == (128 + number, {})
+
+
+def test_lost_data_fails_the_run(ring: Ring) -> None:
+    with measuring(ring, "get --rate 50 --seconds 1 --keys 5 --p99 5s") as (process, bucket):
+        process.send_signal(signal.SIGSTOP)
+        with ring.client(timeout=10, bucket=bucket) as kv:
+            del kv["user3"]
+        process.send_signal(signal.SIGCONT)
+        assert process.communicate(timeout=60)[0].startswith("FAIL: wrong data (1 lost)")
+    assert process.returncode == exits.FAILED
+
+
+def test_a_ring_that_stops_responding_fails_and_reports_the_leftover_keys() -> None:
+    with (
+        dynamo.local(nodes=1, durability="memory") as ring,
+        measuring(ring, "--rate 50 --seconds 1 --keys 5") as (process, bucket),
+    ):
+        ring.pause("n1")
+        out, err = process.communicate(timeout=60)
+    assert process.returncode == exits.FAILED
+    assert re.match("FAIL: .* operations failed", out)
+    assert "The data was not checked" in out
+    assert f"dynamo bucket clear {bucket}" in err
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        *(
+            "--rate=0",
+            "--rate=nan",
+            "--rate=1e9",
+            "--p99=20",
+            "--p99=11s",
+            "--seconds=2h",
+            "--url=",
+        ),
+        *(
+            "--keys=0",
+            "--size=0",
+            "--size=9-3",
+            "--size=2m",
+            "cart --size=9",
+            "nope",
+            "--format=csv",
+        ),
+    ],
+)
+def test_invalid_arguments_are_rejected_before_anything_starts(capsys: Out, words: str) -> None:
+    assert "Starting" not in run_text(capsys, "bench", *words.split(), code=exits.USAGE)[1]
