@@ -14,7 +14,7 @@ from pathlib import Path
 import dynamo
 from bench.common.bulk import key_of
 from bench.faults.traffic import Traffic
-from dynamo.bench.engine.loops import for_each
+from dynamo.bench.engine.loops import for_each, run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results import oplog
 from dynamo.bench.results.document import document
@@ -48,7 +48,7 @@ class Config:
 def run(config: Config, progress: Progress) -> Json:
     progress("Starting", 0.0)
     with dynamo.local(nodes=config.nodes, durability=config.durability) as ring:
-        found = asyncio.run(_scenario(ring, config, progress))
+        found = run_interruptible(_scenario(ring, config, progress))
     about = "{nodes} nodes, {keys:,} keys, {rate:,.0f} ops/s; one node down for {seconds:g} s; "
     about += "network partitions: {cuts} x {cut_s:g} s"
     result = document("outage", config, about=about.format(**vars(config)), **found)

@@ -18,7 +18,7 @@ from bench.common.machine import Usage, cpu_seconds
 from bench.common.monitor import owners_of, pids_of, status
 from bench.faults import tree_rebuild
 from bench.faults.traffic import COLUMNS, Traffic
-from dynamo.bench.engine.loops import for_each
+from dynamo.bench.engine.loops import for_each, run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.document import document
 from dynamo.bench.results.report import Report, Table, compose, others_busy
@@ -58,7 +58,7 @@ def run(config: Config, progress: Progress) -> Json:
         began = time.monotonic()
         bulk.start_all(ring)
         found = {"starts_s": round(time.monotonic() - began, 2)}
-        found |= asyncio.run(_scenario(ring, config, progress))
+        found |= run_interruptible(_scenario(ring, config, progress))
         progress("Measuring idle nodes", 0.9)
         found["idle"] = _idle(ring, config.idle_s)
     about = "{nodes} nodes, {keys:,} keys of {size} B, {changed:.1%} changed with one node down"

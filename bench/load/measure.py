@@ -17,7 +17,7 @@ from dynamo.bench.engine.check import Findings, check
 from dynamo.bench.engine.drivers import Driver, Fields, Spec
 from dynamo.bench.engine.executor import Executor
 from dynamo.bench.engine.history import History
-from dynamo.bench.engine.loops import Load
+from dynamo.bench.engine.loops import Load, run_interruptible
 from dynamo.bench.engine.pool import Progress, workers
 from dynamo.bench.engine.worker import Settings
 from dynamo.bench.results.summary import Json, summarize
@@ -83,7 +83,7 @@ class Noop(Driver):
 def noop_rate(workload: Workload) -> float:
     """Return the operations per CPU second that one worker generates without a store."""
     executor, began = Executor(workload, Noop(), 0, 0), time.thread_time()
-    ops = asyncio.run(Load(executor.execute, executor.choose).closed(64, NOOP_SECONDS))
+    ops = run_interruptible(Load(executor.execute, executor.choose).closed(64, NOOP_SECONDS))
     return len(ops) / (time.thread_time() - began)
 
 

@@ -5,7 +5,6 @@ It runs in this process and uses only `put` and `get`, so `compare` can run it o
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -14,7 +13,7 @@ from statistics import median
 
 import dynamo
 from bench.common.machine import Usage
-from dynamo.bench.engine.loops import OK, Load
+from dynamo.bench.engine.loops import OK, Load, run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.document import document
 from dynamo.bench.results.hdr import Latencies
@@ -94,7 +93,7 @@ def run(config: Config, progress: Progress) -> Json:
     for number in range(config.repeats):
         progress("Running puts and gets", number / config.repeats)
         with dynamo.local(nodes=config.nodes, durability=config.durability) as ring:
-            repeats.append(asyncio.run(repeat()))
+            repeats.append(run_interruptible(repeat()))
     about = "{nodes} nodes, {durability}, {in_flight} in flight, {size} B".format(**vars(config))
     about += (
         f"; {config.repeats} x {f'{config.ops:,} ops' if config.ops else f'{config.seconds:g} s'}"

@@ -6,7 +6,6 @@ and puts add new keys. The nodes share this machine's cores, so compare ring siz
 
 from __future__ import annotations
 
-import asyncio
 import random
 import time
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from bench.common import bulk
 from bench.common.machine import memory_mb
 from bench.common.monitor import pids_of
 from bench.load import quick
-from dynamo.bench.engine.loops import OK
+from dynamo.bench.engine.loops import OK, run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.document import document
 from dynamo.bench.results.report import Report, Table, compose, digits, others_busy
@@ -57,7 +56,7 @@ def _measure(config: Config, nodes: int, keys: int, progress: Progress) -> Json:
         bulk.start_all(ring)
         bulk.await_trees(ring)
         progress(f"{label}: Measuring", 0.6)
-        found = asyncio.run(_throughput(ring, config, keys))
+        found = run_interruptible(_throughput(ring, config, keys))
         found |= {"nodes": nodes, "keys": keys, "memory_mb": max(memory_mb(pids_of(ring)))}
         progress(f"{label}: Restarting a node", 0.9)
         # The crash comes first, while the write-ahead log still holds the puts.

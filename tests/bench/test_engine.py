@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import time
 
 import pytest
@@ -16,6 +17,7 @@ from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN
 from dynamo.bench.engine.loops import ERROR, MAYBE, OK, UNANSWERED, UNSENT, Load, Ops, for_each
 from dynamo.bench.workloads import files
 from dynamo.bench.workloads.values import Corrupt
+from dynamo.demo.signals import Stops
 from dynamo.testing import FakeAsyncClient
 
 
@@ -136,3 +138,17 @@ def test_the_tasks_of_a_worker_share_one_causal_context(fake: FakeAsyncClient) -
         return await driver.read("k")
 
     assert asyncio.run(calls(DynamoDriver("", "b"))) == [b"2"]
+
+
+def test_a_signal_cancels_tasks_instead_of_raising_inside_them() -> None:
+    cancelled = []
+
+    async def call(item: int) -> None:
+        with pytest.raises(asyncio.CancelledError):  # noqa: PT012
+            signal.raise_signal(signal.SIGTERM)
+            await hang(item)
+        cancelled.append(item)
+
+    with pytest.raises(SystemExit), Stops():
+        loops.run_interruptible(for_each([7], call))
+    assert cancelled == [7]

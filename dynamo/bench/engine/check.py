@@ -12,7 +12,6 @@ complete: a correct store never fails them. Untagged values are not checked for 
 
 from __future__ import annotations
 
-import asyncio
 import random
 from bisect import bisect_left
 from collections import defaultdict
@@ -24,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from dynamo.bench.engine.drivers import PREFIX, Driver, Fields, Spec, connected
 from dynamo.bench.engine.history import ACKED, FAILED, History
-from dynamo.bench.engine.loops import for_each
+from dynamo.bench.engine.loops import for_each, run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.workloads.definition import Workload
 from dynamo.bench.workloads.values import UNTAGGED, Tag, identify
@@ -78,7 +77,7 @@ def visit(
         async with connected(spec) as driver:
             await for_each(keys, lambda key: one(driver, key), tries=4)
 
-    asyncio.run(run())
+    run_interruptible(run())
     return results
 
 

@@ -10,9 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import signal
+import threading
 import time
 from array import array
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import ExitStack
+from functools import partial
 from typing import Self, TypeVar
 
 from dynamo.bench.engine.alarm import Alarm
@@ -176,3 +180,19 @@ async def for_each(
     await asyncio.gather(*(lane() for _ in range(in_flight)))
     if errors:
         raise errors[0]
+
+
+def run_interruptible(coroutine: Coroutine[object, object, T]) -> T:
+    """Like `asyncio.run`, but signal handlers run between tasks, so they can raise safely."""
+
+    async def main() -> T:
+        defer = asyncio.get_running_loop().call_soon_threadsafe
+        with ExitStack() as restore:
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                handler = signal.getsignal(number)
+                if callable(handler) and threading.current_thread() is threading.main_thread():
+                    restore.callback(signal.signal, number, handler)
+                    signal.signal(number, partial(defer, handler))
+            return await coroutine
+
+    return asyncio.run(main())
