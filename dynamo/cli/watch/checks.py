@@ -103,12 +103,12 @@ def copies(facts: Facts) -> Iterator[Finding]:
 
 
 def hints(facts: Facts) -> Iterator[Finding]:
-    now_s, old = time.time(), {}
+    now_s, old, unreachable = time.time(), {}, facts.found.away
     for name, answer in facts.hints.items():
         for hint in answer["hints"]:
             home = hint["home"]
             age_s = now_s - (hint.get("oldest_wall_ms") or now_s * 1000) / 1000
-            away = home in facts.found.away
+            away = home in unreachable
             if age_s < (HINT_OLD_S if away else HINT_STUCK_S):
                 continue
             old[home] = True
@@ -142,6 +142,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
             True,
         )
     yield from _behind(facts.found.answers)
+    away = facts.found.away
     for name, answer in facts.repair.items():
         for peer, count in answer.get("missed", {}).items():
             yield Finding(
@@ -155,7 +156,7 @@ def comparing(facts: Facts) -> Iterator[Finding]:
         if answer["paused"]:
             yield Finding(f"anti-entropy is paused on {name}", suggest.command("repair resume"))
             continue
-        there = [pair for pair in answer["pairs"] if pair[1] not in facts.found.away]
+        there = [pair for pair in answer["pairs"] if pair[1] not in away]
         arc, peer, since_ms = max(there, key=lambda pair: pair[2], default=(0, "", 0))[:3]
         age_s = since_ms / 1000
         if age_s > UNVERIFIED_S:

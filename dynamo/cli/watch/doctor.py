@@ -14,6 +14,8 @@ from dynamo.cli.watch.findings import Facts, Finding
 from dynamo.cli.watch.verdict import ask, further
 from dynamo.core.base import reports
 
+SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
+
 
 @command(
     examples="""
@@ -49,15 +51,15 @@ def all_facts(shell: Shell) -> Facts:
     facts = ask(shell)
     found = facts.found
     # In parallel, so that a node that fails after the survey costs one timeout rather than five.
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor(max(1, SOCKETS_MAX // len(found.ring.nodes))) as pool:
         metrics = pool.submit(further, shell, found, reports.METRICS)
         hints = pool.submit(further, shell, found, reports.HINTS)
         transfers = pool.submit(further, shell, found, reports.TRANSFERS)
         groups = pool.submit(_large_groups, shell, found)
-        repair = facts.repair or further(shell, found, reports.REPAIR)
+        repair = pool.submit(lambda: facts.repair or further(shell, found, reports.REPAIR))
     return facts._replace(
         metrics=metrics.result(),
-        repair=repair,
+        repair=repair.result(),
         hints=hints.result(),
         transfers=transfers.result(),
         groups=groups.result(),
