@@ -129,7 +129,7 @@ def _bars(result: Json, name: str, title: str, figure_name: str, unit: str) -> P
 
 def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
     served = [values.get(store["label"], 0.0) for store in stores if store["name"] not in EMBEDDED]
-    top = max([*served, 1e-9]) if any(served) else max([*values.values(), 1e-9])
+    top = max(served, default=0) or max(values.values(), default=0) or 1
     for number, store in enumerate(stores):
         value = values.get(store["label"])
         length = min(value or 0.0, top * 1.08)

@@ -33,7 +33,7 @@ class Config:
     durability: str = "fsync"
     in_flight: int = 64
     size: int = 100
-    seconds: float = 2.0
+    seconds: float = 4.0
     repeats: int = 3
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import dynamo
+from bench.__main__ import main as suites
 from dynamo.bench import goal
 from dynamo.cli.common import exits
 from dynamo.embedded.ring import Ring
@@ -68,6 +69,7 @@ def test_a_miss_leads_both_reports(ring: Ring, capsys: Out, tmp_path: Path) -> N
     words = "bench", "--url", ring.url, *SHORT, "--rate=99", "--p99=0.001ms", f"--out={tmp_path}"
     out, _ = run_text(capsys, *words, "--yes", code=exits.FAILED)
     assert out.startswith("FAIL: at 99 ops/s")
+    assert suites(["report", str(tmp_path), "--out", str(tmp_path / "again")]) == 0
     assert re.findall("<p .*", (tmp_path / "report.html").read_text())[0].startswith(
         "<p class='bad'>FAIL"
     )

@@ -69,7 +69,7 @@ def styled() -> Iterator[None]:
 @styled()
 def of_run(result: Json) -> list[Picture]:
     """Return the plots that apply to a run."""
-    if not _kinds(result):
+    if "series" not in result["repeats"][0] or not _kinds(result):
         return []
     found = [throughput(result), latency(result), nines(result)]
     if result["config"].get("faults"):
@@ -325,6 +325,8 @@ def staleness(results: Sequence[Json]) -> Picture:
 
 def levels_of(result: Json) -> str:
     config = result["config"]
+    if "nodes" not in config:  # `dynamo bench` takes the consistency levels from the URL
+        return "dynamo bench"
     quorum = min(config["knobs"].get("n", 3), config["nodes"]) // 2 + 1
     return f"R={config['r'] or quorum} W={config['w'] or quorum}"
 
