@@ -28,6 +28,7 @@ from dynamo.cli import benchview
 from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
+from dynamo.datafiles import DataFileError, ReadOptions
 from dynamo.demo.signals import Stops
 
 EXITS = {goal.PASS: exits.OK, goal.FAIL: exits.FAILED, goal.INCONCLUSIVE: exits.UNHEALTHY}
@@ -52,6 +53,9 @@ _UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
 @click.option("--keys", type=int, metavar="N", help="Keys to load. Default: 1,000, or the file's.")
 @click.option("--size", metavar="BYTES", help="Value size or range, such as 8, 4k or 100-2k.")
 @click.option("--records", metavar="FILE", help="Use JSON Lines or CSV records as values.")
+@click.option("--encoding", metavar="NAME", help="Encoding of --records, if it is not Unicode.")
+@click.option("--delimiter", metavar="CHAR", help="CSV cell separator. Default: detected.")
+@click.option("--header-line", type=click.IntRange(min=1), metavar="N", help="CSV header's line.")
 @click.option(
     "--processes", type=click.IntRange(1, 64), metavar="N",
     help="Load generator processes. Default: half the cores, up to 4.",
@@ -61,7 +65,8 @@ _UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
 def bench(
     shell: Shell, name: str, rate: float | None, p99: str, seconds: float | None,
     keys: int | None, size: str | None, records: str | None, processes: int | None,
-    out: Path | None, yes: bool,
+    out: Path | None, yes: bool, encoding: str | None, delimiter: str | None,
+    header_line: int | None,
 ) -> int:  # fmt: skip
     """Test a ring against a throughput and latency goal.
 
@@ -77,13 +82,18 @@ def bench(
     try:
         settings = _settings(shell, rate, p99, seconds, processes)
         workload = _workload(name, keys, size)
+        if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n'):
+            raise ValueError("--delimiter must be one character other than a quote")
+        reading = ReadOptions(encoding=encoding, delimiter=delimiter, header_line=header_line)
         if records is not None:
             if size is not None:
                 raise ValueError("--size cannot be used with --records")
-            workload = files.with_records(workload, records)
+            workload = files.with_records(workload, records, reading)
+        elif reading != ReadOptions():
+            raise ValueError("the file format options need --records")
         if out:
             hdr.require("hdrh", "matplotlib")
-    except ValueError as error:
+    except (ValueError, OSError, DataFileError) as error:
         raise click.UsageError(str(error)) from None
     for warning in workload.warnings:
         shell.say(show.escaped(warning))

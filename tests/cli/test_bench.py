@@ -75,6 +75,13 @@ def test_a_miss_leads_both_reports(ring: Ring, capsys: Out, tmp_path: Path) -> N
     )
 
 
+def test_records_are_used_as_values(ring: Ring, capsys: Out, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("id;city\n1;Köln\n2;Ulm\n", "cp1252")
+    words = "bench", "-y", "--url", ring.url, *SHORT, "--rate=99", f"--records={tmp_path}/a.csv"
+    assert "--encoding" in run_text(capsys, *words, code=exits.USAGE)[1]
+    assert "2 records of 23 to 25 B" in run_text(capsys, *words, "--encoding=cp1252")[0]
+
+
 def test_an_existing_ring_needs_confirmation(ring: Ring, capsys: Out) -> None:
     out, err = run_text(capsys, "bench", "--url", ring.url, code=exits.REFUSED)
     assert "--yes" in err
@@ -147,7 +154,8 @@ def test_a_ring_that_stops_responding_fails_and_reports_the_leftover_keys() -> N
             "--size=2m",
             "cart --size=9",
             "nope",
-            "--format=csv",
+            "--encoding=cp1252",
+            "--records=missing.csv",
         ),
     ],
 )

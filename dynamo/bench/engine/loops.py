@@ -186,7 +186,7 @@ def run_interruptible(coroutine: Coroutine[object, object, T]) -> T:
     """Like `asyncio.run`, but signal handlers run between tasks, so they can raise safely."""
 
     async def main() -> T:
-        defer = asyncio.get_running_loop().call_soon_threadsafe
+        defer: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
         with ExitStack() as restore:
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 handler = signal.getsignal(number)
