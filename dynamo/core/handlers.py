@@ -10,6 +10,7 @@ from dynamo.core.admin.inspection import Inspection
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.base import messages as m
+from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.coordinator.dispatch import Dispatch
@@ -82,6 +83,7 @@ NOBODY: Handled = (None, False, False)
 class Components(Protocol):
     """The components of a node that handle messages."""
 
+    bootstrap: Bootstrap
     changes: Changes
     deletions: Deletions
     detector: FailureDetector
@@ -180,5 +182,7 @@ def for_peers(node: Components) -> dict[type[m.Message], Handled]:
             m.Buckets: node.gossip.on_buckets,
             m.Items: node.gossip.on_items,
             m.Claim: node.duplicates.on_claim,
+            m.AskFounder: node.bootstrap.on_ask,
+            m.FounderIs: node.bootstrap.on_founder,
         }
     )

@@ -11,6 +11,7 @@
     Exchange               anti-entropy
     FailureDetector        peer reachability
     Gossip                 cluster state
+    Bootstrap, Lineage     creating a ring; rejecting other rings and former members
     Rollback, Duplicates   detection of outdated disks and cloned nodes
     RowHandover, Returning rows left on former replicas and removed nodes
     TombstoneGC            garbage collection
@@ -57,10 +58,12 @@ from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
+from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import Key
+from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.cluster.ring import Member
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.epoch_check import EpochCheck
@@ -129,11 +132,13 @@ class Node:
         now_ms: int = 0,
         seeds: Sequence[str] = (),
         keys: Mapping[str, Key] | None = None,
+        bootstrap: Sequence[str] = (),
     ) -> None:
         """`founders` make a new ring; `seeds` are peer addresses, "host:port", of one to join.
 
         Both only matter where the store holds no ring. `keys` are the first ones of the ring, by
-        who holds them; whoever drives the node asks `access` what they are good for.
+        who holds them; whoever drives the node asks `access` what they are good for. `bootstrap`
+        names the nodes that create a ring if the seeds have none.
         """
         self.config = config
         self.name = name = me.name
@@ -171,6 +176,10 @@ class Node:
         self.replies = Replies(turn, outbox)
         self.routing = Routing(name, self.table, self.detector, outbox, stats)
         self.visibility = Visibility(cluster.secret, self.cluster, self.replica)
+        has_data = not self.replica.empty or bool(self.hints.counts())
+        self.lineage = Lineage(self.cluster, self.gossip, has_data)
+        self.bootstrap = Bootstrap(config, self.cluster, self.lineage, outbox, rng, bootstrap)
+        self.configured: reports.Identity = {}  # status fields that the server supplies
         self._serve(store)
         self.watching = Watching(config, self.cluster, self.replica, self.replies, life)
         self._look_after(store, rng, ident, life)
@@ -239,6 +248,7 @@ class Node:
         self.deletions = Deletions(cluster, replica, outbox, store)
         self.marks = Marks(cluster, replica, hints, self.deletions, store)
         self.duplicates = Duplicates(config, cluster, detector, store, outbox, ident, now_ms)
+        self.duplicates.seeds = self.gossip.unreached_seeds
         self.rollback = Rollback(
             config, cluster, replica, ballots, self.gossip, self.duplicates, ident, now_ms
         )
@@ -339,6 +349,7 @@ class Node:
             self.exchange,
             self.scanning,
             self.gossip,
+            self.bootstrap,
             self.row_handover,
             self.changes,
             self.moves,
@@ -519,6 +530,7 @@ class Node:
                 held, self._held = self._held, []
                 self._handle(held, now_ms)
             self._tend_rows(now_ms)
+        self.bootstrap.run(now_ms)
         self.gossip.run(now_ms)
         self.scanning.run()
         self.scrub.run(now_ms)
@@ -573,6 +585,7 @@ class Node:
         absent = sum(name not in known for name in named)
         self.detector.follow(peers, now_ms, absent)
         self.duplicates.follow()
+        self.lineage.follow()
         self._followed = self.cluster.people + self.table.changes  # both only grow
         self.turn.awake = True
 
@@ -625,6 +638,8 @@ class Node:
             "set_aside": self.aside.kept,
             "set_aside_by_removed": self.deletions.kept(),
             "began_empty": self.rollback.began_empty(self._now_ms),
+            "foreign": self.lineage.foreign(self._now_ms),
+            **self.configured,
         }
 
     @property

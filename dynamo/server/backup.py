@@ -38,10 +38,9 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
-from dynamo.server.config import ConfigError, Settings
+from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.storage import Store, StoreError
 from dynamo.storage.synced import sync, write_synced
-from dynamo.storage.textfile import read_text
 
 log = logging.getLogger("dynamo.server")
 
@@ -56,9 +55,7 @@ class BackupError(Exception):
 
 def secret_of(file: Path) -> Path:
     """The path of the secret file that a node's configuration file refers to."""
-    import tomllib
-
-    named = tomllib.loads(read_text(file)).get("cluster", {}).get("secret_file")
+    named = read_file(file, os.environ).get("cluster", {}).get("secret_file")
     named = os.environ.get("DYNAMO_CLUSTER_SECRET_FILE", named or SECRET)
     return file.resolve().parent / named
 
@@ -209,8 +206,9 @@ def size_of(folder: Path) -> int:
 def _read_settings(file: Path) -> tuple[bytes, bytes]:
     """The configuration and secret files, which may have changed since the node started."""
     try:
-        return file.read_bytes(), secret_of(file).read_bytes()
-    except (OSError, ValueError) as error:
+        configuration = b"" if is_fileless(file, os.environ) else file.read_bytes()
+        return configuration, secret_of(file).read_bytes()
+    except (OSError, ValueError, ConfigError) as error:
         raise BackupError(f"cannot read {file} or its secret file: {error}") from None
 
 
@@ -284,8 +282,8 @@ def has_moved(backup: Path, settings: Settings) -> bool:
     from dynamo.server import rehome
 
     try:
-        return rehome.has_moved(settings, backup / FILE)
-    except rehome.Unfit:
+        return bool((backup / FILE).stat().st_size) and rehome.has_moved(settings, backup / FILE)
+    except (rehome.Unfit, OSError):
         return False
 
 
@@ -341,7 +339,7 @@ def settings_of(file: Path) -> Settings:
     """Load a node's settings without creating a secret, which the backup may supply."""
     from dynamo.server.config import load
 
-    if not file.exists():
+    if not file.exists() and not is_fileless(file, os.environ):
         raise ConfigError(
             f"there is no configuration file {file}: you can use the copy in the backup"
         )

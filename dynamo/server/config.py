@@ -1,14 +1,16 @@
 """Node settings: a TOML file with environment overrides, validated before use.
 
     [node]      name data_dir client peer metrics key_file zone durability interval_ms
-                requests_per_s faults log log_level
-    [cluster]   name secret_file admin_key seeds n r w partitions
+                requests_per_s faults log log_level listen drain_ms
+    [cluster]   name secret_file admin_key seeds founders bootstrap_expect n r w partitions
     [tuning]    any other field of `dynamo.core.base.config.Config`
     [[members]] name client peer key zone weight; each initial member, including this node
 
 A node either bootstraps a ring with the listed members, or joins a running ring through seed
 addresses. Both lists matter only until the store contains a ring. After that, only `dynamo cluster`
-changes the membership.
+changes the membership. With `founders`, nodes that find no ring through their seeds create one.
+
+The file is optional if the environment has seeds. Host names are not resolved here (`discovery`).
 
 `DYNAMO_<SECTION>_<KEY>`, such as DYNAMO_NODE_DURABILITY=interval, overrides the file. Lists are
 comma-separated, and members cannot be overridden. Paths are relative to the file. An unknown
@@ -27,7 +29,9 @@ it, a node listens only on loopback unless started with --insecure.
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
+import socket
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
@@ -38,10 +42,18 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.base.config import Config
+from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
 from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Cluster
-from dynamo.server.firstkeys import check_loopback, first_keys, is_loopback, own_key
+from dynamo.server.firstkeys import (
+    ALL_NODES,
+    check_loopback,
+    first_keys,
+    is_loopback,
+    own_key,
+    shared_keys,
+)
 from dynamo.server.keyring import make_ring_secret, read_ring_secret
 from dynamo.storage import DURABILITIES
 from dynamo.storage.secretfile import KeyPair, SecretFileError
@@ -50,6 +62,14 @@ from dynamo.storage.textfile import EncodingError, read_text
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 MEMBERS_MAX = 1_000
+DEFAULT_FILE = Path("dynamo.toml")
+AUTO = "auto"  # as a host: the node detects its IP address
+ANY = "0.0.0.0"
+CLIENT_PORT, PEER_PORT = 7001, 7101
+MOUNTED_SECRETS = Path("/run/secrets")
+_LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
+# The last label is not a number, which resolvers would read as part of an IP address.
+_HOST = re.compile(rf"(?=.{{1,253}}$)({_LABEL}\.)*(?!(\d+|0[xX][0-9a-fA-F]*)\.?$){_LABEL}\.?")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -91,6 +111,10 @@ class NodeSection(msgspec.Struct, forbid_unknown_fields=True):
     faults: bool = False
     log: str = "text"
     log_level: str = "info"
+    # The IP address to bind, if it is not that of the advertised host.
+    listen: str = ""
+    # The longest time for finishing requests and delivering hints after a stop signal.
+    drain_ms: int = 0
 
 
 class ClusterSection(msgspec.Struct, forbid_unknown_fields=True):
@@ -104,6 +128,10 @@ class ClusterSection(msgspec.Struct, forbid_unknown_fields=True):
     r: int = 0
     w: int = 0
     partitions: int = 1024
+    # The nodes that create the ring together if the seeds have none.
+    founders: list[str] = []
+    # Short for the founders NAME-0, NAME-1 and so on, where NAME is the cluster's name.
+    bootstrap_expect: int = 0
 
 
 class MemberSection(msgspec.Struct, forbid_unknown_fields=True):
@@ -157,13 +185,20 @@ class Settings:
     # Name, id and partitions: what a data directory must agree with, as all three decide where
     # a key lies.
     label: str = field(repr=False)
+    founders: tuple[str, ...] = ()
+    listen: str = ""
+    drain_ms: int = 0
+
+    def bound(self, advertised: Address) -> Address:
+        """The address to bind for the client or peer port."""
+        return Address(self.listen or advertised.host, advertised.port)
 
     @property
     def door(self) -> str:
         """The access mode: "keys" (authenticated), "loopback" (any local process) or "open"."""
         if self.key is not None:
             return "keys"
-        return "loopback" if is_loopback(self.client.host) else "open"
+        return "loopback" if is_loopback(self.bound(self.client).host) else "open"
 
 
 def load(
@@ -180,30 +215,25 @@ def load(
     secret is left empty, so the result can be inspected but not run. `insecure` allows non-loopback
     addresses without authentication. `open_metrics` allows that for the HTTP port only.
     """
-    raw = _parse(path)
-    sections = {name: raw.get(name, {}) for name in _SECTIONS}
-    members = raw.get("members", [])
-    _check_keys(raw, sections, members)
-    _override(sections, environ)
-    made = {name: _convert(name, sections[name], kind) for name, kind in _SECTIONS.items()}
-    listed = [
-        _convert(f"members[{at}]", entry, MemberSection) for at, entry in enumerate(members, 1)
-    ]
+    made, listed = _sections(read_file(path, environ), environ)
     node, cluster = made["node"], made["cluster"]
     cluster.seeds = list(join) or cluster.seeds
     ring = _members(listed, cluster.seeds)
     client, peer = _own_addresses(node, ring)
     me = _check_node(node, client, peer, ring)
     config = _core_config(cluster, made["tuning"], len(ring))
-    seeds = _seeds(cluster.seeds, ring, me)
+    founders = _founders(cluster, node.name)
+    seeds = _seeds(cluster.seeds, ring, me, bool(founders))
     _check_hosts(me.host, [seed.rpartition(":")[0] for seed in seeds])
     base = path.resolve().parent
     try:
         key = own_key(node.name, base / node.key_file) if node.key_file else None
         if key is None and not insecure:
-            check_loopback(me, ring)
+            _check_unauthenticated(node, cluster, me, ring)
         publics = {member.name: member.key for member in listed}
         ring_keys = first_keys(publics, cluster.admin_key, node.name, key)
+        if key is not None and not ring:
+            ring_keys = shared_keys(base / node.key_file)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     # Each machine would make a secret of its own, where those of a ring with keys are copied.
@@ -213,7 +243,7 @@ def load(
         raise ConfigError(
             f"there is no secret file {base / cluster.secret_file}: copy it from a node of the "
             "ring, or set cluster.secret_file to its path. All nodes of a ring must share the "
-            "same secret"
+            "same secret" + (". For a new ring, run: dynamo keys init DIR" if founders else "")
         )
     return Settings(
         name=node.name,
@@ -235,10 +265,51 @@ def load(
         key=key,
         ring_keys=ring_keys,
         label=f"{label}, {config.partitions} partitions",
+        founders=founders,
+        listen=node.listen,
+        drain_ms=node.drain_ms,
     )
 
 
 # --- Reading -------------------------------------------------------------------------------------
+
+
+def is_fileless(path: Path, environ: Mapping[str, str]) -> bool:
+    """Whether the node is configured by the environment alone."""
+    wanted = ("SEEDS", "FOUNDERS", "BOOTSTRAP_EXPECT")
+    configured = any(environ.get(f"DYNAMO_CLUSTER_{name}") for name in wanted)
+    return configured and path == DEFAULT_FILE and not path.exists()
+
+
+def read_file(path: Path, environ: Mapping[str, str]) -> dict[str, Any]:
+    """Return the sections of a configuration file, or the defaults of a node that has none."""
+    if not is_fileless(path, environ):
+        return _parse(path)
+    given = environ.get("DYNAMO_NODE_CLIENT") or environ.get("DYNAMO_NODE_PEER", "")
+    seeds = {
+        x.partition(":")[0].strip() for x in environ.get("DYNAMO_CLUSTER_SEEDS", "").split(",")
+    }
+    local = all(seed == "localhost" or is_loopback(seed) for seed in seeds)
+    host = given.rpartition(":")[0] or ("127.0.0.1" if local else AUTO)
+    name = socket.gethostname().partition(".")[0]
+    node = {"name": name, "client": f"{host}:{CLIENT_PORT}", "peer": f"{host}:{PEER_PORT}"}
+    secret = Path(environ.get("DYNAMO_CLUSTER_SECRET_FILE") or MOUNTED_SECRETS / "cluster.secret")
+    if os.path.exists(key := secret.parent / f"{ALL_NODES}.key"):
+        node["key_file"] = str(key)
+    return {"node": node, "cluster": {"secret_file": str(secret)}}
+
+
+def _sections(
+    raw: dict[str, Any], environ: Mapping[str, str]
+) -> tuple[dict[str, Any], list[MemberSection]]:
+    sections = {name: raw.get(name, {}) for name in _SECTIONS}
+    members = raw.get("members", [])
+    _check_keys(raw, sections, members)
+    _override(sections, environ)
+    made = {name: _convert(name, sections[name], kind) for name, kind in _SECTIONS.items()}
+    return made, [
+        _convert(f"members[{at}]", entry, MemberSection) for at, entry in enumerate(members, 1)
+    ]
 
 
 def _parse(path: Path) -> dict[str, Any]:
@@ -352,6 +423,12 @@ def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Me
             raise ConfigError(f"node.{key} must be one of {', '.join(allowed)}, not {value!r}")
     if node.interval_ms < 1:
         raise ConfigError(f"node.interval_ms must be at least 1, not {node.interval_ms}")
+    if node.drain_ms < 0:
+        raise ConfigError(f"node.drain_ms must be 0 or more, not {node.drain_ms}")
+    if node.listen and not _is_ipv4(node.listen):
+        raise ConfigError(
+            f"node.listen must be an IPv4 address, such as {ANY}, not {node.listen!r}"
+        )
     if node.requests_per_s < 0:
         raise ConfigError(
             f"node.requests_per_s must be 0 (no limit) or more, not {node.requests_per_s}"
@@ -367,6 +444,55 @@ def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Me
     return listed
 
 
+def _check_unauthenticated(
+    node: NodeSection, cluster: ClusterSection, me: Member, ring: list[Member]
+) -> None:
+    host = node.listen or me.host
+    if (host == AUTO or cluster.founders or cluster.bootstrap_expect) and not is_loopback(host):
+        raise ConfigError(
+            f"{me.name} has no authentication, so other machines could read and change all data. "
+            f"Run dynamo keys init DIR, and mount DIR at {MOUNTED_SECRETS} on every node, or set "
+            "DYNAMO_CLUSTER_SECRET_FILE and DYNAMO_NODE_KEY_FILE. If the network is fully trusted, "
+            "run: dynamo node start --insecure"
+        )
+    check_loopback(me._replace(host=host), ring)
+
+
+def _founders(cluster: ClusterSection, me: str) -> tuple[str, ...]:
+    """The names of the nodes that may create the ring. Every node derives the same list."""
+    names, count = cluster.founders, cluster.bootstrap_expect or len(cluster.founders)
+    if not count:
+        return ()
+    if not 1 <= count <= FOUNDERS_MAX:
+        raise ConfigError(
+            f"a ring needs 1 to {FOUNDERS_MAX} founders, not {count}: other nodes can join later"
+        )
+    if not cluster.seeds:
+        raise ConfigError("founders find each other through cluster.seeds: remove [[members]]")
+    if not names:
+        names = [f"{cluster.name}-{number}" for number in range(count)]
+        if not re.fullmatch(rf"{re.escape(cluster.name)}-[0-9]+", me):
+            raise ConfigError(
+                f"bootstrap_expect = {count} means the founders {', '.join(names)}, but this node "
+                f"is named {me}. List the founders' names in DYNAMO_CLUSTER_FOUNDERS or "
+                "cluster.founders: with only a count, extra nodes could form a second ring"
+            )
+    for name in names:
+        _check_name("a founder's name", name)
+    if not len(set(names)) == len(names) == count:
+        raise ConfigError(f"cluster.founders must be {count} distinct names, not {names}")
+    if min(cluster.n, count) < (needed := max(cluster.r, cluster.w)):
+        raise ConfigError(f"r and w need at least {needed} founders, not {count}")
+    return tuple(sorted(names))
+
+
+def _is_ipv4(host: str) -> bool:
+    try:
+        return not ipaddress.IPv4Address(host).is_multicast
+    except ValueError:
+        return False
+
+
 def _check_name(what: str, name: str) -> None:
     if not _NAME.fullmatch(name):
         raise ConfigError(
@@ -376,22 +502,18 @@ def _check_name(what: str, name: str) -> None:
         )
 
 
-def parse_address(what: str, text: str) -> Address:
-    """Parse host:port. The host must be an IPv4 address that other nodes can connect to."""
+def parse_address(what: str, text: str, advertised: bool = True) -> Address:
+    """Parse host:port, with a host name or an IPv4 address. 0.0.0.0 cannot be advertised."""
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isascii() or not port.isdigit():
         raise ConfigError(f"{what} must be host:port, such as 127.0.0.1:7001, not {text!r}")
     if not 1 <= int(port) <= 65535:
         raise ConfigError(f"{what} needs a port from 1 to 65535, not {port}")
     host = "127.0.0.1" if host == "localhost" else host
-    try:
-        parsed = ipaddress.IPv4Address(host)
-    except ValueError:
-        parsed = None
-    if parsed is None or parsed.is_unspecified or parsed.is_multicast:
+    if not (_is_ipv4(host) or _HOST.fullmatch(host)) or (advertised and host == ANY):
         raise ConfigError(
-            f"{what}={text!r}: use the IPv4 address at which other nodes and clients reach this "
-            "node, such as 10.0.0.1"
+            f"{what}={text!r}: use the IPv4 address at which other nodes and clients reach the "
+            "node, such as 10.0.0.1, or a host name"
         )
     return Address(host, int(port))
 
@@ -399,7 +521,7 @@ def parse_address(what: str, text: str) -> Address:
 def _check_hosts(mine: str, others: Iterable[str]) -> None:
     """Whoever is on another machine cannot reach a loopback address of this one."""
     for other in others:
-        if is_loopback(mine) != is_loopback(other):
+        if _is_ipv4(mine) and _is_ipv4(other) and is_loopback(mine) != is_loopback(other):
             raise ConfigError(
                 f"{mine} and {other} are in the same ring, but other machines cannot reach a "
                 "loopback address: give all nodes loopback addresses, or none"
@@ -428,6 +550,8 @@ def _members(listed: list[MemberSection], seeds: list[str]) -> list[Member]:
         peer = parse_address(f"peer of member {entry.name}", entry.peer)
         if client.host != peer.host:
             raise ConfigError(f"client and peer of member {entry.name} must be on the same host")
+        if client.host == AUTO:
+            raise ConfigError(f"member {entry.name} needs a host name or address, not {AUTO!r}")
         if entry.weight < 1:
             raise ConfigError(f"weight of member {entry.name} must be at least 1")
         for thing in (entry.name, client, peer):
@@ -467,7 +591,7 @@ def _own_addresses(node: NodeSection, members: list[Member]) -> tuple[Address, A
 def _metrics_address(node: NodeSection, taken: Sequence[Address], opened: bool) -> Address | None:
     if not node.metrics:
         return None
-    address = parse_address("node.metrics", node.metrics)
+    address = parse_address("node.metrics", node.metrics, advertised=False)
     if address in taken:
         raise ConfigError(
             f"node.metrics is {address}, which is already the node's client or peer address: "
@@ -483,14 +607,14 @@ def _metrics_address(node: NodeSection, taken: Sequence[Address], opened: bool) 
     return address
 
 
-def _seeds(given: list[str], members: list[Member], me: Member) -> list[str]:
+def _seeds(given: list[str], members: list[Member], me: Member, bootstraps: bool) -> list[str]:
     """Peer addresses to ask: those given, or those of the other founders."""
-    found = [parse_address("a seed", text) for text in given]
+    found = [parse_address("a seed", x if ":" in x else f"{x}:{PEER_PORT}") for x in given]
     found += [Address(m.host, m.peer_port) for m in members if m.name != me.name]
     if len(found) > MEMBERS_MAX:
         raise ConfigError(f"{len(found)} seeds; at most {MEMBERS_MAX} are supported")
     mine = Address(me.host, me.peer_port)
-    if given and found == [mine]:
+    if given and found == [mine] and not bootstraps:
         raise ConfigError(
             f"the only seed is this node itself, {mine}: use the peer address of another node"
         )

@@ -9,29 +9,48 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from dynamo.core.cluster.access import ANY_NODE
 from dynamo.core.cluster.items import ADMIN, DELETE, NODE, PUBLIC_CHARS, WRITE, Key
 from dynamo.core.cluster.ring import Member
 from dynamo.server.keyring import check_library, read_key
-from dynamo.storage.secretfile import KeyPair
+from dynamo.storage.secretfile import KeyPair, read_secret
 
 FIRST_ADMIN = "admin"  # who holds the key that a ring is founded with
+ALL_NODES = "nodes"  # the name of the key that `dynamo keys init` creates for all nodes
 _EVERYTHING = tuple((role, "", "") for role in (ADMIN, WRITE, DELETE))
 
 
 def is_loopback(host: str) -> bool:
-    return IPv4Address(host).is_loopback
+    """Whether a host is a loopback address. A name never is, because its address can change."""
+    try:
+        return IPv4Address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def own_key(me: str, path: Path) -> KeyPair:
     """Read a node's key file and check that it belongs to that node."""
     check_library()
     name, key = read_key(path)
-    if name != me:
+    if name not in (me, ALL_NODES):
         raise ValueError(
             f"{path} is the key of {name}, but this node is {me}: each node needs its own access "
             "key"
         )
     return key
+
+
+def shared_keys(path: Path) -> dict[str, Key]:
+    """The initial access keys in a file from `dynamo keys init`; none for any other key file."""
+    found = read_secret(path, ("public", "admin"))
+    if found is None:
+        return {}
+    if len(found["admin"]) != PUBLIC_CHARS:
+        raise ValueError(f"{path} is corrupt: copy it from another node")
+    return {
+        ALL_NODES: Key(1, (found["public"],), (ANY_NODE,)),
+        FIRST_ADMIN: Key(1, (found["admin"],), _EVERYTHING),
+    }
 
 
 def check_loopback(me: Member, founders: list[Member]) -> None:

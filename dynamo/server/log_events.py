@@ -65,6 +65,12 @@ SENTENCES: dict[str, tuple[int, str, str]] = {
         "one of the two will stop serving requests",
         "addresses",
     ),
+    "bootstrapped": (INFO, "no existing ring was found: created a new one", "founders"),
+    "foreign ring": (
+        WARNING,
+        "ignoring a node of a separate ring that has the same name and secret: see dynamo doctor",
+        "node",
+    ),
     "ring change": (INFO, "this node committed a ring change", "task"),
     "left the ring": (INFO, "all data has been transferred: this node has left the ring", "node"),
     "left": (INFO, "all data has been transferred: this node has left the ring", ""),

@@ -37,6 +37,10 @@ def keep_audit(path: Path, node: str) -> None:
 
     Five files of 10 MB are kept. Repeated events are counted rather than written (`Quiet`).
     """
+    for previous in logging.getLogger(AUDIT).handlers[:]:
+        if isinstance(previous, RotatingFileHandler):
+            logging.getLogger(AUDIT).removeHandler(previous)
+            previous.close()
     path.parent.mkdir(parents=True, exist_ok=True)
     handler = RotatingFileHandler(path, maxBytes=10 << 20, backupCount=4, encoding="utf-8")
     handler.setFormatter(_Json(node))

@@ -25,23 +25,30 @@ import json
 import logging
 import os
 import random
+import select
 import shutil
 import signal
 import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
 from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
+from dynamo.core.base.spaces import RING
+from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports
 from dynamo.server.config import ConfigError, Settings, load
+from dynamo.server.discovery import Discovery
 from dynamo.server.figures import Figures
+from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError, monotonic_ms
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.scrapes import Scrapes
@@ -54,7 +61,7 @@ from dynamo.server.troubles import (
     exit_code,
     is_of_addresses,
 )
-from dynamo.storage import Store, StoreError, StoreFailed, open_store
+from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_store
 
 log = logging.getLogger("dynamo.server")
 
@@ -62,6 +69,7 @@ log = logging.getLogger("dynamo.server")
 LINGER_MS = 100
 # What RocksDB puts behind the name of a checkpoint until it is whole.
 UNFINISHED = ".tmp"
+ADDRESS_POLL_S, ADDRESS_LOG_S = 0.02, 30.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -97,27 +105,49 @@ def start(
 
 
 def _serve(settings: Settings, path: Path, wake: int, exit_with_stdin: bool, tries: int) -> int:
-    """Run the node as soon as it can have its ports."""
-    places = [settings.client, settings.peer]
-    places += [settings.metrics] if settings.metrics is not None else []
-    while True:
-        tries -= 1
-        try:
-            return _run(settings, path, wake, exit_with_stdin)
-        except StartError as error:
-            if not tries or not is_of_addresses(error):
-                raise
-            log.error(f"{error}. Trying again; press Ctrl-C to stop")
-        if not ports.wait(places, wake, lambda: _told_to_stop(wake)):
-            return STOPPED
+    """Run the node once it has an address and its ports, and again if the address changes."""
+    stops = [wake, 0] if exit_with_stdin else [wake]
+    memory = MemoryStore() if settings.durability == "memory" else None  # survives such a change
+    with closing(Discovery(settings)) as discovery:
+        while address := _await_address(discovery, stops):
+            try:
+                if (code := _run(discovery, address, path, stops, memory)) is not None:
+                    return code
+            except StartError as error:
+                tries -= 1
+                if not tries or not is_of_addresses(error):
+                    raise
+                log.error(f"{error}. Trying again; press Ctrl-C to stop")
+                placed = discovery.settings_at(address)
+                places = [placed.bound(placed.client), placed.bound(placed.peer)]
+                places += [settings.metrics] if settings.metrics is not None else []
+                if not ports.wait(places, wake, lambda: _told_to_stop(wake)):
+                    break
+    return STOPPED
 
 
-def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> int:
+def _await_address(discovery: Discovery, stops: list[int]) -> str:
+    """Wait for the node's IP address. Returns "" if the node is stopped first."""
+    log_at = time.monotonic() + 1
+    while not (address := discovery.own_address()):
+        if any(map(_told_to_stop, select.select(stops, [], [], ADDRESS_POLL_S)[0])):
+            break
+        if time.monotonic() >= log_at:
+            log_at += ADDRESS_LOG_S
+            log.warning(f"waiting for an address: {discovery.why_no_address()}")
+    return address
+
+
+def _run(
+    discovery: Discovery, address: str, path: Path, stops: list[int], memory: Store | None
+) -> int | None:
+    """Run the node at one IP address. Returns the exit code, or None if the address changed."""
+    settings = discovery.settings_at(address)
     _raise_descriptor_limit()
     if settings.key is not None:
         os.umask(0o077)  # nobody else on this machine reads the store or the audit log
     scrapes = Scrapes(settings.name, settings.metrics) if settings.metrics is not None else None
-    store = open_store(
+    store = memory or open_store(
         settings.data_dir,
         settings.durability,
         settings.label,
@@ -125,13 +155,12 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
         interval_ms=settings.interval_ms,
         monotonic=time.monotonic,
     )
-    server: Server | None = None
-    watch: dict[int, Callable[[], None]] = {wake: lambda: _stop(server, wake)}
-    if exit_with_stdin:
-        watch[0] = lambda: _stop(server, 0)
     for left in (backup.LEFT, backup.LEFT + UNFINISHED):  # they hold old tables
         shutil.rmtree(settings.data_dir / left, ignore_errors=True)
     node = _make_node(settings, store)
+    settings = replace(settings, config=node.config)
+    lifecycle = Lifecycle(settings, node, discovery, address)
+    watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
     timing = Timing(settings.config.timeout_ms_max)
     figures = Figures(settings, node, timing)
     node.inspection.answers["metrics"] = figures.report
@@ -145,21 +174,30 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
         }
         return backup.begin(store, settings, path, into, about)
 
-    server = Server(settings, node, watch, begin_backup, timing)
+    def close(linger_ms: int) -> None:
+        if scrapes is not None:
+            scrapes.close()
+        server.close(linger_ms)
+        node.close()
+        if store is not memory:
+            store.close(clean=True)
+
+    server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage)
     try:
         server.open()
         if scrapes is not None:
             scrapes.open()
     except StartError:
-        if scrapes is not None:
-            scrapes.close()
-        server.close()
-        node.close()
-        store.close(clean=True)
+        close(0)
         raise
     if settings.key is not None:
         logs.keep_audit(settings.data_dir / "audit.log", settings.name)
-    outlasted = _loop(settings, store, node, server)
+    outlasted = _loop(settings, store, node, server, lifecycle)
+    if lifecycle.moved:
+        log.warning("this node's IP address has changed: listening on the new one")
+        close(0)
+        gc.unfreeze()
+        return None
     log.info(
         "the other process with this node's name has stopped: exiting; restart this node to "
         "resume service"
@@ -167,15 +205,13 @@ def _run(settings: Settings, path: Path, wake: int, exit_with_stdin: bool) -> in
         else "stopping"
     )
     _tell_manager("STOPPING=1")
-    if scrapes is not None:
-        scrapes.close()
-    server.close(LINGER_MS)
-    node.close()
-    store.close(clean=True)
+    close(LINGER_MS)
     return FAILED if outlasted else STOPPED
 
 
-def _loop(settings: Settings, store: Store, node: Node, server: Server) -> bool:
+def _loop(
+    settings: Settings, store: Store, node: Node, server: Server, lifecycle: Lifecycle
+) -> bool:
     """Serve until stopped. Return True if this process was a duplicate and must now restart."""
     replica = node.replica
     reclaimer = Reclaimer(
@@ -191,9 +227,10 @@ def _loop(settings: Settings, store: Store, node: Node, server: Server) -> bool:
 
     def between_turns(now_ms: int) -> bool:
         reclaimer.poll(now_ms)
-        return node.duplicates.is_over(now_ms)
+        return lifecycle.is_over(now_ms)
 
     _settle_memory()
+    lifecycle.update_seeds()
     server.turn(0)
     _announce(settings)
     server.run(between_turns)
@@ -202,8 +239,13 @@ def _loop(settings: Settings, store: Store, node: Node, server: Server) -> bool:
 
 def _make_node(settings: Settings, store: Store) -> Node:
     rng = random.Random(os.urandom(16))
+    config = fixed_settings.governing(settings.config, dict(store.scan(RING)))
+    for mismatch in fixed_settings.mismatches(settings.config, config):
+        log.warning(mismatch)
+    # Without initial access keys, a new ring would reject all nodes and clients.
+    founders = settings.founders if settings.key is None or settings.ring_keys else ()
     node = Node(
-        settings.config,
+        config,
         settings.me,
         settings.members,
         settings.cluster,
@@ -212,7 +254,18 @@ def _make_node(settings: Settings, store: Store) -> Node:
         monotonic_ms(),
         settings.seeds,
         settings.ring_keys,
+        founders,
     )
+    if founders != settings.founders and not node.cluster.confirmed:
+        log.warning(
+            "this node can join a ring but not create one, because node.key_file is not the "
+            "nodes.key from dynamo keys init"
+        )
+    initial = [*founders, *(member.name for member in settings.members)]
+    node.configured = {
+        "sole_founder": initial == [settings.name],
+        "ignored_settings": fixed_settings.ignored(settings.config, config),
+    }
     node.inspection.door = settings.door
     return node
 
@@ -254,9 +307,9 @@ def _noted(number: int, frame: FrameType | None) -> None:
     """The byte in the pipe says it all."""
 
 
-def _stop(server: Server | None, descriptor: int) -> None:
-    if _told_to_stop(descriptor) and server is not None:
-        server.stop()
+def _stop(lifecycle: Lifecycle, descriptor: int) -> None:
+    if _told_to_stop(descriptor):
+        lifecycle.stop(monotonic_ms())
 
 
 def _told_to_stop(descriptor: int) -> bool:

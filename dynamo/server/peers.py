@@ -108,6 +108,7 @@ class Peers:
         self._strangers: OrderedDict[str, _Life] = OrderedDict()
         self._waiting: dict[zmq.Socket[bytes], PeerQueue] = {}  # those with a backlog
         self._named: dict[zmq.Socket[bytes], Address] = {}  # those of host names still looked up
+        self.resolving = False  # a lookup is in progress, so `tidy` should be called soon
         self.blocked: frozenset[str] = frozenset()
         self.polled: list[tuple[zmq.Socket[bytes], int]] = []  # those sockets, for the poll
         self.follow()
@@ -161,9 +162,14 @@ class Peers:
         return queue
 
     def _find(self) -> None:
-        """Connect by where host names lead, as soon as that is known (PC5)."""
+        """Connect the sockets whose host names have been resolved (PC5)."""
+        self.resolving = False
         for socket, place in list(self._named.items()):
-            found = shared().look(str(place), SEARCH_MS).place
+            lead = shared().look(str(place), SEARCH_MS)
+            self.resolving = self.resolving or not lead.done
+            found = lead.place
+            if not lead.open:  # nodes listen on IPv4
+                found = next((x for x in lead.places if not x.startswith("[")), found)
             if found:
                 del self._named[socket]
                 with suppress(zmq.ZMQError):
@@ -236,7 +242,7 @@ class Peers:
 
     def tidy(self, now_ms: int) -> None:
         """Drop expired frames, and close dead or idle queues."""
-        if self._named:
+        if self._named or self.resolving:
             self._find()
         if now_ms >= self._look_ms:
             self._look_ms = now_ms + LOOK_MS

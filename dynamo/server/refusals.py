@@ -74,7 +74,10 @@ class _Knock:
     def look(self, now_ms: int) -> None:
         """Process monitor events, and reconnect if a retry is due."""
         while int(self._news.getsockopt(EVENTS)) & IN:
-            self.state = struct.unpack_from("=H", self._news.recv_multipart()[0])[0]
+            event, endpoint = self._news.recv_multipart()
+            self.state = struct.unpack_from("=H", event)[0]
+            # The resolved address, because ZeroMQ would block on a host name.
+            self._endpoint = endpoint.decode() or self._endpoint
             if self.state == ACCEPTED:
                 self.accepted, self.refused = True, False
             elif self.state == REFUSED:

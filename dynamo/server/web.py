@@ -1,6 +1,7 @@
 """Serves a node's /healthz and /metrics from a separate process (see `scrapes`).
 
     GET /healthz    200 {"ready": true, ...} if the node is ready, otherwise 503 with the reason
+    GET /livez      200 while the node's event loop responds, even if it is not ready
     GET /metrics    Prometheus text; 503 while the node's event loop is unresponsive
     anything else   404 or 405; 400 for invalid HTTP
 
@@ -135,11 +136,19 @@ class Door:
         if not protocol.startswith("HTTP/1."):
             return Answer(400, "expected an HTTP/1.1 request\n"), True
         path = target.partition("?")[0]
-        if path not in ("/healthz", "/metrics"):
-            return Answer(404, "not found: use /healthz or /metrics\n"), method != "HEAD"
+        if path not in ("/healthz", "/livez", "/metrics"):
+            return Answer(404, "not found: use /livez, /healthz or /metrics\n"), method != "HEAD"
         if method not in ("GET", "HEAD"):
             return Answer(405, "only GET and HEAD\n"), True
-        return await (self._health() if path == "/healthz" else self._metrics()), method == "GET"
+        pages = {"/healthz": self._health, "/livez": self._liveness, "/metrics": self._metrics}
+        return await pages[path](), method == "GET"
+
+    async def _liveness(self) -> Answer:
+        try:
+            await self._reports.latest()
+        except Hangs as error:
+            return Answer(503, f"{error}\n")
+        return Answer(200, "ok\n")
 
     async def _health(self) -> Answer:
         try:

@@ -59,11 +59,14 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     Raises SecretFileError if it is unreadable, or if `private` is set and other users have access.
     """
     try:
-        mode = path.stat().st_mode
+        status = path.stat()
         data = path.read_bytes()
     except OSError as error:
         raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}") from None
-    if private and mode & 0o077:
+    mode = status.st_mode
+    # Kubernetes mounts a secret as root, and gives the pod's group read access.
+    mounted = status.st_uid == 0 and mode & 0o777 == 0o440
+    if private and mode & 0o077 and not mounted:
         raise SecretFileError(
             f"the secret file {path} may be read or written by others (mode {mode & 0o777:o}): "
             f"run chmod 600 {path}. If that has no effect, as on Windows drives under WSL, use a "

@@ -186,7 +186,7 @@ def test_a_joiner_never_makes_a_secret_of_its_own(tmp_path: Path) -> None:
     ("old", "new", "sentence"),
     [
         ("w = 3", "w = 4", "w=4 can never be met with n=3: choose 1 to 3"),
-        ("127.0.0.1:7101", "127.0.0.1", "a seed must be host:port, such as"),
+        ("127.0.0.1:7101", "127.0.0.1:", "a seed must be host:port, such as"),
         ("127.0.0.1:7101", "10.0.0.1:7101", "give all nodes loopback addresses, or none"),
         ('"127.0.0.1:7101", "localhost:7102", ', "", "the only seed is this node itself"),
         ('["127.0.0.1:7101", "localhost:7102", "127.0.0.1:7103"]', '"127.0.0.1:7101"',

@@ -110,8 +110,8 @@ def leave(shell: Shell, node: str, dry_run: bool) -> None:
 def remove(shell: Shell, node: str, force: bool, discard: bool, dry_run: bool, yes: bool) -> None:
     """Stage removing NODE, which is permanently down.
 
-    Its replicas are rebuilt from the remaining ones. Its name can never be reused in this ring. For
-    a node that is up, use `leave`.
+    Its replicas are rebuilt from the remaining ones. Only a node with an empty data directory can
+    reuse its name. For a node that is up, use `leave`.
     """
     at = contact(shell)
     _preview(shell, at, node, force, discard, yes or dry_run)

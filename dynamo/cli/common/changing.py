@@ -43,6 +43,10 @@ class Contact(NamedTuple):
     def members(self) -> dict[str, reports.Member]:
         return {member["node"]: member for member in self.view["members"]} if self.view else {}
 
+    def knows(self, name: str) -> bool:
+        """Whether the name is that of a known node, and not only of a departed member."""
+        return name in self.members and self.members[name]["status"] not in ("left", "removed")
+
     @property
     def reached(self) -> int:
         """The number of members that the node considers up, including itself."""
@@ -89,12 +93,12 @@ def await_heard(shell: Shell, name: str) -> Contact:
     Scripts often run `join` right after `node start &`, before the node has finished starting.
     """
     at = contact(shell)
-    if not name or name in at.members:
+    if not name or at.knows(name):
         return at
     shell.say(f"Waiting for the ring to discover {show.escaped(name)}.")
     patience = HEARD_S if shell.timeout is None else min(shell.timeout, HEARD_S)
     until = time.monotonic() + patience
-    while name not in at.members and time.monotonic() < until:
+    while not at.knows(name) and time.monotonic() < until:
         time.sleep(LOOK_S)
         at = contact(shell)
     return at  # if the node is still unknown, the contact reports the error

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket, Client
     from dynamo.client.errors import ConnectionFailed
     from dynamo.client.options import Options
+    from dynamo.core.base.messages import RingIs
     from dynamo.server.admin import Admin
     from dynamo.server.config import Address
 
@@ -174,11 +175,30 @@ class Shell:
         if not answers:
             raise self.unreachable(seeds)
         ring = next(iter(answers.values()))
+        if not _is_complete(ring):
+            ring = self._complete_ring(seeds | self._known)
         nodes = self._known = {name: Address(host, port) for name, host, port in ring.members}
         shares = unpack_owners(ring.owners, list(nodes))
         nodes = {name: nodes[name] for name in sorted(nodes, key=show.rank)}
         return Ring(
             ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w, nodes, shares
+        )
+
+    def _complete_ring(self, nodes: dict[str, Address]) -> RingIs:
+        """Ask all these nodes, because the first to respond has not received the ring yet."""
+        from dynamo.client.errors import ConnectionFailed
+        from dynamo.core.base import reports
+
+        views = self.admin.status(nodes, reports.MEMBERS, self.ask_s)
+        for name in views:
+            ring: RingIs | None = self.admin.ring({name: nodes[name]}, self.ask_s).get(name)
+            if ring is not None and _is_complete(ring):
+                return ring
+        reasons = {name: view["closed"] for name, view in views.items()}
+        raise ConnectionFailed(
+            f"no ring is available yet: {'; '.join(reasons.values()) or 'the nodes are starting'}",
+            reasons,
+            hint="Check the nodes' logs and seeds",
         )
 
     def seeds(self) -> dict[str, Address]:
@@ -236,6 +256,13 @@ class Shell:
     def ask(self, what: reports.Query[reports.Reply]) -> dict[str, reports.Reply]:
         """STATUS of all members at once; those that did not answer in time are left out."""
         return self.admin.status(self.nodes(), what, self.ask_s)
+
+
+def _is_complete(ring: RingIs) -> bool:
+    """Whether every partition has replicas."""
+    from dynamo.client.calls.converged import unpack_owners
+
+    return all(unpack_owners(ring.owners, [name for name, *_ in ring.members]))
 
 
 def error_json(error: Exception) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -13,7 +12,6 @@ import click
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command, error_json, group
 from dynamo.cli.nodes.node import CONFIG
-from dynamo.storage.textfile import read_text
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
@@ -90,9 +88,9 @@ _SOURCE_STYLES = {"default": "dim", "file": "green", "environment": "yellow"}
 
 def _settings(path: Path, settings: Settings) -> Iterator[Setting]:
     """Yield each setting of a validated file with its source."""
-    from dynamo.server.config import ClusterSection, NodeSection, TuningSection
+    from dynamo.server.config import ClusterSection, NodeSection, TuningSection, read_file
 
-    raw = tomllib.loads(read_text(path))
+    raw = read_file(path, os.environ)
     kinds: dict[str, Any] = {"node": NodeSection, "cluster": ClusterSection}
     kinds["tuning"] = TuningSection
     for section, kind in kinds.items():
@@ -101,7 +99,7 @@ def _settings(path: Path, settings: Settings) -> Iterator[Setting]:
             value = getattr(defaults, field)
             source = "default"
             if field in raw.get(section, {}):
-                value, source = raw[section][field], "file"
+                value, source = raw[section][field], "file" if path.exists() else "default"
             variable = f"DYNAMO_{section.upper()}_{field.upper()}"
             if variable in os.environ:
                 value, source = _typed(os.environ[variable], value), f"environment {variable}"
@@ -151,7 +149,8 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     """Validate configuration files without starting a node.
 
     Runs the startup checks and writes nothing. Several files are also compared: nodes of one ring
-    must agree on the members, cluster name, secret, n, r, w and partitions.
+    must agree on the members, cluster name, secret, n, r, w and partitions. If a node has a data
+    directory, its file must also match the values stored there.
     """
     from dynamo.server.config import ConfigError, load
 
@@ -164,6 +163,7 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
         except ConfigError as error:
             bad[path] = error
     differences = list(_differences(good))
+    differences += [f"{path}: {text}" for path in good for text in _stored_differences(good[path])]
     if shell.json:
         told: list[dict[str, Any]] = [
             {"file": str(path), "ok": path in good}
@@ -191,6 +191,8 @@ def _print_checked(
     secret = "" if settings.cluster.secret else "; the secret is generated on first start"
     if not settings.members:
         node = f"{settings.name}, with seeds {show.listed(settings.seeds)}, a joining node"
+        if settings.name in settings.founders:
+            node = f"{settings.name}, one of {show.plural(len(settings.founders), 'founder')}"
         secret = "" if settings.cluster.secret else "; it cannot start without the ring's secret"
     shell.print(
         show.text(
@@ -199,6 +201,28 @@ def _print_checked(
             f"{settings.data_dir}; clients at {settings.client}{secret}",
         )
     )
+
+
+def _stored_differences(settings: Settings) -> list[str]:
+    """Describe the settings that differ from those in the node's data directory."""
+    if settings.durability == "memory" or not os.path.exists(settings.data_dir / "CURRENT"):
+        return []
+    from dynamo.core.base.spaces import RING
+    from dynamo.core.cluster import fixed_settings
+    from dynamo.storage import StoreError
+    from dynamo.storage.offline import look
+
+    try:
+        label, rows = look(settings.data_dir, RING)
+    except StoreError:  # the node repairs or reports this when it starts
+        return []
+    if label != settings.label:
+        return [
+            f"{settings.data_dir} belongs to {label!r}, not to {settings.label!r}: the cluster "
+            "name, secret file and partitions cannot be changed"
+        ]
+    stored = fixed_settings.governing(settings.config, rows)
+    return fixed_settings.mismatches(settings.config, stored)
 
 
 def _differences(good: dict[Path, Settings]) -> Iterator[str]:
@@ -212,6 +236,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
         for what, here, there in (
             # A node that joins lists none.
             ("members", sorted(one.members or other.members), sorted(other.members or one.members)),
+            ("founders", one.founders or other.founders, other.founders or one.founders),
             ("cluster name", one.cluster.name, other.cluster.name),
             ("n", one.config.n, other.config.n),
             ("r", one.config.r, other.config.r),
@@ -255,8 +280,8 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
 )
 @click.option(
     "--hosts",
-    metavar="IP,IP",
-    help="IPv4 address of each node. Any non-loopback address turns on authentication.",
+    metavar="HOST,HOST",
+    help="Host name or IPv4 address of each node. Any non-loopback host turns on authentication.",
 )
 @click.option(
     "--secure", is_flag=True, help="Generate access keys for authentication and encryption."

@@ -173,6 +173,7 @@ def write_joiners(
     members = _members(hosts, number, client_port, peer_port)
     files = {directory / f"{member['name']}.toml": member for member in members}
     _refuse_existing(list(files), force)
+    others = [*_joiners_beside(join, known), *(member["peer"] for member in members)]
     directory.mkdir(parents=True, exist_ok=True)
     made = join_keys(directory, [member["name"] for member in members]) if known.key else []
     for file, member in files.items():
@@ -184,7 +185,7 @@ def write_joiners(
             durability=durability,
             zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n",
             key=key_line(member["name"]) if known.key else "",
-            **_of_ring(known, join, directory),
+            **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
         )
         file.write_text(text, "utf-8")
     _check(directory, [*files], made)
@@ -223,12 +224,23 @@ def _port(address: object) -> str:
     return str(address).rpartition(":")[2][:5]
 
 
-def _of_ring(known: Settings, join: Path, directory: Path) -> dict[str, Any]:
+def _joiners_beside(join: Path, known: Settings) -> Iterator[str]:
+    """Yield the peer addresses of the same ring's joining nodes that are configured nearby."""
+    from dynamo.server.config import ConfigError, load
+
+    for file in sorted(join.parent.glob("*.toml")):
+        with suppress(ConfigError):
+            other = load(file, {}, make=False)
+            if other.cluster == known.cluster and not other.members:
+                yield str(other.peer)
+
+
+def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) -> dict[str, Any]:
     """Return the settings that a joining node inherits from an existing node."""
     raw = tomllib.loads(read_text(join))
     secret = join.parent / raw.get("cluster", {}).get("secret_file", "cluster.secret")
     pairs = [f"{key} = {value}" for key, value in raw.get("tuning", {}).items()]
-    peers = [f"{known.peer}", *known.seeds][:SEEDS]
+    peers = list(dict.fromkeys([str(known.peer), *known.seeds, *others]))[:SEEDS]
     return {
         "secret": json.dumps(os.path.relpath(secret, directory)),
         "seeds": json.dumps(peers),

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo.server.firstkeys import FIRST_ADMIN
+from dynamo.server.firstkeys import ALL_NODES, FIRST_ADMIN
 from dynamo.server.keyring import (
     CLIENT,
     make_ring_secret,
@@ -16,6 +17,7 @@ from dynamo.server.keyring import (
     read_ring_secret,
     write_key,
 )
+from dynamo.storage.secretfile import SecretFileError, write_secret
 
 SECRET = "cluster.secret"
 
@@ -39,6 +41,23 @@ def found_keys(directory: Path, names: list[str]) -> Keys:
     server = port_pair(read_ring_secret(secret)[1], CLIENT).public
     publics = {name: _key(directory, name, "", made) for name in names}
     return Keys(publics, _key(directory, FIRST_ADMIN, server, made), made)
+
+
+def shared_secrets(directory: Path) -> list[Path]:
+    """Generate a cluster secret, an admin key and one key for all nodes. Return the new files."""
+    files = [directory / name for name in (SECRET, f"{FIRST_ADMIN}.key", f"{ALL_NODES}.key")]
+    for earlier, later in pairwise(files):
+        if later.exists() and not earlier.exists():
+            raise SecretFileError(
+                f"{later} depends on {earlier}, which is missing: restore it, or choose an empty "
+                "directory for a new ring"
+            )
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    keys, pair = found_keys(directory, []), new_pair()
+    fields = {"name": ALL_NODES, "public": pair.public, "secret": pair.secret, "admin": keys.admin}
+    if not files[-1].exists() and write_secret(files[-1], fields):
+        keys.made.append(files[-1])
+    return keys.made
 
 
 def join_keys(directory: Path, names: list[str]) -> list[Path]:

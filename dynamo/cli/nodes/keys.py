@@ -25,6 +25,7 @@ OUT = click.option(
 
 @group(
     examples="""
+    dynamo keys init secrets           the secrets for a ring of containers
     dynamo keys new shop --allow write:carts --allow read:catalog
     dynamo keys list
     dynamo keys rotate shop            add a new key; the old one works until revoked
@@ -38,6 +39,26 @@ def keys() -> None:
     Requires a ring with authentication (`dynamo config init --secure`). A private key is a file
     readable only by its owner. The ring stores the public key and its permissions.
     """
+
+
+@command(examples="dynamo keys init secrets")
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False), metavar="DIR")
+def init(shell: Shell, directory: Path) -> None:
+    """Generate the secrets for nodes that have no configuration file.
+
+    Writes cluster.secret and nodes.key, which every node needs, and admin.key for operators. Keeps
+    existing files, so it is safe to run again.
+    """
+    from dynamo.cli.nodes.firstkeys import shared_secrets
+
+    made = [str(file) for file in shared_secrets(directory)]
+    if shell.json:
+        shell.emit({"files": made})
+    elif made:
+        shell.print(f"Wrote {show.listed(made)}.")
+        shell.print("Mount them at /run/secrets on every node. admin.key grants full access.")
+    else:
+        shell.print(f"{directory} already has the secrets: nothing was changed.")
 
 
 # --- new, admit -----------------------------------------------------------------------------------
@@ -235,5 +256,5 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
 
 
 list_.name = "list"
-for verb in (new, admit, list_, rotate, revoke, renew):
+for verb in (init, new, admit, list_, rotate, revoke, renew):
     keys.add_command(verb)

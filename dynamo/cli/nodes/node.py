@@ -79,6 +79,8 @@ def start(
     Prints one line of JSON when ready. Use `dynamo config init` to create the configuration file. A
     joining node announces itself to the ring when it starts, and receives partitions once `dynamo
     cluster join` has been planned and committed.
+
+    No file is needed if DYNAMO_CLUSTER_SEEDS is set: see docs/containers.md.
     """
     # Imported here: this is all that the process of a node needs of the command line.
     from dynamo.server.main import start as run

@@ -23,6 +23,8 @@ from dynamo.cli.common.survey import (
     kept_aside,
     keys_lost,
 )
+from dynamo.cli.watch.deploychecks import bootstrap, ignored_settings
+from dynamo.cli.watch.deploychecks import zones as zone_placement
 from dynamo.cli.watch.findings import (
     DEGRADED,
     RECOVERING,
@@ -82,6 +84,7 @@ def copies(facts: Facts) -> Iterator[Finding]:
             f"n cannot be changed: run {suggest.command('export')}, and import into a new "
             "ring with n = 3",
         )
+    yield from zone_placement(facts)
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
         zones.setdefault(facts.known.zone(name), []).append(name)
@@ -354,6 +357,7 @@ class Check(NamedTuple):
 
 
 CHECKS = (
+    Check("bootstrap", "no second ring exists, and no node would create one alone", bootstrap),
     Check("keys", "enough nodes are up for reads and writes", keys),
     Check("nodes", "all nodes are up and connected", nodes),
     Check("links", "every pair of live nodes can communicate", links),
@@ -364,6 +368,7 @@ CHECKS = (
     Check("doors", "no node allows unauthenticated remote access", doors),
     Check("versions", "all nodes run the same version", versions),
     Check("settings", "client-visible settings match on all nodes", settings),
+    Check("config", "the configured replication factor is in effect", ignored_settings),
     Check("clocks", "node clocks are in sync", clocks),
     Check("copies", "there are enough nodes and zones for the replicas", copies),
     Check("hints", "hinted handoff has no backlog", hints),

@@ -81,6 +81,7 @@ def as_json(found: Survey, known: Membership, judged: Verdict) -> dict[str, Any]
             "name": name,
             "address": str(address),
             "state": found.state(name),
+            "zone": known.zone(name),
             "wish": known.wish(name),
             "answers": name in found.answers,
             "silent_s": found.silent_s(name),
@@ -172,6 +173,9 @@ def _node_table(found: Survey, known: Membership) -> Any:
         _outsider(known.members[name]) for name in known.outside if name not in found.ring.nodes
     ]
     columns = ["NODE", "ADDRESS", "STATE", ">UPTIME", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
+    if any(known.zone(row[0]) for row in rows):
+        columns.insert(2, "ZONE")
+        rows = [(*row[:2], show.text(known.zone(row[0]) or "–"), *row[2:]) for row in rows]
     return show.table(columns, rows, spare=("UPTIME", "REPLICA", "PRIMARY"))
 
 

@@ -79,6 +79,7 @@ from dynamo.core.cluster.verbs import (
     asked,
     check,
     check_beside,
+    reuse_name,
     staged,
     verb_of,
     wishes,
@@ -191,6 +192,7 @@ class Changes:
     def _stage(self, body: Body) -> reports.Staged:
         cluster = self._cluster
         verb = asked(body, cluster, self.state)
+        reuse_name(verb.node if verb.verb == "join" else verb.by, cluster)
         check(verb, cluster, self.state)
         check_beside(verb, cluster)
         self._put_staged(verb.node, verb.verb, verb.parts)
@@ -346,11 +348,11 @@ class Changes:
             if held is None or meant is None:
                 continue
             if cluster.gone(name):
-                kept.append(f"{name} is out of the ring, and node names cannot be reused")
+                kept.append(f"{name} is out of the ring, and can rejoin only with an empty disk")
             elif (held.status, held.weight) != (meant.status, meant.weight):
                 kept.append(f"{name} has been changed again since then")
             else:
-                undone[name] = Wish(held.ver + 1, status, weight, 0)
+                undone[name] = held.changed(status, weight)
         return undone, kept
 
     def _resume(self, body: Body) -> reports.Committed:

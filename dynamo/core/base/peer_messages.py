@@ -233,6 +233,26 @@ class Items(Message, tag=49):
     grouped: int = 0  # 1: the ring has groups (see `groups.mark_in_use`)
 
 
+class Origin(Message, tag=88):
+    """The sender's ring and the generation of its name; first in a frame (see `lineage`)."""
+
+    ring: tuple[int, ...] | None
+    generation: int
+
+
+class AskFounder(Message, tag=89):
+    """Poll a founder before creating a ring (see `bootstrap`)."""
+
+    round: int
+
+
+class FounderIs(Message, tag=90):
+    round: int
+    disk: int
+    founders: list[str]
+    settings: list[int]  # [n, r, w, partitions]
+
+
 class Register(WithRegister, tag=50):
     """Request that a node adopt, persist and confirm an ownership record."""
 
@@ -387,9 +407,10 @@ class RangeListed(Message, tag=81):
     synced: bool  # whether the page counts toward R
 
 
+_BOOTSTRAP: Kinds = frozenset((AskFounder, FounderIs))
 # What a node that does not belong to the ring may say: a joiner, or one that was removed.
 FROM_STRANGER: Kinds = frozenset(
     (Gossip, Buckets, Items, Registered, Offer, Ping, Pong, Swept, Claim, AskDeleted)
-)
+).union(_BOOTSTRAP)
 # Of a process before the last one heard: it may have an old disk, and be told so (see `rollback`).
 FROM_GHOST: Kinds = frozenset((Buckets, Claim))

@@ -16,7 +16,8 @@ applies to the names of groups, not to their sort keys. Anything not granted is 
 A ring without authentication performs no checks.
 
 Invariants
-  A1  Each access key has one holder, whose name no other key can use.
+  A1  Each access key has one holder, whose name no other key can use. The exception is a key
+      that all nodes share (`ANY_NODE`).
   A2  A denied request has no effect.
   A3  At least one admin key always exists.
 """
@@ -51,6 +52,9 @@ from dynamo.core.cluster.verbs import Refusal
 Body = dict[str, Any]
 Grant = tuple[str, str, str]
 
+# The grant of a key that all nodes share. Only a ring's initial keys can have it.
+ANY_NODE: Grant = (NODE, "*", "")
+
 _INCLUDED = {READ: (READ, WRITE, DELETE), METRICS: (METRICS, ADMIN)}
 _ADMIN_ASKS = ("keys", "exchange", "compact")
 
@@ -58,10 +62,11 @@ _ADMIN_ASKS = ("keys", "exchange", "compact")
 class Rights:
     """The permissions of an access key. Data roles are lists of full-key prefixes."""
 
-    __slots__ = ("_begin", "_roles", "name")
+    __slots__ = ("_begin", "_roles", "name", "shared")
 
     def __init__(self, name: str, key: Key) -> None:
         self.name = name
+        self.shared = ANY_NODE in key.allow
         self._roles = frozenset(role for role, _, _ in key.allow)
         self._begin = {
             role: tuple(
@@ -134,7 +139,7 @@ class Access:
         holder = self.holder(public)
         if holder is None:
             return not self._cluster.confirmed
-        return holder.name == sender and holder.may(NODE)
+        return (holder.name == sender or holder.shared) and holder.may(NODE)
 
 
 def _includers(role: str) -> tuple[str, ...]:
@@ -199,8 +204,6 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
 def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:
     if held is not None and held.publics:
         raise Refusal(f"{name} already has an access key", f"dynamo keys rotate {name}")
-    if cluster.gone(name):
-        raise Refusal(f"{name} has left the ring permanently: a new node needs a new name")
     if held is None and len(cluster.keys) >= NODES_MAX:  # those that were revoked are kept
         raise Refusal(
             f"the limit of {NODES_MAX:,} access key names has been reached: reuse the name of a "

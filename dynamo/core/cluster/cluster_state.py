@@ -9,7 +9,8 @@ transfers in `moves`.
 
 Invariants
   G1  Merging is commutative, associative and idempotent; an item never moves back in its order.
-  G2  Leaving and removal are permanent, whatever items or counters arrive later.
+  G2  Leaving and removal are permanent, whatever items or counters arrive later. Only an operator
+      can give the name to a new node, as its next generation (see `lineage`).
   G3  An item that is malformed, or whose counter jumps by more than JUMP_MAX, is neither accepted
       nor forwarded. (One flipped bit in a gossiped counter can stop a whole ring.)
   G4  Only the node itself writes its record. It refutes a different record with an equal or higher
@@ -35,6 +36,7 @@ from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.base.spaces import RING
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
+from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.items import (
     BUCKET,
     BUCKET_ARCS,
@@ -84,12 +86,45 @@ class ClusterState:
     """The items of the cluster state, and the ownership `table` derived from them."""
 
     __slots__ = (
-        "_buckets", "_config", "_founders", "_named", "_owned", "_returning", "_unknown_arcs",
+        "_awaited",
+        "_buckets",
+        "_config",
+        "_founders",
+        "_named",
+        "_owned",
+        "_returning",
+        "_unknown_arcs",
         "_unsettled",
-        "bars", "closed", "collected", "confirmed", "draining", "events", "goals", "hash", "inside",
-        "keys", "keys_seen", "last_place", "lives", "me", "moved", "name", "newly_collected",
-        "news", "people", "properties", "records", "staged", "stats", "store", "table", "tasks",
-        "turn", "vouched", "wishes",
+        "applicants",
+        "bars",
+        "closed",
+        "collected",
+        "confirmed",
+        "draining",
+        "events",
+        "goals",
+        "hash",
+        "inside",
+        "keys",
+        "keys_seen",
+        "last_place",
+        "lives",
+        "me",
+        "moved",
+        "name",
+        "newly_collected",
+        "news",
+        "people",
+        "properties",
+        "records",
+        "staged",
+        "stats",
+        "store",
+        "table",
+        "tasks",
+        "turn",
+        "vouched",
+        "wishes",
     )  # fmt: skip
 
     def __init__(
@@ -149,22 +184,31 @@ class ClusterState:
         self._unsettled = False  # an arc came to such a node, or left it
         self.inside: frozenset[str] = frozenset()  # who belongs to the ring
         self.confirmed = store.get(RING, b"confirmed") is not None
+        # Departed names under which a node with an empty disk is running -> when it was last heard.
+        self.applicants: dict[str, int] = {}
+        self._awaited = ""
         self._load()
+        self._initialize(founders, keys)
+
+    def _initialize(self, founders: Sequence[Member], keys: Mapping[str, Key] | None) -> None:
+        """Add the configured items that the store lacks."""
         if not self.keys:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
         # Only a store that has heard of no ring at all: half of a ring is no reason to found one.
-        if founders and not self.wishes and self._unknown_arcs == config.partitions:
+        if founders and not self.wishes and self._unknown_arcs == self._config.partitions:
             self._found(founders)
         for founder in founders:
             if self.status(founder.name) == OUT:  # people expect it to join by being listed
-                events.append(("listed and no member", founder.name))
+                self.events.append(("listed and no member", founder.name))
         self._introduce()
         self._settle()
 
     # --- from the disk, or from nothing -----------------------------------------------------------
 
     def _load(self) -> None:
+        if self.confirmed and self.store.get(RING, fixed_settings.KEY) is None:
+            self.store.put(RING, fixed_settings.KEY, fixed_settings.encode(self._config))
         for key, value in list(self.store.scan(RING)):
             name = key.decode()
             if name[1:2] == "/" and name[0] in KINDS:
@@ -184,6 +228,20 @@ class ClusterState:
         self.news.clear()  # every founder computes the same
         if [member.name for member in founders] == [self.name]:
             self._confirm()  # there is nobody to be told by
+
+    def found(self, founders: Sequence[Member]) -> None:
+        """Merge the initial state of a ring into a running node (see `bootstrap`)."""
+        first = Table(founders, self._config.n, self._config.partitions)
+        self.take_all([(f"w/{x.name}", Wish(1, IN, x.weight, 0)) for x in founders])
+        for arc, register in enumerate(first.registers):
+            self.adopt(arc, register)
+        if len(founders) == 1:
+            self.confirm()
+
+    def wait_for(self, what: str) -> None:
+        """Set what a node without a ring reports that it is waiting for."""
+        self._awaited = what
+        self.closed = self._why_closed()
 
     def _introduce(self) -> None:
         """Write the own record, under a higher incarnation if anything in it is new."""
@@ -214,6 +272,7 @@ class ClusterState:
         # last that this was all, and no other node may drive them.
         self.people += 1
         self.store.put(RING, b"confirmed", b"")
+        self.store.put(RING, fixed_settings.KEY, fixed_settings.encode(self._config))
 
     def drain(self, on: bool) -> None:
         """Start or stop rejecting client requests in preparation for a shutdown."""
@@ -243,6 +302,18 @@ class ClusterState:
     def gone(self, name: str) -> bool:
         """Return whether a node has left or been removed."""
         return self.status(name) >= LEFT
+
+    def generation(self, name: str) -> int:
+        """Return how often a node name has been reused."""
+        wish = self.wishes.get(name)
+        return 0 if wish is None else wish.generation
+
+    def is_applicant(self, name: str) -> bool:
+        """Return whether a node with an empty disk is running under a departed member's name."""
+        heard_ms = self.applicants.get(name)
+        if heard_ms is None or not self.gone(name):
+            return False
+        return self.turn.now_ms - heard_ms < self._config.suspicion_ms
 
     def belongs(self, name: str) -> bool:
         """Return whether a node is a member, including one that is leaving.
@@ -302,6 +373,12 @@ class ClusterState:
 
     def _why_closed(self) -> tuple[int, str] | None:
         status = self.status(self.name)
+        if status >= LEFT and not self.confirmed:
+            how = "has left" if status == LEFT else "was removed from"
+            return NOT_A_MEMBER, (
+                f"{self.name} {how} the ring: to add this empty node under the same name, run "
+                f"`dynamo cluster join {self.name}`, then commit the change"
+            )
         if status == LEFT:
             return NOT_A_MEMBER, f"{self.name} has left the ring: ask another node"
         if status == REMOVED:
@@ -310,6 +387,8 @@ class ClusterState:
             return NOT_A_MEMBER, text
         if self.draining:
             return NOT_READY, f"{self.name} is being drained: ask another node"
+        if not self.confirmed and self._awaited:
+            return NOT_READY, f"{self.name} is waiting for {self._awaited}"
         if not self.confirmed:
             return NOT_READY, f"{self.name} has not heard from another node of its ring yet"
         if not self.belongs(self.name):

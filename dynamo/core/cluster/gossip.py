@@ -47,11 +47,11 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.spaces import META
+from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import KINDS, LEFT, NODES_MAX
 from dynamo.core.cluster.releases import GROUPS, LEVEL, Releases
-from dynamo.core.quorum.levels import quorum
 
 NEWS, PART, LAST = range(3)
 
@@ -90,6 +90,7 @@ class Gossip:
         "_cluster",
         "_config",
         "_detector",
+        "_discovers",
         "_due_ms",
         "_first_wait_ms",
         "_hurried",
@@ -130,8 +131,8 @@ class Gossip:
         self._life = rng.getrandbits(32)
         own = f"{cluster.me.host}:{cluster.me.peer_port}"
         self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds) if seed != own]
-        n = config.n
-        self._promise = [n, config.r or quorum(n), config.w or quorum(n), config.partitions]
+        self._discovers = False
+        self._promise = list(fixed_settings.effective(config).values())
         self.stats = cluster.stats
         self.rounds = 0
         self.now_ms = 0
@@ -176,6 +177,21 @@ class Gossip:
             if len(self._hurried) < HURRIED_MAX:
                 self._hurried[name] = None
 
+    def set_seeds(self, seeds: Sequence[str]) -> None:
+        """Replace the seed addresses with the result of a DNS lookup."""
+        self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds)]
+        self._discovers = True
+
+    def unreached_seeds(self) -> list[str]:
+        """Return a few seed addresses at which no peer is known to be up."""
+        reached = {
+            f"@{record.host}:{record.peer_port}"
+            for name, record in self._cluster.records.items()
+            if self._detector.state(name) is UP
+        }
+        found = [seed for seed in self._seeds if seed not in reached]
+        return found if len(found) <= HURRIED_MAX else self._rng.sample(found, HURRIED_MAX)
+
     def _ask_all(self, now_ms: int) -> None:
         self._due_ms = now_ms + self._first_wait_ms
         self._first_wait_ms = min(2 * self._first_wait_ms, self._config.gossip_ms)
@@ -195,6 +211,9 @@ class Gossip:
             wait_ms *= GONE_ROUNDS
         # Rounds of different nodes must not fall into step, or one node answers all at once.
         self._due_ms = now_ms + max(1, wait_ms * self._rng.randrange(75, 126) // 100)
+        if self._discovers and (self._detector.doubts or not self.rounds % DOUBTED_EVERY):
+            for seed in self.unreached_seeds():  # a peer may have moved there
+                self._speak(seed)
         choice = self._rng.randrange(DOUBTED_EVERY)
         if choice == 0 and self._seeds:
             self._speak(self._rng.choice(self._seeds))
@@ -453,12 +472,16 @@ class Gossip:
         met = self._meet(sender)
         if met.told_ms < 0 or self.now_ms - met.told_ms >= self._config.gossip_ms:
             met.told_ms = self.now_ms
-            key = "w/" + sender
             self.stats["gossip_gone_told"] += 1
-            self._send_items(sender, NEWS, [[key, self._cluster.item(key)]], [])
+            self.send_status(sender, sender)
             # Nothing of it is taken, but it is told: it has rows to hand over, and must hear who
             # owns them. By the registers that are on its disk it may own them still.
             self._send_hashes(sender)
+
+    def send_status(self, name: str, receiver: str) -> None:
+        """Send a node's membership status to a peer or an address."""
+        key = "w/" + name
+        self._send_items(receiver, NEWS, [[key, self._cluster.item(key)]], [])
 
     def stranger(self, sender: str) -> None:
         """Handle a request from a node that is not a known member."""

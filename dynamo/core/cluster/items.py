@@ -2,7 +2,7 @@
 
     key      type        content                                        ordered by
     n/NAME   Record      identity and address; written by the node      incarnation
-    w/NAME   Wish        membership status; written by operators        out of the ring, ver
+    w/NAME   Wish        membership status; written by operators        generation, gone, ver
     s/NAME   Staged      an uncommitted change to the node              ver
     l/NAME   Life        latest boot (`rollback`); written by the node  number
     t/NUMBER Task        a committed change                             state
@@ -56,6 +56,7 @@ STATUS_NAMES = ("out", "in", "leaving", "left", "removed")
 # Wish.flags
 FORCED = 1  # its copies are given up: it counts for no quorum of a ring change any more
 DISCARD = 2  # should it come back, its rows are not wanted
+GENERATION_SHIFT = 8  # the higher bits count how often the name has been reused
 
 RUNNING, ABORTED = range(2)  # Task.state
 
@@ -89,6 +90,19 @@ class Wish(NamedTuple):
     status: int
     weight: int
     flags: int
+
+    @property
+    def generation(self) -> int:
+        """How often the node's name has been reused."""
+        return self.flags >> GENERATION_SHIFT
+
+    def changed(self, status: int, weight: int, flags: int = 0) -> Wish:
+        """Return the next version for the same holder of the name."""
+        return Wish(self.ver + 1, status, weight, self.generation << GENERATION_SHIFT | flags)
+
+    def reused(self) -> Wish:
+        """Return the first version for a new holder of the name."""
+        return Wish(self.ver + 1, OUT, 1, (self.generation + 1) << GENERATION_SHIFT)
 
 
 class Staged(NamedTuple):
@@ -310,7 +324,7 @@ def _nothing(item: Any) -> int:
 
 KINDS: dict[str, Kind] = {
     "n": Kind(Record, _record, lambda x: x, lambda x: x.incarnation),
-    "w": Kind(Wish, _wish, lambda x: (x.status >= LEFT, x), lambda x: x.ver),
+    "w": Kind(Wish, _wish, lambda x: (x.generation, x.status >= LEFT, x), lambda x: x.ver),
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
     "l": Kind(Life, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),

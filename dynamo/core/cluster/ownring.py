@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from dynamo.core.cluster import fixed_settings, lineage
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, Record, Wish
 from dynamo.core.cluster.ring import Member
 
@@ -41,6 +42,7 @@ def settle(
     changes: dict[bytes, bytes | None] = {
         key: None for key in rows if key[1:2] == b"/" and chr(key[0]) in DROPPED
     }
+    changes |= {key: None for key in (lineage.KEY, fixed_settings.KEY) if key in rows}
     for name, host, client_port, peer_port, zone, weight in members:
         if name != me:  # its own record is written by each node alone
             record = Record(0, host, client_port, peer_port, zone)

@@ -9,7 +9,7 @@
 `leave` and `remove` are separate because a running node can hand off its data, while the replicas
 of an unreachable one must be rebuilt from other nodes. Each is rejected where the other applies.
 
-Names are never reused (G2), because a new node could not be distinguished from the removed one.
+A departed name can be given to a node with an empty disk once it owns nothing (see `reuse_name`).
 
 A verb is stored in `Staged.args`, and after its commit in `Task.verbs`, as four strings: by,
 weight, flags, dead.
@@ -37,6 +37,7 @@ from dynamo.core.cluster.items import (
 )
 from dynamo.core.cluster.releases import GROUPS, SINCE, Releases
 
+NAME_REUSE = 2  # the feature level that it needs
 VERBS = ("join", "leave", "remove", "replace", "reweight")
 WEIGHT_MAX = 1 << 20
 NAMES_SHOWN = 6
@@ -192,14 +193,32 @@ def _check_newcomer(name: str, cluster: ClusterState) -> None:
     if status in (LEFT, REMOVED):
         how = "left the ring" if status == LEFT else "was removed from the ring"
         raise Refusal(
-            f"{name} {how}, and names are never used again: give the machine an empty data "
-            "directory and a new name",
-            "dynamo config init --join FILE",
+            f"{name} {how}, and its data directory cannot rejoin: to reuse the name, first start "
+            f"{name} with an empty data directory",
+            f"dynamo cluster join {name}",
         )
     if name not in cluster.records:
         raise Refusal(f"the address of {name} is unknown: it has never contacted the ring")
     if cluster.turn.grouped and Releases(cluster).level(name) < GROUPS:
         raise Refusal(f"this ring has key groups, so {name} needs {SINCE[GROUPS]} or later to join")
+
+
+def reuse_name(name: str, cluster: ClusterState) -> None:
+    """Give a departed member's name to the empty node that is running under it, if there is one.
+
+    The new node must not inherit ownership, because it has none of the data. Raises `Refusal`.
+    """
+    if not cluster.is_applicant(name):
+        return
+    if why := Releases(cluster).lack(NAME_REUSE, "reusing a node name"):
+        raise Refusal(why)
+    if cluster.table.arcs_of(name) or any(name in goal.owners for goal in cluster.goals):
+        raise Refusal(
+            f"the partitions of the previous {name} are still moving to other nodes",
+            "dynamo tasks --wait",
+        )
+    cluster.change(f"w/{name}", cluster.wishes[name].reused())
+    del cluster.applicants[name]
 
 
 def _check_join(verb: Verb, cluster: ClusterState) -> None:
@@ -349,10 +368,9 @@ def wishes(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, Wish]:
     for verb in verbs:
         for name, status, weight, flags in _effects(verb):
             held = found.get(name) or cluster.wishes.get(name) or Wish(0, OUT, 1, 0)
-            found[name] = Wish(
-                held.ver + 1, held.status if status is None else status, weight or held.weight,
-                flags,
-            )  # fmt: skip
+            found[name] = held.changed(
+                held.status if status is None else status, weight or held.weight, flags
+            )
     return found
 
 

@@ -35,7 +35,7 @@ and cannot be detected.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from dynamo.core.base import messages as m
@@ -95,6 +95,7 @@ class Duplicates:
         "_until_ms",
         "news",
         "rank",
+        "seeds",
         "silent",
         "yielded_to",
     )
@@ -119,6 +120,8 @@ class Duplicates:
         self._ident = ident
         self._me = me = cluster.me
         self.rank = ASKING
+        # A node with an empty or old disk may know the ring only through its seed addresses.
+        self.seeds: Callable[[], list[str]] = list
         self.yielded_to: m.Claim | None = None
         # Another process that had served under this name and has given up: for `rollback` to take.
         self.news: m.Claim | None = None
@@ -165,9 +168,9 @@ class Duplicates:
             soon = now_ms < self._until_ms and not self.given_up
             self._due_ms = now_ms + (ASK_EVERY_MS if soon else self._remind_ms)
             if self.rank >= ASKING:
-                self._tell(self._cluster.peers(), self._places)
+                self._tell(self._cluster.peers(), self._places + self.seeds())
             elif unheard := self._unheard():
-                self._tell(unheard, self._places)
+                self._tell(unheard, self._places + self.seeds())
         if self._rumour is not None and now_ms >= self._rumour[1]:
             self.news, self._rumour = self._rumour[0], None
         if self.silent and not self.given_up and now_ms >= self._until_ms:
@@ -206,7 +209,9 @@ class Duplicates:
     def on_claim(self, sender: str, claim: m.Claim, born_ms: int) -> None:
         """Handle a direct or relayed claim to a node name."""
         _check(claim)
-        if sender != claim.name and not self._cluster.belongs(sender):
+        # A node that does not know the members yet must still learn its previous address.
+        informs = claim.rank == HEARSAY and not self._cluster.confirmed
+        if sender != claim.name and not self._cluster.belongs(sender) and not informs:
             return
         if claim.name != self._me.name:
             self._note(claim, born_ms)
@@ -256,7 +261,7 @@ class Duplicates:
 
     def _face(self, claim: m.Claim, now_ms: int) -> None:
         """Another process has this node's name."""
-        if self._note(claim, now_ms) and not self.given_up:
+        if claim.rank != HEARSAY and self._note(claim, now_ms) and not self.given_up:
             self._cluster.events.append(("runs twice", self._own(0).client, claim.client))
         if self.given_up:
             if claim.answers == self._ident:

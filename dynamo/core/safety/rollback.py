@@ -60,6 +60,7 @@ class Rollback:
         "_cluster",
         "_due_ms",
         "_duplicates",
+        "_empty_pending",
         "_empty_since_ms",
         "_gossip",
         "_held_back",
@@ -94,6 +95,7 @@ class Rollback:
         self._ident = ident
         self.remembered: Life | None = None  # what others knew of the life that this disk forgot
         self._empty_since_ms = -1  # since when it is known that this disk should not be empty
+        self._empty_pending = False  # that has not been logged yet
         known = cluster.lives.get(cluster.name)
         self._begin(max(replica.identity.boot, known.number + 1 if known is not None else 1))
         self._beat_ms = BEAT_ROUNDS * config.gossip_ms
@@ -178,12 +180,15 @@ class Rollback:
         if self._duplicates.news is not None:
             self._overtake(self._duplicates.news, now_ms)
             self._duplicates.news = None
+        self._report_if_empty()
         if self._trust.vouched and self._cluster.confirmed:
             self._duplicates.admit(self._item.number, not self._met)
 
     def _overtake(self, claim: m.Claim, now_ms: int) -> None:
         """Another process had this node's name, and has given it up: the ring may still take it."""
-        # what was sent to that one is missing here
+        if claim.number:
+            self._note_if_empty(now_ms)
+        # Writes sent to the other process are missing here.
         self._replica.identity.roll_back()
         self._ballots.forget(now_ms)
         self._begin(max(self._item.number, claim.number) + 1)
@@ -192,9 +197,7 @@ class Rollback:
 
     def _meet(self, held: Life, now_ms: int) -> None:
         """Another life under this name, of the same number or a later one."""
-        if self._replica.identity.is_new and self._empty_since_ms < 0:
-            self._empty_since_ms = now_ms
-            self._replica.events.append(("began empty", self._cluster.name))
+        self._note_if_empty(now_ms)
         if not self._trust.renewed:
             self.remembered = held
             self._replica.stats["rolled_back"] += 1
@@ -202,6 +205,21 @@ class Rollback:
             self._replica.identity.roll_back()
             self._ballots.forget(now_ms)
         self._begin(held.number + 1)
+
+    def _note_if_empty(self, now_ms: int) -> None:
+        if self._replica.identity.is_new and self._empty_since_ms < 0:
+            self._empty_since_ms = now_ms
+            self._empty_pending = True
+
+    def _report_if_empty(self) -> None:
+        """Warn of an empty disk, unless it is expected because this node is not a member."""
+        cluster = self._cluster
+        if cluster.gone(cluster.name) or (cluster.confirmed and not cluster.belongs(cluster.name)):
+            self._replica.identity.is_new = self._empty_pending = False
+            self._empty_since_ms = -1
+        elif self._empty_pending and cluster.belongs(cluster.name):
+            self._empty_pending = False
+            self._replica.events.append(("began empty", cluster.name))
 
     def began_empty(self, now_ms: int) -> bool:
         """Whether an existing node restarted with an empty disk.

@@ -146,6 +146,9 @@ class Marks:
         if cluster.gone(cluster.name) and not self._gone:
             self._gone = True
             cluster.newly_collected.update(dict.fromkeys(map(int, cluster.collected)))
+        elif self._gone and not cluster.gone(cluster.name):  # an empty node reuses the name
+            self._gone = False
+            self.missed.clear()
         if not cluster.newly_collected or not replica.trust.vouched:
             return
         for arc in cluster.newly_collected:

@@ -96,7 +96,7 @@ def test_a_join_wants_a_node_that_is_out() -> None:
         hand.nodes["n1"].cluster.take("w/n9", Wish(9, status, 1, 0))
         error, _ = stage_refused(hand, "n1", "join", "n9")
         assert word in error
-        assert "never used again" in error
+        assert "with an empty data directory" in error
 
 
 def test_a_replacement_wants_a_newcomer_that_is_out_and_not_taken() -> None:
@@ -448,7 +448,7 @@ def test_a_removal_cannot_be_taken_back() -> None:
     down(hand, "n2")
     stage(hand, "n1", "remove", "n2")
     task = commit(hand, "n1")["task"]
-    assert "cannot be reused" in refused(hand, "n1", "abort", task=task)[0]
+    assert "can rejoin only with an empty disk" in refused(hand, "n1", "abort", task=task)[0]
 
 
 def test_an_abort_leaves_alone_what_was_changed_once_more_since() -> None:

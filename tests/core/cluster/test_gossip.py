@@ -392,9 +392,10 @@ def test_a_removed_node_that_comes_back_is_told_at_first_contact(disk):
     if disk != "kept":
         some.wipe("n1")
     some.start("n1", founders=() if "joins" in disk else None, seeds=["n3"], run=3)
-    assert some.cluster("n1").closed == (
-        m.NOT_A_MEMBER, "n1 was removed from the ring: ask another node",
-    )  # fmt: skip
+    code, reason = some.cluster("n1").closed
+    advice = "ask another node" if disk == "kept" else "to add this empty node"
+    assert code == m.NOT_A_MEMBER
+    assert reason.startswith(f"n1 was removed from the ring: {advice}")
     some.run(500)
     assert "n1" not in some.cluster("n1").table.members
     assert all(some.cluster(name).gone("n1") for name in some.nodes)
@@ -480,7 +481,8 @@ def test_a_stranger_may_ask_about_the_ring_and_for_nothing_else():
         before = some.nodes["n2"].stats["refused_of_strangers"]
         some.sent.clear()
         types = [get_origin(field.type) or field.type for field in msgspec.structs.fields(kind)]
-        some.tell("n7", "n2", kind(*[made() for made in types]), ms=2)
+        fields = [(), 0] if kind is m.Origin else [made() for made in types]
+        some.tell("n7", "n2", kind(*fields), ms=2)
         refused = some.nodes["n2"].stats["refused_of_strangers"] - before
         assert refused == (kind not in m.FROM_STRANGER), kind
     some.tell("n7", "n2", m.Ping(5))

@@ -1,0 +1,76 @@
+"""Health checks for how a ring was bootstrapped and configured (see `checks`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dynamo.cli.common import show, suggest
+from dynamo.cli.watch.findings import CRITICAL, DEGRADED, Facts, Finding
+
+SEEDS_SHOWN = 3
+
+
+def bootstrap(facts: Facts) -> Iterator[Finding]:
+    """Report a second ring, and configurations that could create one."""
+    answers = facts.found.answers
+    if foreign := {name for answer in answers.values() for name in answer.get("foreign", ())}:
+        yield Finding(
+            "two separate rings have this name and secret: nodes are rejecting "
+            f"{show.listed(sorted(foreign, key=show.rank))}",
+            "check each ring with --url set to one of its nodes, and export any data that you "
+            "need from the newer one. Then stop all its nodes, empty their data directories, and "
+            "start them while the older ring is reachable",
+            "the rings never exchange data, and a client may connect to either",
+            CRITICAL,
+        )
+    for name in [name for name, answer in answers.items() if answer.get("sole_founder")]:
+        others = [
+            member["peer"]
+            for other, member in facts.known.members.items()
+            if other != name and member["status"] == "in"
+        ]
+        if others:
+            seeds = ", ".join(f'"{peer}"' for peer in others[:SEEDS_SHOWN])
+            yield Finding(
+                f"{name} is configured as the only initial member, but the ring has grown",
+                f"in the configuration of {name}, replace [[members]] or the founders with "
+                f"seeds = [{seeds}] in [cluster], and restart it. Also add these seeds to nodes "
+                f"that list only {name}",
+                f"if {name} loses its disk, it may start as an empty ring and report existing keys "
+                "as missing",
+            )
+
+
+def ignored_settings(facts: Facts) -> Iterator[Finding]:
+    """Report configured values that the ring's stored settings override."""
+    nodes: dict[tuple[str, int, int], list[str]] = {}
+    for node, answer in facts.found.answers.items():
+        for name, value in answer.get("ignored_settings", {}).items():
+            nodes.setdefault((name, value, answer["settings"][name]), []).append(node)
+    for (name, value, stored), names in nodes.items():
+        yield Finding(
+            f"{name} = {value} is configured on {show.listed(names)}, but the ring uses "
+            f"{name} = {stored}",
+            f"set {name} = {stored} and restart these nodes. To change the replication factor, "
+            "export the data and import it into a new ring",
+            "the configured value is ignored, and a node that loses its disk cannot rejoin with it",
+            DEGRADED,
+        )
+
+
+def zones(facts: Facts) -> Iterator[Finding]:
+    """Report replicas that were placed before their nodes' zones were set."""
+    ring, known = facts.found.ring, facts.known
+    zone = {name: known.zone(name) for name in ring.nodes}
+    if known.moving or known.running or not all(zone.values()):
+        return
+    count = len({*zone.values()})
+    crowded = sum(
+        len({zone[name] for name in owners}) < min(count, len(owners)) for owners in ring.owners
+    )
+    if crowded:
+        yield Finding(
+            f"the replicas of {show.plural(crowded, 'partition')} span fewer zones than they could",
+            f"{suggest.command('cluster plan')}, then {suggest.command('cluster commit')}",
+            "changing a node's zone does not move data",
+        )

@@ -1,0 +1,147 @@
+"""Creates a ring from nodes that all have the same settings: seeds, and the names of the founders.
+
+Every node starts as a joiner and looks for a ring through its seeds. Until it has one, a founder
+also polls the other founders:
+
+    a -> b, c    ASK_FOUNDER   a random number for this round
+    b, c -> a    FOUNDER_IS    that number, the sender's disk id, founder list and ring settings
+
+A response from a node that has a ring makes the receiver join that ring (see `lineage`). If all
+founders respond without one for `ROUNDS` consecutive rounds, the node creates the ring, whose id is
+the list of their disk ids. The delay lets other members of an existing ring respond first.
+
+There is no leader. Several founders may create the ring concurrently, because they compute the same
+ownership table (R1), and their ring ids overlap (G6).
+
+Invariant
+  G8  At most one ring exists unless every founder has lost its disk. Each ring id has a disk id of
+      each founder, so a founder that has only ever had one disk is in all of them. This does not
+      depend on timing.
+
+A node count would not be safe, because six nodes that expect three can form two rings. Nor would a
+majority of the founders: two that lost their disks could form a ring without the third.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Any
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
+from dynamo.core.base.spaces import RING
+from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.lineage import Lineage
+
+KEY = b"disk id"  # in RING
+ROUNDS = 4  # of gossip
+FOUNDERS_MAX = 9  # each adds 9 bytes to every frame between nodes
+
+
+class Bootstrap:
+    """Polls the founders, and creates the ring if none of them has one."""
+
+    def __init__(
+        self,
+        config: Config,
+        cluster: ClusterState,
+        lineage: Lineage,
+        outbox: list[tuple[Any, m.Message]],
+        rng: random.Random,
+        founders: Sequence[str],
+    ) -> None:
+        self._cluster = cluster
+        self._lineage = lineage
+        self._outbox = outbox
+        self._rng = rng
+        self._founders = sorted(founders)
+        self._settings = list(fixed_settings.effective(config).values())
+        self._round_ms = config.gossip_ms
+        self._due_ms = 0 if founders else None
+        self._round = -1
+        self._unanimous = 0  # consecutive rounds
+        self._disks: dict[str, int] = {}  # the responses in this round
+        self._differing: dict[str, None] = {}
+        self._disk = 0
+        self.resolving = False  # set while no seed name resolves, so a ring could not be found
+        if cluster.name in founders:
+            stored = cluster.store.get(RING, KEY) or rng.randbytes(7)
+            cluster.store.put(RING, KEY, stored)
+            self._disk = int.from_bytes(stored, "big")
+
+    def on_ask(self, sender: str, message: m.AskFounder, born_ms: int) -> None:
+        reply = m.FounderIs(message.round, self._disk, self._founders, self._settings)
+        self._outbox.append((sender, reply))
+
+    def on_founder(self, sender: str, message: m.FounderIs, born_ms: int) -> None:
+        if message.round != self._round or sender not in self._founders:
+            return
+        if (message.founders, message.settings) == (self._founders, self._settings):
+            self._disks[sender] = message.disk
+        else:
+            self._differing[sender] = None
+
+    def next_due_ms(self) -> int | None:
+        """When `run` is next due; None once this node has a ring."""
+        return self._due_ms
+
+    def run(self, now_ms: int) -> None:
+        """Evaluate the round that has ended, and start the next one."""
+        if self._due_ms is None or now_ms < self._due_ms:
+            return
+        cluster = self._cluster
+        if self._is_over():
+            self._due_ms = None
+            cluster.wait_for("")
+            return
+        self._due_ms = now_ms + self._round_ms
+        if cluster.name not in self._founders:
+            cluster.wait_for(f"the ring of {', '.join(self._founders)}")
+            return
+        self._unanimous = self._unanimous + 1 if self._agreed() and not self.resolving else 0
+        cluster.wait_for(self._awaited())
+        if self._unanimous >= ROUNDS:
+            self._found()
+            return
+        self._round = self._rng.getrandbits(62)
+        self._disks, self._differing = {cluster.name: self._disk}, {}
+        for name in self._founders:
+            if name != cluster.name and name in cluster.records:
+                self._outbox.append((name, m.AskFounder(self._round)))
+
+    def _is_over(self) -> bool:
+        """Whether this node has the ring's state, or must get it from another node.
+
+        A founder whose disk is in the ring id continues until it has the state. The node that
+        created the ring may have lost its disk after sending only the id.
+        """
+        ring, cluster = self._lineage.origin.ring, self._cluster
+        if ring is None:
+            return False
+        return self._disk not in ring or (
+            all(register.ver for register in cluster.table.registers)
+            and all(name in cluster.wishes for name in self._founders)
+        )
+
+    def _agreed(self) -> bool:
+        return len(self._disks) == len(self._founders)
+
+    def _awaited(self) -> str:
+        if self.resolving:
+            return "a seed name to resolve"
+        if self._differing:
+            return f"{', '.join(self._differing)} to use the same founders, n, r, w and partitions"
+        missing = [x for x in self._founders if x not in self._disks and x != self._cluster.name]
+        if missing:
+            return f"an existing ring, or for {', '.join(missing)} to bootstrap a new one"
+        return "an existing ring to respond before it bootstraps a new one"
+
+    def _found(self) -> None:
+        cluster = self._cluster
+        if self._lineage.origin.ring is None:
+            self._lineage.adopt(tuple(self._disks[name] for name in sorted(self._disks)))
+        members = [cluster.member(name) for name in sorted(self._disks)]
+        cluster.found([member._replace(weight=1) for member in members if member is not None])
+        cluster.events.append(("bootstrapped", *self._founders))

@@ -1,0 +1,138 @@
+"""Records which ring a disk belongs to, and rejects frames from other rings and former members.
+
+The cluster tag covers only the name and secret, which two rings can share (see `bootstrap`). A node
+name can also pass from a departed member to a new one. A frame between nodes therefore starts with
+an ORIGIN message:
+
+    ring        the disk ids of the founders; empty for a ring created from [[members]]; None until
+                the sender has heard from a ring
+    generation  how often the sender's name had been reused when its disk became a member; FRESH if
+                the disk has never been one
+
+ORIGIN is omitted if it equals `PLAIN`, which is also what it means for earlier releases.
+
+Invariants
+  G6  A disk belongs to the first ring that it founds or hears from. Two ring ids denote the same
+      ring if they share a disk id. No message passes between different rings.
+  G7  A node that knows that a name was reused accepts no message from its earlier holders.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+from dynamo.core.base.spaces import RING
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.gossip import Gossip
+
+KEY = b"origin"  # in RING
+FRESH = -1
+PLAIN = m.Origin((), 0)
+FOREIGN_MS = 30_000  # how long a node of another ring is reported after its last frame
+FOREIGN_MAX = 64
+
+_GOSSIP = (m.Gossip, m.Buckets, m.Items)
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(m.Origin).decode
+
+
+def same_ring(one: tuple[int, ...], other: tuple[int, ...]) -> bool:
+    """Return whether two ring ids denote the same ring (G6)."""
+    return one == other or any(disk in other for disk in one)
+
+
+class Lineage:
+    """This disk's origin. The transport passes each peer frame through `stamp` or `admit`."""
+
+    __slots__ = ("_cluster", "_foreign", "_gossip", "_header", "_superseded", "origin")
+
+    def __init__(self, cluster: ClusterState, gossip: Gossip, has_data: bool) -> None:
+        self._cluster = cluster
+        self._gossip = gossip
+        self._foreign: dict[str, int] = {}  # node name -> when it was last rejected
+        self._header: list[Message] = []
+        self._superseded = False
+        if stored := cluster.store.get(RING, KEY):
+            origin = _decode(stored)
+        else:
+            origin = PLAIN if cluster.confirmed else m.Origin(None, FRESH)
+        ring, generation = origin.ring, origin.generation
+        if ring is None and cluster.wishes:
+            ring = ()
+        if generation == FRESH and has_data:
+            generation = cluster.generation(cluster.name)
+        self.origin = origin
+        self._save(ring, generation)
+        self.follow()
+
+    def _save(self, ring: tuple[int, ...] | None, generation: int) -> None:
+        self.origin = m.Origin(ring, generation)
+        self._header = [] if self.origin == PLAIN else [self.origin]
+        self._cluster.store.put(RING, KEY, _encode(self.origin))
+
+    def adopt(self, ring: tuple[int, ...]) -> None:
+        """Make this disk part of a ring, permanently."""
+        self._save(ring, self.origin.generation)
+        self._cluster.turn.sync = True
+
+    def follow(self) -> None:
+        """Fix the generation when this node becomes a member; stop serving if it is superseded."""
+        cluster, name = self._cluster, self._cluster.name
+        if self.origin.generation == FRESH:
+            if cluster.confirmed and name in cluster.wishes and cluster.belongs(name):
+                self._save(self.origin.ring, cluster.generation(name))
+        elif self.origin.generation < cluster.generation(name) and not self._superseded:
+            self._superseded = True
+            cluster.bar(
+                "generation",
+                f"{name} has the data directory of a former member, and a new node has joined "
+                "under that name: stop this process, or restart it with an empty directory",
+            )
+
+    def stamp(self, messages: list[Message]) -> list[Message]:
+        """Return the contents of an outgoing frame."""
+        return self._header + messages if self._header else messages
+
+    def admit(self, sender: str, messages: list[Message], now_ms: int) -> list[Message]:
+        """Return the messages of an incoming frame that this node may handle."""
+        theirs, cluster = PLAIN, self._cluster
+        if messages and isinstance(messages[0], m.Origin):
+            theirs, messages = messages[0], messages[1:]
+        if self._superseded:
+            return []
+        if theirs.ring != self.origin.ring and theirs.ring is not None:
+            if self.origin.ring is None:
+                self.adopt(theirs.ring)
+            elif not same_ring(self.origin.ring, theirs.ring):
+                self._reject_foreign(sender, now_ms)
+                return []
+        known = cluster.generation(sender)
+        if theirs.generation == known:
+            return messages
+        if theirs.generation == FRESH:
+            if cluster.gone(sender):
+                cluster.applicants[sender] = now_ms
+            return messages
+        if theirs.generation > known:  # this node's view of the sender is out of date
+            return [message for message in messages if isinstance(message, _GOSSIP)]
+        cluster.stats["frames_of_former_members"] += 1
+        for message in messages:
+            if isinstance(message, m.Claim) and message.name == sender:
+                self._gossip.send_status(sender, message.place)
+                break
+        return []
+
+    def _reject_foreign(self, sender: str, now_ms: int) -> None:
+        self._cluster.stats["refused_cluster"] += 1
+        self._foreign = {name: self._foreign[name] for name in self.foreign(now_ms)}
+        if sender not in self._foreign:
+            if len(self._foreign) >= FOREIGN_MAX:
+                return
+            self._cluster.events.append(("foreign ring", sender))
+        self._foreign[sender] = now_ms
+
+    def foreign(self, now_ms: int) -> list[str]:
+        """Return the nodes of other rings that have recently contacted this one."""
+        return sorted(name for name, at_ms in self._foreign.items() if now_ms - at_ms < FOREIGN_MS)

@@ -1,0 +1,26 @@
+# A dynamo node. See docs/containers.md. Build it from the root of a clone:
+#
+#     docker build -f dynamo/deploy/Dockerfile -t dynamo:local .
+
+FROM python:3.13-slim AS build
+WORKDIR /src
+COPY pyproject.toml README.md ./
+COPY dynamo dynamo
+RUN python -m venv /opt/dynamo && /opt/dynamo/bin/pip install --no-cache-dir ".[metrics]"
+
+FROM python:3.13-slim
+RUN groupadd --gid 10001 dynamo \
+    && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /var/lib/dynamo dynamo \
+    && install -d -o 10001 -g 10001 -m 700 /var/lib/dynamo /etc/dynamo
+COPY --from=build /opt/dynamo /opt/dynamo
+ENV PATH=/opt/dynamo/bin:$PATH
+# A subdirectory of the volume, because `dynamo restore` replaces it by renaming.
+ENV DYNAMO_NODE_DATA_DIR=/var/lib/dynamo/data
+ENV DYNAMO_NODE_METRICS=127.0.0.1:7201
+ENV DYNAMO_NODE_DRAIN_MS=8000
+USER 10001:10001
+WORKDIR /var/lib/dynamo
+EXPOSE 7001 7101 7201
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
+    CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:7201/healthz')"]
+CMD ["dynamo", "node", "start"]

@@ -1,0 +1,64 @@
+"""Decides between two turns of the event loop whether a node continues, moves or stops."""
+
+from __future__ import annotations
+
+import logging
+
+from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.node import Node
+from dynamo.server.config import Address, Settings
+from dynamo.server.discovery import Discovery
+
+log = logging.getLogger("dynamo.server")
+
+CHECK_MS = 250
+DRAIN_MS_MIN = 1_000  # clients need time to switch to other nodes
+
+
+class Lifecycle:
+    """Applies DNS changes to a running node, and drains it before it stops."""
+
+    def __init__(self, settings: Settings, node: Node, discovery: Discovery, address: str) -> None:
+        self._settings = settings
+        self._node = node
+        self._discovery = discovery
+        self._address = address
+        self._due_ms = 0
+        self._drain_began_ms = -1
+        self.stopped = False
+        self.moved = False  # the node has a new IP address, and must bind its ports again
+
+    def stop(self, now_ms: int) -> None:
+        """Handle a stop signal. A second one cuts the drain short."""
+        if self._drain_began_ms >= 0 or not self._settings.drain_ms or self._node.cluster.closed:
+            self.stopped = True
+        else:
+            log.info("draining before shutdown")
+            self._drain_began_ms = now_ms
+            self._node.cluster.drain(True)
+
+    def is_over(self, now_ms: int) -> bool:
+        """Return whether the event loop should end."""
+        if self._drain_began_ms >= 0:
+            self.stopped = self.stopped or self._is_drained(now_ms - self._drain_began_ms)
+        elif now_ms >= self._due_ms and not self.stopped:
+            self._due_ms = now_ms + CHECK_MS
+            self.moved = self._discovery.own_address(self._address) not in ("", self._address)
+            self.update_seeds()
+        return self.stopped or self.moved or self._node.duplicates.is_over(now_ms)
+
+    def update_seeds(self) -> None:
+        """Pass the current seed addresses to the node."""
+        if not self._settings.members:
+            seeds = self._discovery.seeds()
+            own = Address(self._address, self._settings.peer.port)
+            self._node.gossip.set_seeds([str(seed) for seed in seeds if seed != own])
+            self._node.bootstrap.resolving = bool(self._settings.seeds) and not seeds
+
+    def _is_drained(self, elapsed_ms: int) -> bool:
+        node = self._node
+        if elapsed_ms >= self._settings.drain_ms:
+            return True
+        if elapsed_ms < DRAIN_MS_MIN or node.operations.pending:
+            return False
+        return not any(node.detector.state(target) is UP for target in node.hints.counts())

@@ -1,0 +1,221 @@
+"""Simulates nodes under a container scheduler: bootstrap, new addresses, lost disks, reused names.
+
+The main simulator starts from an existing ring at fixed addresses. Here all nodes start empty with
+the same settings, and every start assigns an address that another node may have had before. Nodes
+are production code, and frames pass through `Lineage` as they do in the server.
+
+`run` checks that there is only one ring (G8), and that it forms once faults end.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import combinations
+from typing import Any
+
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
+from dynamo.core.cluster.lineage import same_ring
+from dynamo.core.cluster.ring import Member
+from dynamo.core.node import Node
+from dynamo.sim.cluster.census import CLUSTER
+from dynamo.sim.hardware.agenda import Agenda
+from dynamo.sim.hardware.machine import Disk, Host
+from dynamo.sim.hardware.network import Delivery, Frame, Network, Weather
+
+CONFIG = Config(partitions=8)
+TICK_MS = 20
+PATIENCE_MS = 90_000
+ADDRESSES = tuple(f"10.0.0.{number}" for number in range(1, 10))
+CLIENT_PORT, PEER_PORT = 7001, 7101
+CLIENT = b"client"
+CALM = Weather()
+
+
+class Scheduler:
+    """Runs nodes whose seed name resolves to the addresses of all running nodes."""
+
+    def __init__(self, seed: int, founders: Iterable[str], weather: Weather = CALM) -> None:
+        self.now_ms = 0
+        self.founders = tuple(founders)
+        self.rng = random.Random(f"{seed}/rescheduling")
+        self.network = Network(self.rng, weather)
+        self.disks: dict[str, Disk] = {}
+        self.nodes: dict[str, Node] = {}
+        self.rings: dict[tuple[int, ...], str] = {}  # every ring id so far -> its first holder
+        self._hosts: dict[str, Host] = {}  # by peer address
+        self._agenda = Agenda()
+        self._responses: list[m.Message] = []
+
+    def start(self, pod: str, name: str = "", config: Config = CONFIG) -> Node:
+        """Start or restart a pod at a free address. Its node has the pod's name by default."""
+        self.kill(pod)
+        address = self.rng.choice([x for x in ADDRESSES if f"{x}:{PEER_PORT}" not in self._hosts])
+        me = Member(name or pod, address, CLIENT_PORT, PEER_PORT)
+        disk, rng = self.disks.setdefault(pod, Disk()), random.Random(self.rng.getrandbits(64))
+        node = Node(config, me, (), CLUSTER, disk, rng, self.now_ms, bootstrap=self.founders)
+        host = self._hosts[f"{address}:{PEER_PORT}"] = Host(pod, 0, 0)
+        host.node = self.nodes[pod] = node
+        for own, other in self._hosts.items():
+            self.nodes[other.name].gossip.set_seeds([x for x in self._hosts if x != own])
+        return node
+
+    def kill(self, pod: str) -> None:
+        """Crash a pod if it is running, and free its address."""
+        if self.nodes.pop(pod, None) is not None:
+            self.disks[pod].crash()
+            self._hosts = {x: host for x, host in self._hosts.items() if host.name != pod}
+
+    def wipe(self, pod: str) -> None:
+        """Crash a pod and delete its disk."""
+        self.kill(pod)
+        self.disks.pop(pod, None)
+
+    def partition(self, side: list[str], rest: list[str], hold: bool = False) -> None:
+        """Separate two groups of pods. With `hold`, their frames arrive after `heal`."""
+        self.network.cut([link for a in side for b in rest for link in ((a, b), (b, a))], hold)
+
+    def heal(self) -> None:
+        """End all network partitions."""
+        weather = self.network.weather
+        self._post(self.network.heal(self.now_ms))
+        self.network.weather = weather
+
+    def request(self, pod: str, request: m.Request) -> m.Message | None:
+        """Send a client request, and run until its response or its timeout."""
+        self._responses.clear()
+        self._step(pod, [(CLIENT, request, self.now_ms)])
+        self.run(request.timeout_ms, lambda: bool(self._responses))
+        return self._responses[0] if self._responses else None
+
+    def is_settled(self) -> bool:
+        """Whether all nodes have the same cluster state, and all running members are serving."""
+        nodes = list(self.nodes.values())
+        return all(
+            node.cluster.confirmed
+            and node.cluster.hash == nodes[0].cluster.hash
+            and (not node.cluster.belongs(node.name) or (node.ready and not node.cluster.closed))
+            for node in nodes
+        )
+
+    def run(self, ms: int, until: Callable[[], bool] = bool) -> bool:
+        """Run for `ms`, or until a condition holds. Return whether it does."""
+        end_ms = self.now_ms + ms
+        while self.now_ms < end_ms and not until():
+            self.now_ms += TICK_MS
+            while self._agenda.times and self._agenda.times[0] <= self.now_ms:
+                self._agenda.happen(self._agenda.times[0])
+            for host in self._hosts.values():
+                if host.queue or self.nodes[host.name].next_due_ms() <= self.now_ms:
+                    self._step(host.name, self._inbox(host))
+        return until()
+
+    def _inbox(self, host: Host) -> list[tuple[Any, m.Message, int]]:
+        node, inbox = self.nodes[host.name], []
+        queue, host.queue = host.queue, []
+        for _, frame in queue:
+            sender, boot, sent_ms, messages = frames.decode_frame(frame.body, b"", m.FROM_PEER)
+            claims = frames.only_claims(messages)
+            if sender == node.name and not claims:
+                continue
+            messages = node.lineage.admit(sender, messages, self.now_ms)
+            if messages and not claims:
+                ghost = host.is_ghost(sender, boot, self.now_ms, CONFIG.suspicion_ms)
+                messages = [x for x in messages if not ghost or type(x) in m.FROM_GHOST]
+            inbox += [(sender, message, sent_ms) for message in messages]
+        return inbox
+
+    def _step(self, pod: str, inbox: list[tuple[Any, m.Message, int]]) -> None:
+        node, now_ms = self.nodes[pod], self.now_ms
+        batches: dict[str, list[m.Message]] = {}
+        for receiver, message in node.step(now_ms, inbox, now_ms):
+            if receiver == CLIENT:
+                self._responses.append(message)
+                continue
+            record = node.cluster.records.get(receiver)
+            address = f"{record.host}:{record.peer_port}" if record else receiver[1:]
+            if address in self._hosts:
+                batches.setdefault(self._hosts[address].name, []).append(message)
+        if node.lineage.origin.ring is not None:
+            self.rings.setdefault(node.lineage.origin.ring, pod)
+        for target, batch in batches.items():
+            stamped = node.lineage.stamp(batch)
+            body = frames.encode_frame(CLUSTER.tag, node.name, node.boot, now_ms, stamped)
+            frame = Frame(node.name, node.boot, now_ms, body)
+            self._post(self.network.send(now_ms, pod, target, frame))
+
+    def _post(self, deliveries: list[Delivery]) -> None:
+        for at_ms, source, target, frame in deliveries:
+            self._agenda.add(at_ms, self._deliver, (source, target, frame))
+
+    def _deliver(self, source: str, target: str, frame: Frame) -> None:
+        for host in self._hosts.values():
+            if host.name == target:
+                host.queue.append((source, frame))
+
+
+def run(seed: int) -> list[str]:
+    """Bootstrap a ring under generated faults, and return the violated invariants.
+
+    Any node can lose its disk, except for one founder.
+    """
+    rng = random.Random(f"{seed}/faults")
+    count = rng.choice((1, 2, 3, 3, 3, 5))
+    pods = [f"dynamo-{number}" for number in range(count + rng.randrange(4))]
+    loss = rng.choice((0.0, 0.0, 0.05))
+    weather = Weather(jitter_ms=60, loss=loss, double=loss, straggle=loss, straggle_ms=8_000)
+    world = Scheduler(seed, pods[:count], weather)
+    spared = rng.choice(world.founders)
+    for pod in rng.sample(pods, len(pods)):
+        world.start(pod)
+        world.run(rng.randrange(1_000))
+    for _ in range(rng.randrange(2, 9)):
+        known = len(world.rings)  # the next fault may strike just as a ring is created
+        world.run(rng.choice((200, 2_000, 9_000)), partial(_has_more_rings, world, known))
+        world.run(rng.randrange(200))
+        _inject(world, rng, pods, spared)
+    world.run(rng.randrange(9_000))
+    world.heal()
+    world.network.weather = CALM
+    violations = []
+    settled = world.run(PATIENCE_MS, world.is_settled)
+    for one, other in combinations(world.rings, 2):
+        if not same_ring(one, other):
+            first, second = world.rings[one], world.rings[other]
+            violations.append(f"G8: {first} and {second} created separate rings")
+    if not settled or any(x.table.names != world.founders for x in world.nodes.values()):
+        violations.append("liveness: the founders did not form a ring after the faults ended")
+    return violations
+
+
+def _has_more_rings(world: Scheduler, count: int) -> bool:
+    return len(world.rings) > count
+
+
+def _inject(world: Scheduler, rng: random.Random, pods: list[str], spared: str) -> None:
+    if rng.random() < 0.15:  # all the other nodes start empty, without the last disk
+        others = [pod for pod in pods if pod != spared]
+        world.heal()
+        world.partition(others, [spared])
+        for pod in others:
+            world.wipe(pod)
+        world.run(rng.randrange(500))
+        for pod in others:
+            world.start(pod)
+        world.run(7_000)
+        return
+    chosen = rng.sample(pods, rng.randint(1, len(pods)))
+    if rng.random() < 0.6:
+        world.heal()
+    if rng.random() < 0.5:
+        world.partition(chosen, [pod for pod in pods if pod not in chosen], rng.random() < 0.3)
+    if rng.random() < 0.7:
+        for pod in chosen:
+            world.kill(pod)
+            if pod != spared and rng.random() < 0.7:
+                world.wipe(pod)
+        for pod in chosen:
+            world.start(pod)

@@ -1,0 +1,170 @@
+"""The container manifests' commands and environments, run in network namespaces."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.pods import DEPLOY, OPERATOR, Pods, compose, pod_spec, running, statefulset
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(900)]
+
+FOUNDERS = ["dynamo-0", "dynamo-1", "dynamo-2"]
+EXTRA = ["dynamo-3", "dynamo-4"]
+
+
+def passes(pods: Pods, pod: str, probe: str) -> bool:
+    (container,) = pod_spec()["containers"]
+    get = container[probe]["httpGet"]
+    port = next(x["containerPort"] for x in container["ports"] if x["name"] == get["port"])
+    url = f"http://{pods.addresses[pod]}:{port}{get['path']}"
+    code = f"import urllib.request as r; r.urlopen({url!r}, timeout=5)"
+    return not pods.execute(OPERATOR, sys.executable, "-c", code).returncode
+
+
+def start_load(pods: Pods) -> None:
+    pods.spawn(OPERATOR, sys.executable, "-m", "tests.support.checked_load")
+    await_writes(pods)
+
+
+def await_writes(pods: Pods) -> None:
+    before = pods.log(OPERATOR).count("delete")
+    pods.wait(lambda: pods.log(OPERATOR).count("delete") >= before + 3)
+
+
+def verify_load(pods: Pods) -> None:
+    pods.stop(OPERATOR)
+    assert "verified" in pods.log(OPERATOR)
+
+
+def recover(pods: Pods) -> None:
+    pods.wait(lambda: pods.healthy() == pods.addresses)
+    await_writes(pods)
+
+
+def scale(pods: Pods, verb: str) -> None:
+    for pod in EXTRA:
+        pods.wait(lambda pod=pod: passes(pods, pod, "startupProbe"))
+        pods.dynamo(f"cluster {verb} {pod}")
+    pods.dynamo("cluster commit --yes --wait")
+
+
+def test_the_statefulset_survives_rescheduling_and_scaling(tmp_path: Path) -> None:
+    with running(tmp_path, statefulset()) as pods:
+        pods.start("dynamo-2", "dynamo-0")
+        pods.wait(lambda: "for dynamo-1 to bootstrap" in pods.log("dynamo-0"))
+        pods.wait(lambda: passes(pods, "dynamo-0", "livenessProbe"))
+        assert not passes(pods, "dynamo-0", "readinessProbe")
+        assert "is waiting for" in pods.dynamo("status", code=3)
+        pods.start("dynamo-1")
+        assert pods.healthy() == pods.addresses
+        pods.wait(lambda: passes(pods, "dynamo-0", "readinessProbe"))
+        assert {x["door"] for x in json.loads(pods.dynamo("status --json"))["nodes"]} == {"keys"}
+        start_load(pods)
+
+        for pod in FOUNDERS:
+            pods.stop(pod)
+            assert "draining before shutdown" in pods.log(pod)
+            pods.start(pod)
+            recover(pods)
+            pods.stop(pod, crash=True)
+            shutil.rmtree(pods.data(pod))
+            pods.start(pod)
+            recover(pods)
+
+        # All addresses change, and two nodes get the previous address of another.
+        addresses = [pods.addresses["dynamo-1"], pods.addresses["dynamo-2"], ""]
+        pods.stop(*FOUNDERS, crash=True)
+        for pod, address in zip(FOUNDERS, addresses, strict=True):
+            pods.renumber(pod, address)
+            pods.spawn(pod)
+        pods.publish()
+        recover(pods)
+
+        pods.start(*EXTRA)
+        scale(pods, "join")
+        recover(pods)
+        scale(pods, "leave")
+        pods.stop(*EXTRA)
+        recover(pods)
+        old_disk = pods.data("dynamo-3").rename(tmp_path / "old disk")
+        shutil.rmtree(pods.data("dynamo-4"))
+        pods.start(*EXTRA)
+        scale(pods, "join")
+        recover(pods)
+        verify_load(pods)
+
+        pods.stop("dynamo-3", crash=True)
+        shutil.rmtree(pods.data("dynamo-3"))
+        old_disk.rename(pods.data("dynamo-3"))
+        pods.start("dynamo-3")
+        pods.wait(lambda: "data directory of a former member" in pods.log("dynamo-3"))
+
+
+def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_path: Path) -> None:
+    with running(tmp_path, compose()) as pods:
+        for pod in FOUNDERS:
+            pods.renumber(pod)
+        pods.spawn("dynamo-0")
+        for pod in FOUNDERS[1:]:  # these advertise their host names
+            pods.spawn(pod, DYNAMO_NODE_CLIENT=f"{pod}:7001")
+        pods.wait(lambda: all("waiting for an address" in pods.log(pod) for pod in FOUNDERS))
+        pods.publish()
+        pods.healthy()
+        start_load(pods)
+        for pod in FOUNDERS:
+            pods.renumber(pod)
+        pods.publish()
+        expected = pods.addresses | {pod: pod for pod in FOUNDERS[1:]}
+        pods.wait(lambda: pods.healthy() == expected)
+        await_writes(pods)
+        verify_load(pods)
+        (check,) = re.findall(r"^ +CMD (.*)", (DEPLOY / "Dockerfile").read_text(), re.M)
+        assert not pods.execute("dynamo-0", sys.executable, *json.loads(check)[1:]).returncode
+
+        pods.dynamo("backup /var/lib/dynamo/saved")
+        pods.stop("dynamo-0")
+        pods.dynamo("restore /var/lib/dynamo/saved/dynamo-0", pod="dynamo-0")
+        pods.start("dynamo-0")
+        pods.healthy()
+
+
+def test_doctor_reports_a_sole_founder_an_edited_n_and_a_second_ring(tmp_path: Path) -> None:
+    manifest = compose()
+    manifest.environment.update(
+        DYNAMO_CLUSTER_BOOTSTRAP_EXPECT="1",
+        DYNAMO_CLUSTER_PARTITIONS="16",
+        DYNAMO_NODE_ZONE="west",
+        DYNAMO_URL="dynamo://dynamo-0",
+    )
+    with running(tmp_path, manifest) as pods:
+        pods.start("dynamo-0", "dynamo-1")
+        pods.healthy()
+        assert "only initial member" not in pods.dynamo("doctor --json", code=5)
+        pods.dynamo("cluster join dynamo-1")
+        pods.dynamo("cluster commit --yes --wait")
+        assert "only initial member" in pods.dynamo("doctor --json", code=5)
+
+        pods.stop("dynamo-0", crash=True)
+        pods.renumber("dynamo-0")
+        pods.publish()
+        pods.spawn("dynamo-0", DYNAMO_CLUSTER_N="1")
+        pods.wait(lambda: "cluster.n = 1 is ignored" in pods.log("dynamo-0"))
+        status = pods.dynamo("status --timeout 10s")
+        for text in ("N=2 R=2 W=2", "n = 1 is configured on dynamo-0", "ZONE", "west"):
+            assert text in status
+
+        pods.stop("dynamo-0", "dynamo-1", crash=True)
+        shutil.rmtree(pods.data("dynamo-0"))
+        pods.start("dynamo-0")
+        assert list(pods.healthy()) == ["dynamo-0"]
+        pods.start("dynamo-1")
+        pods.wait(lambda: all("a separate ring" in pods.log(pod) for pod in pods.processes))
+        for pod in pods.processes:
+            findings = pods.dynamo(f"doctor --json --url dynamo://{pod}", code=5)
+            assert "two separate rings" in findings

@@ -1,0 +1,98 @@
+"""Settings from the environment alone, and edits to settings that a ring has stored."""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from dynamo.cli.nodes.firstkeys import shared_secrets
+from dynamo.core.base.config import Config
+from dynamo.core.base.spaces import RING
+from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import Member, Table
+from dynamo.server.config import DEFAULT_FILE, ConfigError, load
+from dynamo.storage import MemoryStore, open_store
+from tests.support.commands import Out, run_json
+
+
+@pytest.fixture
+def environ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(socket, "gethostname", lambda: "dynamo-4.example")
+    assert len(shared_secrets(tmp_path / "secrets")) == 3
+    assert shared_secrets(tmp_path / "secrets") == []
+    return {
+        "DYNAMO_CLUSTER_SEEDS": "dynamo",
+        "DYNAMO_CLUSTER_BOOTSTRAP_EXPECT": "3",
+        "DYNAMO_CLUSTER_SECRET_FILE": "secrets/cluster.secret",
+    }
+
+
+def members(zones: str) -> list[Member]:
+    return [Member(f"n{i}", "127.0.0.1", i, 10 + i, zone) for i, zone in enumerate(zones, 1)]
+
+
+def test_a_node_needs_no_file(environ: dict[str, str]) -> None:
+    settings = load(DEFAULT_FILE, environ)
+    assert (settings.name, settings.seeds, settings.door) == ("dynamo-4", ["dynamo:7101"], "keys")
+    assert settings.founders == ("dynamo-0", "dynamo-1", "dynamo-2")
+    with pytest.raises(ConfigError, match="no configuration file"):
+        load(Path("misspelled.toml"), environ)
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "message"),
+    [
+        ("NODE_KEY_FILE", "", "no authentication"),
+        ("NODE_NAME", "3fa9c1", "DYNAMO_CLUSTER_FOUNDERS"),
+        ("NODE_LISTEN", "eth0", "IPv4 address"),
+        ("CLUSTER_BOOTSTRAP_EXPECT", "10", "1 to 9 founders"),
+        ("CLUSTER_FOUNDERS", "a,a,b", "3 distinct names"),
+        ("CLUSTER_SEEDS", "10.0.0", "host name"),
+        ("CLUSTER_SEEDS", "a..b", "host name"),
+    ],
+)
+def test_invalid_variables(
+    environ: dict[str, str], variable: str, value: str, message: str
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        load(DEFAULT_FILE, environ | {f"DYNAMO_{variable}": value})
+
+
+@pytest.mark.parametrize(("name", "value"), [("n", "5"), ("n", "2"), ("partitions", "64")])
+def test_config_check_names_an_edited_fixed_setting(
+    environ: dict[str, str], name: str, value: str, monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    settings = load(DEFAULT_FILE, environ)
+    store = open_store(settings.data_dir, "fsync", settings.label, settings.name)
+    ClusterState(settings.config, settings.me, [settings.me], store, [], Counter())
+    store.commit(sync=True)
+    store.close(clean=True)
+    for variable, text in environ.items():
+        monkeypatch.setenv(variable, text)
+    assert run_json(capsys, "config", "check")["differences"] == []
+    monkeypatch.setenv(f"DYNAMO_CLUSTER_{name.upper()}", value)
+    (difference,) = run_json(capsys, "config", "check", code=2)["differences"]
+    assert f"n = {value} is ignored" in difference or f"{value} partitions" in difference
+
+
+@pytest.mark.parametrize(("nodes", "configured"), [(4, 5), (4, 2), (3, 1), (2, 3)])
+def test_n_is_derived_from_a_store_that_has_not_recorded_it(nodes: int, configured: int) -> None:
+    store, ring = MemoryStore(), members("a" * nodes)
+    ClusterState(Config(partitions=8), ring[0], ring, store, [], Counter())
+    rows = dict(store.scan(RING))
+    assert fixed_settings.KEY not in rows
+    assert fixed_settings.governing(Config(n=configured, partitions=8), rows).n == 3
+
+
+@pytest.mark.parametrize(("zones", "share"), [("aabb", 0.5), ("aabbcc", 0), ("abc", 0)])
+def test_the_share_of_keys_without_a_read_quorum_when_a_zone_fails(
+    zones: str, share: float
+) -> None:
+    table = Table(members(zones), 3, 1024)
+    left = [sum(table.members[x].zone != "a" for x in each.cur) for each in table.registers]
+    assert sum(count < 2 for count in left) / 1024 == share

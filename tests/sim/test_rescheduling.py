@@ -1,0 +1,244 @@
+"""Bootstrap, rescheduling and name reuse, with simulated nodes."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from itertools import permutations
+from typing import Any
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.bootstrap import Bootstrap
+from dynamo.core.cluster.items import IN, LEFT
+from dynamo.core.cluster.ring import full_key
+from dynamo.sim.campaigns.rescheduling import CONFIG, PATIENCE_MS, Scheduler, run
+
+FOUNDERS = ["a", "b", "c"]
+
+
+def started(*extra: str, seed: int = 1) -> Scheduler:
+    world = Scheduler(seed, FOUNDERS)
+    for pod in (*FOUNDERS, *extra):
+        world.start(pod)
+    settle(world)
+    for pod in extra:
+        commit(world, "join", pod)
+    return world
+
+
+def settle(world: Scheduler) -> None:
+    assert world.run(PATIENCE_MS, world.is_settled), {
+        pod: node.cluster.closed for pod, node in world.nodes.items()
+    }
+
+
+def change(world: Scheduler, what: str, **body: Any) -> dict[str, Any]:
+    response = world.request("a", m.Change(1, 1_000, what, json.dumps(body).encode()))
+    assert isinstance(response, m.Changed)
+    return json.loads(response.body)
+
+
+def commit(world: Scheduler, verb: str, node: str, **flags: bool) -> None:
+    assert change(world, "stage", verb=verb, node=node, **flags).get("error") is None
+    assert "task" in change(world, "commit", plan=change(world, "plan")["plan"])
+    tasks: Any = world.nodes["a"].inspection.answers["tasks"]
+    assert world.run(PATIENCE_MS, lambda: tasks()["tasks"][0]["state"] == "done")
+
+
+def put(world: Scheduler, pod: str, key: str, w: int = 0) -> bool:
+    full, put_id = full_key(b"b", key.encode()), world.rng.randbytes(16)
+    request = m.Put(1, 3_000, full, 0, 0, m.BLIND, b"", put_id, 0, w, 0, m.SLOPPY, 0, b"\0v")
+    return isinstance(world.request(pod, request), m.PutOk)
+
+
+def has(world: Scheduler, pod: str, key: str) -> bool:
+    response = world.request(pod, m.Get(1, 3_000, full_key(b"b", key.encode()), 0, 0, 3, 0, 0))
+    assert isinstance(response, m.GetOk), response
+    return bool(response.values)
+
+
+def reason(world: Scheduler, pod: str) -> str:
+    closed = world.nodes[pod].cluster.closed
+    return closed[1] if closed else ""
+
+
+# --- bootstrap ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("order", list(permutations(FOUNDERS)), ids="".join)
+def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:
+    world = Scheduler(1, FOUNDERS)
+    for pod in ("extra", *order[:2]):
+        world.start(pod)
+    world.run(8_000)
+    assert not world.rings
+    assert f"for {order[2]} to bootstrap" in reason(world, order[0])
+    world.start(order[2])
+    settle(world)
+    assert len(world.rings) == 1
+    assert put(world, "b", "k", w=3)
+    assert "does not belong to the ring yet" in reason(world, "extra")
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.thorough)], ids=["few", "many"]
+)
+def test_generated_faults_leave_one_ring(seeds: range) -> None:
+    assert {seed: found for seed in seeds if (found := run(seed))} == {}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "bug",
+    [
+        lambda self: 2 * len(self._disks) > len(self._founders),
+        lambda self: len(self._cluster.records) >= len(self._founders),
+    ],
+    ids=["a majority of the founders is enough", "any nodes count toward the expected number"],
+)
+def test_an_injected_bootstrap_bug_is_caught(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Bootstrap, "_agreed", bug)
+    assert any(found.startswith("G8") for seed in range(60) for found in run(seed))
+
+
+def test_founders_with_different_settings_do_not_bootstrap() -> None:
+    world = Scheduler(1, FOUNDERS)
+    for pod in FOUNDERS:
+        world.start(pod, config=replace(CONFIG, n=2) if pod == "c" else CONFIG)
+    world.run(10_000)
+    assert not world.rings
+    assert any("settings differ" in event[0] for event in world.nodes["a"].events)
+
+
+def test_founders_that_all_lose_their_disks_rejoin_a_reachable_ring() -> None:
+    world = started("d")
+    for action in (world.wipe, world.start):
+        for pod in FOUNDERS:
+            action(pod)
+    settle(world)
+    assert len(world.rings) == 1
+    assert world.nodes["a"].table.names == ("a", "b", "c", "d")
+
+
+def test_a_second_ring_stays_separate_and_is_reported() -> None:
+    world = started("d")
+    assert all(put(world, "a", f"old{i}", w=3) for i in range(8))
+    world.partition(FOUNDERS, ["d"])
+    world.run(100)
+    for pod in FOUNDERS:
+        world.wipe(pod)
+    world.run(100)
+    for pod in FOUNDERS:
+        world.start(pod)
+    world.run(10_000)
+    assert all(put(world, "a", f"new{i}") for i in range(8))
+    survivor = world.nodes["d"]
+    before = survivor.replica.keys, dict(survivor.cluster.records)
+    world.heal()
+    world.run(25_000)
+    assert (survivor.replica.keys, survivor.cluster.records) == before
+    assert world.nodes["a"].replica.keys == 8
+    assert world.nodes["a"].inspection.status()["foreign"] == ["d"]
+    assert survivor.inspection.status()["foreign"] == FOUNDERS
+
+    for pod in FOUNDERS:  # the fix that doctor suggests
+        world.wipe(pod)
+    world.run(100)
+    for pod in FOUNDERS:
+        world.start(pod)
+    settle(world)
+    assert sum(has(world, "a", f"old{i}") for i in range(8)) == before[0] > 0
+
+
+# --- rescheduling ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_nodes_move_with_and_without_their_disks(seed: int) -> None:
+    world = started(seed=seed)
+    assert put(world, "a", "k")
+    for pod in FOUNDERS:
+        for stop in (world.kill, world.wipe):
+            stop(pod)
+            node = world.start(pod)
+            settle(world)
+            assert node.inspection.status()["began_empty"] == (stop == world.wipe)
+            assert not any(x.inspection.status()["duplicates"] for x in world.nodes.values())
+    for action in (world.kill, world.start):
+        for pod in FOUNDERS:
+            action(pod)
+    settle(world)
+    assert [node.replica.keys for node in world.nodes.values()] == [1, 1, 1]
+
+
+# --- name reuse -----------------------------------------------------------------------------------
+
+
+def test_a_name_can_be_reused_repeatedly_but_only_with_an_empty_disk() -> None:
+    world = started("d")
+    assert all(put(world, "a", f"k{i}") for i in range(8))
+    for generation in (1, 2):
+        commit(world, "leave", "d")
+        world.start("d")
+        world.run(3_000)
+        assert "empty data directory" in change(world, "stage", verb="join", node="d")["error"]
+        world.wipe("d")
+        node = world.start("d")
+        world.run(3_000)
+        assert world.nodes["a"].cluster.status("d") == LEFT, "only an operator reuses a name"
+        assert "dynamo cluster join d" in reason(world, "d")
+        commit(world, "join", "d")
+        settle(world)
+        assert node.lineage.origin.generation == generation
+        assert node.replica.keys
+        assert not node.inspection.status()["began_empty"]
+        world.wipe("d")
+        world.start("d")
+        settle(world)
+        assert all(has(world, "d", f"k{i}") for i in range(8))
+
+
+@pytest.mark.parametrize("successor_runs", [True, False])
+@pytest.mark.parametrize("discard", [True, False])
+def test_the_old_disk_of_a_reused_name_is_refused(successor_runs: bool, discard: bool) -> None:
+    world = started("d")
+    world.partition(FOUNDERS, ["d"])
+    world.run(20_000)
+    assert put(world, "d", "only on the old disk", w=1)
+    world.kill("d")
+    world.heal()
+    commit(world, "remove", "d", discard=discard)
+    world.start("successor", "d")
+    world.run(3_000)
+    commit(world, "join", "d")
+    settle(world)
+    record = world.nodes["a"].cluster.records["d"]
+    if not successor_runs:
+        world.kill("successor")
+    for _ in range(2):
+        world.start("d")
+        world.run(12_000)
+        assert "former member" in reason(world, "d")
+        assert world.nodes["a"].cluster.records["d"] == record
+    world.kill("d")
+    world.start("successor", "d")
+    settle(world)
+    assert world.nodes["a"].cluster.status("d") == IN
+    assert not has(world, "successor", "only on the old disk")
+
+
+def test_a_name_is_not_reused_while_it_owns_partitions_or_a_member_is_too_old() -> None:
+    world = started("d")
+    world.wipe("d")
+    world.partition(["a"], ["b", "c"])
+    world.run(10_000)
+    change(world, "stage", verb="remove", node="d")
+    change(world, "commit", plan=change(world, "plan")["plan"])
+    world.partition(["d"], ["b", "c"])
+    world.start("d")
+    world.run(3_000)
+    assert "still moving" in change(world, "stage", verb="join", node="d")["error"]
+    world.nodes["a"].gossip.releases.heard("b", 1)
+    assert "upgrade first" in change(world, "stage", verb="join", node="d")["error"]
