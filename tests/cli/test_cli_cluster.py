@@ -692,7 +692,7 @@ def test_a_ring_grows_and_shrinks_by_commands_alone(
         assert [node["name"] for node in found["nodes"]] == ["n2", "n3", "n4"]
         assert {node["keys"] for node in found["nodes"]} == {30}
         text = said(capsys, "cluster", "join", "n1", code=exits.REFUSED)
-        assert "names are never used again" in text
+        assert "its data directory cannot rejoin" in text
 
 
 def _two_ranges() -> tuple[int, int]:

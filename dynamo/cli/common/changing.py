@@ -45,7 +45,10 @@ class Contact(NamedTuple):
 
     def knows(self, name: str) -> bool:
         """Whether the name is that of a known node, and not only of a departed member."""
-        return name in self.members and self.members[name]["status"] not in ("left", "removed")
+        member = self.members.get(name)
+        if member is None:
+            return False
+        return member.get("can_rejoin", False) or member["status"] not in ("left", "removed")
 
     @property
     def reached(self) -> int:

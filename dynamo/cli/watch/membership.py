@@ -47,7 +47,11 @@ class Membership:
     @property
     def outside(self) -> list[str]:
         """Nodes that the ring has discovered but that have not joined it."""
-        found = [name for name, member in self.members.items() if member["status"] == "out"]
+        found = [
+            name
+            for name, member in self.members.items()
+            if member["status"] == "out" or member.get("can_rejoin")
+        ]
         return sorted(found, key=show.rank)
 
     def sides(self) -> list[list[str]]:

@@ -15,7 +15,7 @@ from dynamo.core.cluster import goals
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import Standing, standings, task_id
-from dynamo.core.cluster.items import OUT, STATUS_NAMES, Task
+from dynamo.core.cluster.items import STATUS_NAMES, Task
 from dynamo.core.cluster.verbs import State, staged, verb_of
 from dynamo.core.safety.paxos import movers
 
@@ -53,7 +53,8 @@ class RingView:
                     "peer": f"{record.host}:{record.peer_port}" if record else "",
                     "zone": record.zone if record else "",
                     "weight": wish.weight if wish else 1,
-                    "status": STATUS_NAMES[OUT if applies else cluster.status(name)],
+                    "status": STATUS_NAMES[cluster.status(name)],
+                    "can_rejoin": applies,
                     "state": UP if applies else self._state(name),
                     "incarnation": record.incarnation if record else 0,
                     "replicas": replicas[name],

@@ -273,6 +273,7 @@ class Member(TypedDict):
     zone: str
     weight: int
     status: str
+    can_rejoin: NotRequired[bool]  # an empty node is running under this departed name
     state: str
     incarnation: int
     replicas: int
