@@ -340,7 +340,7 @@ def test_init_of_a_node_that_joins_takes_over_what_must_be_the_rings(
     make_ring_secret(here / "ring" / "cluster.secret")
     known, found = load(first, {}), load(here / "ring" / "n5.toml", {})
     assert found.me == Member("n5", "127.0.0.1", 7005, 7105, "west")
-    assert found.seeds == ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
+    assert found.seeds == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103, 7104)]
     assert (found.cluster, found.config, found.members) == (known.cluster, known.config, [])
     # From elsewhere, and after the others: names and ports go on.
     assert main(["config", "init", "more", "--join", "ring/n5.toml"]) == exits.OK
