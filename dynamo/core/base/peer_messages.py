@@ -409,8 +409,8 @@ class RangeListed(Message, tag=81):
 
 _BOOTSTRAP: Kinds = frozenset((AskFounder, FounderIs))
 # What a node that does not belong to the ring may say: a joiner, or one that was removed.
-FROM_STRANGER: Kinds = frozenset(
+FROM_STRANGER: Kinds = _BOOTSTRAP.union(
     (Gossip, Buckets, Items, Registered, Offer, Ping, Pong, Swept, Claim, AskDeleted)
-).union(_BOOTSTRAP)
+)
 # Of a process before the last one heard: it may have an old disk, and be told so (see `rollback`).
 FROM_GHOST: Kinds = frozenset((Buckets, Claim))
