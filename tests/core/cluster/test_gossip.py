@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 from dataclasses import replace
+from types import UnionType
 from typing import get_origin
 
 import msgspec
@@ -475,14 +476,22 @@ def test_two_that_removed_each_other_both_learn_it():
 # --- strangers, and other rings -------------------------------------------------------------------
 
 
+def blank(kind):
+    """Return the zero value of a message or field type."""
+    if isinstance(kind, UnionType):
+        return None
+    kind = get_origin(kind) or kind
+    if issubclass(kind, msgspec.Struct):
+        return kind(*[blank(field.type) for field in msgspec.structs.fields(kind)])
+    return kind()
+
+
 def test_a_stranger_may_ask_about_the_ring_and_for_nothing_else():
     some = Ring()
     for kind in m.FROM_PEER:
         before = some.nodes["n2"].stats["refused_of_strangers"]
         some.sent.clear()
-        types = [get_origin(field.type) or field.type for field in msgspec.structs.fields(kind)]
-        fields = [(), 0] if kind is m.Origin else [made() for made in types]
-        some.tell("n7", "n2", kind(*fields), ms=2)
+        some.tell("n7", "n2", blank(kind), ms=2)
         refused = some.nodes["n2"].stats["refused_of_strangers"] - before
         assert refused == (kind not in m.FROM_STRANGER), kind
     some.tell("n7", "n2", m.Ping(5))
