@@ -180,6 +180,9 @@ class Peers:
         self._named.pop(queue.socket, None)
         if self._waiting.pop(queue.socket, None) is not None:
             self._poll_again()
+        # Closing is asynchronous. An event for a monitor that has lost its reader (`refusals`)
+        # would block the I/O thread of ZeroMQ permanently.
+        queue.socket.monitor(None, 0)
         queue.socket.close(linger=0)
 
     def queue(self, addressee: str, now_ms: int) -> PeerQueue | None:
