@@ -44,6 +44,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS
 from dynamo.server.admission import MEASURED_MIN, Admission
 from dynamo.server.backup import Finish, Saver, no_backup
@@ -127,6 +128,8 @@ class Server:
         watch: Mapping[int, Callable[[], None]] | None = None,
         backup: Callable[[str], Finish] = no_backup,
         timing: Timing | None = None,
+        *,
+        lineage: Lineage | None = None,
     ) -> None:
         """`watch` maps extra file descriptors to callbacks that run when they are readable.
 
@@ -134,6 +137,7 @@ class Server:
         """
         self._settings = settings
         self._node = node
+        self._lineage = lineage
         self._name = settings.name
         self._tag = settings.cluster.tag
         self._watch = dict(watch or {})
@@ -236,8 +240,8 @@ class Server:
         """Bind both ports. Raises StartError if one is unavailable."""
         settings = self._settings
         for what, socket, address, share in (
-            ("client", self._router, settings.client, CLIENTS_SHARE),
-            ("peer", self._pull, settings.peer, PEERS_SHARE),
+            ("client", self._router, settings.bound(settings.client), CLIENTS_SHARE),
+            ("peer", self._pull, settings.bound(settings.peer), PEERS_SHARE),
         ):
             try:
                 socket.bind(f"tcp://{address}")
@@ -320,7 +324,7 @@ class Server:
         patience = max(0, self._node.next_due_ms() - monotonic_ms())
         if self._intake:
             patience = min(patience, self._intake.patience_ms())
-        if self._clients.slow:
+        if self._clients.slow or self._peers.resolving:
             patience = min(patience, SLOW_RETRY_MS)
         return patience if wait_ms is None else min(patience, wait_ms)
 
@@ -391,6 +395,10 @@ class Server:
         if sender in self._peers.blocked:
             self._stats["frames_blocked"] += 1
             return
+        if self._lineage is not None:
+            messages = self._lineage.admit(sender, messages, now_ms)
+            if not messages:
+                return
         if not claims and self._peers.is_ghost(sender, boot, now_ms):
             self._stats["frames_of_ghosts"] += 1
             messages = [message for message in messages if type(message) in FROM_GHOST]
@@ -514,7 +522,8 @@ class Server:
             return
         for batch in batches(messages):
             grouped = self._node.cluster.turn.grouped
-            frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, batch, grouped)
+            stamped = batch if self._lineage is None else self._lineage.stamp(batch)
+            frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, stamped, grouped)
             if len(frame) > PEER_FRAME_BYTES_MAX:
                 # The receiver would close the connection, and lose innocent frames with this one.
                 self._quiet.say(

@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgspec
 
-from dynamo.core.base.messages import KINDS, Claim, Kinds, Malformed, Message
+from dynamo.core.base.messages import KINDS, Claim, Kinds, Malformed, Message, Origin
 
 VERSION = 1
 GROUPS_VERSION = 2  # the same layout, between the nodes of a ring that has groups
@@ -144,7 +144,7 @@ def frame_tag(frame: bytes) -> bytes:
 
 def only_claims(messages: list[Message]) -> bool:
     """Whether a frame has only claims. Its sender may be a clone and is not treated as the node."""
-    return bool(messages) and all(type(message) is Claim for message in messages)
+    return bool(messages) and all(type(message) in (Claim, Origin) for message in messages)
 
 
 class _Offset:
