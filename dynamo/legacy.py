@@ -1,4 +1,4 @@
-"""Functions of release 0.1.0 that have no direct successor.
+"""Functions of earlier releases that have no direct successor.
 
 Nothing in the package calls them. `moved` makes them importable from their original modules.
 """
@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 import shutil
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from dynamo.cli.common.survey import Survey
     from dynamo.embedded.processes import NodeProcess
 
+_LINE_BYTES_MAX = 1 << 30
 NAMES = {
     number: "".join(f"_{x}" if x.isupper() else x for x in kind.__name__)[1:].upper()
     for number, kind in messages.KINDS.items()
@@ -58,6 +59,29 @@ def reap_at_exit(
                 shutil.rmtree(temporary, ignore_errors=True)
 
     return weakref.finalize(owner, reap)
+
+
+def numbered(file: IO[bytes], first: int) -> Iterator[tuple[int, bytes]]:
+    """The lines of a file from line `first` on, each with its number; blank ones are left out."""
+    for number, line in enumerate(_lines(file), 1):
+        if number >= first and not line.isspace():
+            yield number, line
+
+
+def _lines(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield lines, truncating any that exceed the size limit."""
+    while line := file.readline(_LINE_BYTES_MAX + 1):
+        yield line
+        while len(line) > _LINE_BYTES_MAX and not line.endswith(b"\n"):
+            line = file.readline(_LINE_BYTES_MAX + 1)
+
+
+def count_lines(file: IO[bytes]) -> int:
+    """Count the lines of a seekable file and rewind it."""
+    chunks: Iterable[bytes] = iter(lambda: file.read(1 << 20), b"")
+    count = sum(chunk.count(b"\n") for chunk in chunks)
+    file.seek(0)
+    return count
 
 
 class Verdict(NamedTuple):

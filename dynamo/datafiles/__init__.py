@@ -5,7 +5,7 @@
             print(row.line, row.problem or row.value)
 
 Start with `reader`. `source` decompresses and decodes, `json_rows` and `csv_rows` parse, and
-`cells` converts CSV cells to types.
+`cells` converts CSV cells to types. `dialects` converts the typed JSON of other databases.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ from dynamo.datafiles.source import Source, has_invalid_bytes
 from dynamo.storage.textfile import BOM
 
 CHUNK = 1 << 16
+EXPORTED_SIZE_MAX = 1 << 30
+_EXPORTED = re.compile(r'\{"bucket":.{1,10000}?,"siblings":\[')
 # The output of `aws dynamodb scan`, which wraps its array in an object.
 SCAN_OUTPUT = re.compile(r'\s*\{\s*"Items"\s*:\s*(?=\[\s*\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}")')
 _BLANK = f" \t\r\n\f\v\x1a{BOM}"
@@ -36,14 +38,32 @@ def _row(source: Source, line: int, text: str) -> Row:
 def line_rows(source: Source, limit: int) -> Iterator[Row]:
     """Read JSON Lines. An invalid line does not affect the others."""
     read, line = source.text.readline, 0
+    skipped = ""
     while text := read(limit + 2):
+        cut_at_cr, skipped = skipped.endswith("\r"), ""
+        if cut_at_cr and text == "\n":
+            continue
         line += 1
-        if len(text) > limit and len(text.rstrip("\r\n")) > limit:
-            yield too_long(line, limit)
+        allowed = limit
+        if len(text) > limit and _has_many_siblings(text):
+            allowed = EXPORTED_SIZE_MAX
+            text += "" if text[-1] in "\r\n" else read(max(0, allowed - limit))
+        if len(text) > allowed and len(text.rstrip("\r\n")) > allowed:
+            yield too_long(line, allowed)
             while text and text[-1] not in "\r\n":
                 text = read(CHUNK)
+            skipped = text
         elif text := text.strip(_BLANK):
             yield _row(source, line, text)
+
+
+def _has_many_siblings(start: str) -> bool:
+    """Whether a line from `dynamo export` is long only because it holds several values."""
+    found = _EXPORTED.match(start)
+    try:
+        return found is not None and start.startswith(",", _delimit(start, found.end())[1])
+    except (ValueError, RecursionError):
+        return False
 
 
 class Document:

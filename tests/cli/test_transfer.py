@@ -170,17 +170,10 @@ def test_lines_that_are_no_records_say_why(line, reason):
     assert info.value.reason == reason
 
 
-def test_lines_are_numbered_and_monsters_passed_over(monkeypatch):
-    monkeypatch.setattr(importing, "LINE_BYTES_MAX", 10)
-    file = io.BytesIO(b"a\n\n" + b"x" * 57 + b"\nb\n  \nlast")
-    assert count_lines(file) == 5
-    found = list(numbered(file, 1))
-    assert [(number, line[:1]) for number, line in found] == [
-        (1, b"a"), (3, b"x"), (4, b"b"), (6, b"l"),
-    ]  # fmt: skip
-    assert max(len(line) for _, line in found) == 11
-    file.seek(0)
-    assert [number for number, _ in numbered(file, 4)] == [4, 6]
+def test_line_helpers_of_earlier_releases_still_work():
+    file = io.BytesIO(b"a\n\nb\n  \nlast")
+    assert count_lines(file) == 4
+    assert list(numbered(file, 2)) == [(3, b"b\n"), (5, b"last")]
 
 
 # --- into a simulated ring ------------------------------------------------------------------------
@@ -299,7 +292,8 @@ def test_a_sibling_that_the_context_covers_is_put_back_when_the_other_one_takes_
 
 
 def test_what_expires_does_so_after_an_import_too(sim):
-    now_ms = int(time.time() * 1000)
+    with sim.client() as kv:
+        now_ms = Raw(kv).wall_ms()
     ends_ms = [now_ms + 60_000, 0, now_ms - 1]
     line = line_of(FULL, [payload("soon"), payload("never"), payload("over")], b"", ends_ms)
     assert json.loads(line)["expires_ms"] == ends_ms
@@ -309,7 +303,7 @@ def test_what_expires_does_so_after_an_import_too(sim):
         assert sorted(cart.siblings) == ["never", "soon"]
         said = [json.loads(text) for text in exported(kv)]
         ends = dict(zip(said[0]["siblings"], said[0]["expires_ms"], strict=True))
-        assert ends["never"] == 0 < ends["soon"]
+        assert ends == {"never": 0, "soon": now_ms + 60_000}
         gone = take(kv, line_of(FULL, [payload("over")], b"", [now_ms - 1]))
         assert gone.skips.counts == {"expired since it was exported": 1}
 
@@ -350,6 +344,17 @@ def test_the_short_form_replaces_one_value_and_is_skipped_where_there_are_severa
         assert load.skips.as_json() == {
             "several values are there already": {"count": 1, "lines": [2]}
         }
+
+
+def test_an_import_through_a_stale_replica_creates_no_siblings():
+    with SimRing(nodes=3, seed=1) as sim, sim.client(via="n1") as kv, sim.client(via="n3") as stale:
+        stale.get("warm")
+        sim.partition(["n1", "n2"], ["n3"])
+        kv.put_many({"a": "old", "b": "same"})
+        sim.heal()
+        take(stale, {"key": "a", "value": "new"}, {"key": "b", "siblings": ["same"]})
+        sim.advance(30)
+        assert (kv.read("a").siblings, kv.read("b").siblings) == (["new"], ["same"])
 
 
 def test_lines_of_one_key_are_stored_one_after_the_other(sim):
@@ -398,7 +403,7 @@ def failing_puts(monkeypatch: pytest.MonkeyPatch, error: Exception, applied: boo
             if applied:
                 yield from real(self, full, *rest)
             raise error
-        yield from real(self, full, *rest)
+        return (yield from real(self, full, *rest))
 
     monkeypatch.setattr(Raw, "put", put)
     monkeypatch.setattr(importing.time, "sleep", lambda seconds: None)
@@ -432,6 +437,7 @@ def test_an_import_gives_up_on_a_ring_that_stays_away_and_says_where(sim, monkey
         failing_puts(monkeypatch, QuorumUnavailable("too few"), False, 1 << 30)
         monkeypatch.setattr(importing, "PATIENCE_S", 0.0)
         load = load_of(kv)
+        load._trend = -importing.TREND_MAX  # read first, as in a repeated import
         with pytest.raises(Stuck, match="could not store line 5 and 1 more within 0 s: too few"):
             load.run(iter([(4, b'{"key":"first","value":1}'), (5, b'{"key":"a","value":1}'),
                            (6, b'{"key":"b","value":1}')]))  # fmt: skip

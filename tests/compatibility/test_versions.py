@@ -49,7 +49,7 @@ MESSAGES = {
     72: ("PARENTS", "nnnnb"), 73: ("LEAVES", "nnnnl"),
 }  # fmt: skip
 # What later versions have put behind the fields of a message, as those mean it who leave it out.
-ADDED = {
+ADDED = {"PUT": [0],
     "PUT_OK": [b""], "GET_OK": [0, b"", 0], "CONFLICT": [0],
     "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
 }  # fmt: skip

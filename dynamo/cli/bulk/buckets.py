@@ -102,7 +102,7 @@ def set_(
     back = [NAMES[name] for name in (NAMES if ALL in defaults else defaults)]
     if not wanted and not back:
         raise click.UsageError(f"specify a property: --{', --'.join(NAMES)}, or --default")
-    if both := [name for name in NAMES if NAMES[name] in wanted and NAMES[name] in defaults]:
+    if both := [name for name in NAMES if NAMES[name] in wanted and name in defaults]:
         raise click.UsageError(f"--{both[0]} cannot be used with --default {both[0]}")
     at = contact(shell)
     body = {"bucket": _raw(name).hex(), "set": dict.fromkeys(back) | wanted}

@@ -1,22 +1,18 @@
-"""`dynamo scan`, `dynamo export` and `dynamo import`: many keys at once."""
+"""`dynamo scan` and `dynamo export`."""
 
 from __future__ import annotations
 
-import os
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dynamo.cli.common import exits, show, suggest
-from dynamo.cli.common.exits import Refused
 from dynamo.cli.common.shared import BUCKET, Level, Shell, command
 
 if TYPE_CHECKING:
-    from dynamo.cli.bulk.importing import Load
     from dynamo.client.api.scan_iterators import Scan
     from dynamo.client.calls.results import Entry
     from dynamo.client.calls.scan import Walk
@@ -63,9 +59,10 @@ def scan(
     listed; keys written or deleted during it may or may not be. If too few replicas respond, the
     scan fails and prints a cursor. With --r 1, it continues and reports the missing nodes.
     """
+    from dynamo.client.api.raw import lenient
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
-    kv = shell.bucket(bucket)
+    kv = lenient(shell.bucket(bucket))
     listing = _Listing(shell, values)
     level = _level(shell, r)
     walk = kv.scan(prefix, after=after, r=level, partial=level in (1, "one"))
@@ -338,113 +335,10 @@ def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
         shell.say(text)
 
 
-# --- import -----------------------------------------------------------------------------------
+def __getattr__(name: str) -> object:
+    """Provide `import_` at its earlier location, without loading it for scans and exports."""
+    if name != "import_":
+        raise AttributeError(name)
+    from dynamo.cli.bulk.import_command import import_
 
-
-@command(
-    "import",
-    examples="""
-    dynamo import shop.jsonl                 a file from `dynamo export`
-    zcat shop.jsonl.gz | dynamo import -
-    echo '{"key": "user:1", "value": {"name": "Ada"}}' | dynamo import -
-    """,
-)
-@click.argument("file", metavar="FILE")
-@click.option(
-    "-b",
-    "--bucket",
-    metavar="NAME",
-    help="Bucket for lines that do not specify one. Default: the URL's bucket.",
-)
-@click.option(
-    "--from-line",
-    type=click.IntRange(min=1),
-    default=1,
-    metavar="N",
-    help="Start at line N, skipping earlier lines.",
-)
-def import_(shell: Shell, file: str, bucket: str | None, from_line: int) -> int:
-    """Import JSON lines from FILE, or from stdin if FILE is -.
-
-    Accepts `dynamo export` output and objects with "key" and "value" fields. Values that are
-    already stored are not written again, so an interrupted import can safely be rerun.
-
-    In the cluster it was exported from, a line replaces only the values that its context covers. In
-    another cluster, its values become siblings of any existing values. In a last-write-wins bucket,
-    existing keys are left unchanged. If any line is skipped, reports why and exits with 1.
-    """
-    from dynamo.cli.bulk.importing import CALL_S, CALL_TRIES, Load, Stuck, numbered
-    from dynamo.client.api.raw import Raw
-    from dynamo.client.options import bucket_name
-
-    name = shell.options().bucket if bucket is None else bucket_name("--bucket", bucket)
-    shell.ring()  # fail early if the ring is unreachable
-    with _source(file) as (source, total):
-        raw = Raw(shell.client(timeout=shell.timeout or CALL_S, tries=CALL_TRIES))
-        left = None if total is None else max(total - from_line + 1, 0)
-        with shell.progress(left, "imported lines") as bar:
-            load = Load(raw, name.encode(), bar.advance)
-            try:
-                load.run(numbered(source, from_line))
-            except KeyboardInterrupt:
-                code = exits.INTERRUPTED
-                stopped = "Interrupted"
-            except Stuck as error:
-                code = exits.FAILED
-                stopped = str(error)
-            else:
-                code = exits.FAILED if load.skips.counts else exits.OK
-                stopped = ""
-    _end_import(shell, load, file, stopped)
-    return code
-
-
-@contextmanager
-def _source(file: str) -> Iterator[tuple[IO[bytes], int | None]]:
-    """The file and the number of its lines, None where that cannot be known."""
-    from dynamo.cli.bulk.importing import count_lines
-
-    if file == STDIO:
-        if sys.stdin.isatty():
-            raise Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
-        yield sys.stdin.buffer, None
-        return
-    with Path(file).open("rb") as opened:
-        regular = os.path.isfile(file)
-        yield opened, count_lines(opened) if regular else None
-
-
-def _end_import(shell: Shell, load: Load, file: str, stopped: str) -> None:
-    from dynamo.cli.bulk.importing import THERE, WRITTEN
-
-    written, there = load.outcomes[WRITTEN], load.outcomes[THERE]
-    if shell.json:
-        shell.emit(
-            {
-                "file": None if file == STDIO else file,
-                "lines": load.lines,
-                "written": written,
-                "already_there": there,
-                "skipped": load.skips.as_json(),
-                "stopped": stopped or None,
-                "next_line": load.next_line,
-            }
-        )
-        return
-    skipped = sum(load.skips.counts.values())
-    counted = f"{show.plural(load.lines, 'line')}{' read' if stopped else ''}"
-    became = f"{written:,} written, {there:,} already present"
-    shell.say(f"{counted}: {became}{f', {skipped:,} skipped' if skipped else ''}.")
-    for reason, lines in load.skips.reasons.items():
-        count = load.skips.counts[reason]
-        named = ", ".join(f"{line:,}" for line in lines) + (", ..." if count > len(lines) else "")
-        shell.say(f"  {reason}: {count:,} (line {named})")
-    if load.home is False:
-        shell.say(
-            "The lines come from another cluster, so any existing values were kept as siblings."
-        )
-    if stopped:
-        again = f"dynamo import {show.shell_word(file)} --from-line {load.next_line or 1}"
-        stop = "" if stopped.endswith((".", "?", "!")) else "."
-        text = f"{stopped}{stop} To resume without rewriting imported lines:"
-        _command(shell, text, again)
+    return import_

@@ -1,4 +1,4 @@
-"""`dynamo import`: load JSON lines idempotently.
+"""Stores the records of an import idempotently.
 
 Each line is compared with the stored key, and only missing siblings are written:
 
@@ -12,18 +12,21 @@ The comparison is needed because a put with an unknown outcome may have been app
 one call share a put id and are deduplicated, but a new call has a new id and could create a
 duplicate sibling. Each line therefore gets one call with a long deadline. Only after that fails is
 the key read again, and rewritten if the value is missing.
+
+While most keys turn out to be new, the read is skipped: a single value is first sent as a put that
+succeeds only if the key does not exist, which takes one round trip instead of two.
 """
 
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import IO, Any
 
-from dynamo.cli.bulk.records import BadLine, Record, record_of
-from dynamo.client.api.raw import Raw
-from dynamo.client.calls.answers import Identical
+from dynamo.cli.bulk.crdt_states import content, is_absorbed, is_state
+from dynamo.cli.bulk.intake import Item, Place, Skips
+from dynamo.cli.bulk.records import EXPIRED, BadLine, Record, record_of
+from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import (
     BadContext,
@@ -34,22 +37,25 @@ from dynamo.client.errors import (
     TooManySiblings,
     ValueTooLarge,
 )
+from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
+from dynamo.legacy import count_lines as count_lines
+from dynamo.legacy import numbered as numbered
 
-# Lines that are stored, and tried again where that is needed, before the next ones are read. The
-# end of a batch leaves the ring idle for a moment: with 4,000 an import took a fifth longer.
+# A batch is completed, with retries, before the next one is read. The end of a batch leaves the
+# ring idle for a moment: with 4,000 records an import took a fifth longer.
 BATCH_LINES = 20_000
 BATCH_BYTES = 32 << 20
-LINE_BYTES_MAX = 1 << 30
-TOLD_LINES = 500  # lines between progress updates
-LINES_NAMED = 5  # line numbers reported per skip reason
+TREND_MAX = 64  # how many keys it takes to switch between reading first and writing first
 PATIENCE_S = 30.0  # for the lines of one batch, from their first failure
 PAUSE_S = 0.25
 # One call of the client: so long that a node may die and its successor take over within it.
 CALL_S, CALL_TRIES = 10.0, 12
 
-WRITTEN, THERE = "written", "there"
+WRITTEN, THERE, KEPT = "written", "there", "kept"
+_SIBLING = "stored as a sibling of an existing value"
 _REASONS: tuple[tuple[type[Exception], str], ...] = (
+    (m.Malformed, "a value that cannot be stored"),
     (KeyTooLong, "key too long"),
     (ValueTooLarge, "value too large"),
     (TooManySiblings, "too many siblings"),
@@ -67,176 +73,237 @@ class Stuck(DynamoError):
     """The ring did not accept some lines before the retry deadline."""
 
 
-class Skips:
-    """The count and first line numbers of skipped lines, by reason."""
-
-    def __init__(self) -> None:
-        self.reasons: dict[str, list[int]] = {}
-        self.counts: Counter[str] = Counter()
-
-    def add(self, reason: str, line: int) -> None:
-        self.counts[reason] += 1
-        lines = self.reasons.setdefault(reason, [])
-        if len(lines) < LINES_NAMED:
-            lines.append(line)
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            reason: {"count": self.counts[reason], "lines": lines}
-            for reason, lines in self.reasons.items()
-        }
-
-
 class Load:
     """The state and results of one import."""
 
-    def __init__(self, raw: Raw, bucket: bytes, told: Callable[[int], None]) -> None:
-        """`bucket` is the default bucket. `told` is called with counts of completed lines."""
+    def __init__(
+        self, raw: Raw, bucket: bytes = b"default", told: Callable[[int], None] | None = None
+    ) -> None:
+        """`bucket` is the default bucket of `run`. `told` receives the size of each batch."""
         self._raw = raw
         self._bucket = bucket
         self._told = told
-        self._left: dict[int, Record] = {}  # of the batch under way, by line
-        self._untold = 0
-        self.outcomes: Counter[str] = Counter()
-        self.skips = Skips()
-        self.lines = 0
         self._newest = raw.newest()
-        self.home: bool | None = None  # whether contexts are of this cluster, once that is known
+        self._left: dict[Place, Item] = {}  # read, but not confirmed as stored
+        self._failed: dict[Place, Exception] = {}
+        self._queues: dict[bytes, deque[Item]] = {}  # the records of each key in progress
+        self._last: Place | None = None
+        self._unreadable: Exception | None = None
+        self._trend = 0  # not negative while most keys are new
+        self._retrying = False
+        self.outcomes: Counter[str] = Counter()
+        self.skips, self.doubts = Skips(), Skips()
+        self.lines = 0
+        self.home: bool | None = None  # whether contexts are from this cluster, once that is known
+        self.outdated: bytes | None = None  # a key whose newer data was kept
 
     @property
     def next_line(self) -> int | None:
         """The first line of the current batch that is not confirmed as stored."""
-        return min(self._left, default=None)
+        return min(self._left).line if self._left else None
+
+    @property
+    def resume_at(self) -> Place | None:
+        """Where to continue after an interruption, or None if no record has been read."""
+        following = self._last and Place(self._last.line + 1, self._last.record + 1)
+        return min(self._left, default=following)
 
     def run(self, lines: Iterator[tuple[int, bytes]]) -> None:
-        """Import numbered lines. Raises Stuck."""
-        for batch in _batches(lines):
-            self.lines += len(batch)
-            for number, line in batch:
-                self._parse(number, line)
-            self._untold += len(batch) - len(self._left)
-            self._finish()
-            self._tell()
+        """Import numbered lines of an export. Raises Stuck."""
 
-    def _parse(self, number: int, line: bytes) -> None:
-        try:
-            if len(line) > LINE_BYTES_MAX:
-                raise BadLine("line too long")
-            self._left[number] = record_of(line, self._bucket)
-        except BadLine as error:
-            self.skips.add(error.reason, number)
+        def items() -> Iterator[Item]:
+            for number, line in lines:
+                self.lines += 1
+                try:
+                    yield Item(Place(number, number), record_of(line, self._bucket), len(line))
+                except BadLine as error:
+                    self.skips.add(error.reason, number)
 
-    def _finish(self) -> None:
-        """Store the batch; lines that the ring cannot take now are tried again for a while."""
-        give_up_s = 0.0
-        while self._left:
-            failed = self._turn()
-            if failed:
-                now_s = time.monotonic()
-                give_up_s = give_up_s or now_s + PATIENCE_S
-                if now_s >= give_up_s:
-                    raise self._stuck(failed)
+        self.store(items(), may_block=True)
+
+    def store(self, items: Iterator[Item], may_block: bool = False) -> None:
+        """Store all items. Raises Stuck, or the error of `items` once earlier items are stored.
+
+        Items are parsed while requests are in flight, unless reading `may_block` and time them out.
+        """
+        while True:
+            before, batch = self._last, self._batch(items)
+            self._attempt(list(batch) if may_block else batch, retrying=False)
+            give_up_s = time.monotonic() + PATIENCE_S
+            while self._left:
+                if time.monotonic() >= give_up_s:
+                    raise self._stuck()
                 time.sleep(PAUSE_S)
+                self._attempt(list(self._left.values()), retrying=True)
+            if self._unreadable is not None:
+                raise self._unreadable
+            if self._last is before:
+                return
 
-    def _turn(self) -> dict[int, Exception]:
-        """Try every line that is left, those of one key one after the other; what failed."""
-        by_key: dict[bytes, list[tuple[int, Record]]] = {}
-        for number, record in self._left.items():
-            by_key.setdefault(record.full, []).append((number, record))
-        failed: dict[int, Exception] = {}
-        flows = ((full, self._store_all(of_one, failed)) for full, of_one in by_key.items())
-        self._raw.stream(flows, _nothing_else)
-        return failed
+    def _batch(self, items: Iterator[Item]) -> Iterator[Item]:
+        count = size = 0
+        try:
+            for item in items:
+                self._left[item.place] = item
+                self._last = item.place
+                yield item
+                count, size = count + 1, size + item.size
+                if count >= BATCH_LINES or size >= BATCH_BYTES or self._failed:
+                    break
+        except (DynamoError, OSError) as error:
+            self._unreadable = error
+        if self._told is not None:
+            self._told(count)
 
-    def _store_all(
-        self, of_one: list[tuple[int, Record]], failed: dict[int, Exception]
-    ) -> Flow[None]:
-        """The lines of one key in their order, up to one that the ring cannot take now."""
-        for number, record in of_one:
+    def _attempt(self, items: Iterable[Item], retrying: bool) -> None:
+        """Try each item once. Items with the same key are stored in order."""
+        self._retrying = retrying
+        self._failed.clear()
+        self._queues.clear()
+
+        def flows() -> Iterator[tuple[bytes, Flow[None]]]:
+            for item in items:
+                full = item.record.full
+                if full in self._queues:
+                    self._queues[full].append(item)
+                else:
+                    self._queues[full] = deque((item,))
+                    yield full, self._drain(full)
+
+        self._raw.stream(flows(), _nothing_else)
+
+    def _drain(self, full: bytes) -> Flow[None]:
+        """Store a key's queue. After a temporary error, it stays to hold back later items."""
+        queue = self._queues[full]
+        while queue:
+            item = queue.popleft()
             try:
-                self._note(number, (yield from self._store(record)), None)
+                outcome = yield from self._store(item)
+                self.outcomes[outcome] += 1
+            except Skipped as error:
+                self.skips.add(str(error), *item.place)
             except Exception as error:
                 if getattr(error, "retryable", False):
-                    failed[number] = error
+                    self._failed[item.place] = error
                     return
-                self._note(number, "", error)
+                self.skips.add(_reason(error), *item.place, str(error))
+            del self._left[item.place]
+        del self._queues[full]
 
-    def _note(self, number: int, outcome: str, error: Exception | None) -> None:
-        if error is None:
-            self.outcomes[outcome] += 1
-        elif isinstance(error, Skipped):
-            self.skips.add(str(error), number)
-        else:
-            self.skips.add(_reason(error), number)
-        del self._left[number]
-        self._untold += 1
-        if self._untold >= TOLD_LINES:
-            self._tell()
-
-    def _tell(self) -> None:
-        self._told(self._untold)
-        self._untold = 0
-
-    def _stuck(self, failed: dict[int, Exception]) -> Stuck:
-        number, error = next(iter(failed.items()))
+    def _stuck(self) -> Stuck:
+        failed = self._failed
+        place = min(failed)
         return Stuck(
-            f"could not store line {number:,} and {len(failed) - 1:,} more within {PATIENCE_S:g} "
-            f"s: {error}",
+            f"could not store line {place.line:,} and {len(failed) - 1:,} more within "
+            f"{PATIENCE_S:g} s: {failed[place]}",
             maybe_applied=any(getattr(e, "maybe_applied", False) for e in failed.values()),
         )
 
-    # --- one line -----------------------------------------------------------------------------
+    # --- one record ---------------------------------------------------------------------------
 
-    def _store(self, record: Record) -> Flow[str]:
-        """Compare, and write what is missing."""
-        full, now_ms = record.full, time.time() * 1000
-        payloads = [x for x in record.payloads if record.ends_ms.get(x, now_ms + 1) > now_ms]
+    def _store(self, item: Item) -> Flow[str]:
+        """Compare a record with the ring, and write what is missing."""
+        record = item.record
+        payloads = unexpired(record, self._raw.wall_ms()) if record.ends_ms else record.payloads
         if not payloads:
-            raise Skipped("expired since it was exported")
-        context, held = yield from self._raw.get(full, sum(map(len, payloads)))
-        missing = list((Counter(payloads) - Counter(held)).elements())
-        if not missing:
-            return THERE
-        if record.plain:
-            if len(held) > 1 and not isinstance(held, Identical):
-                raise Skipped("several values are there already")
-            ttl_ms = _left_ms(record, payloads[0])
-            yield from self._raw.put(full, payloads[0], context, ttl_ms, record.plain)
+            raise Skipped(EXPIRED)
+        if self._may_write_first(record) and (yield from self._create(item)):
+            self._trend = min(self._trend + 1, TREND_MAX)
             return WRITTEN
-        if held and split_key(full)[0] in self._newest:
+        held = yield from self._raw.read(record.full, item.size)
+        self._trend = max(-TREND_MAX, min(self._trend + (-1 if held.values else 1), TREND_MAX))
+        if not record.plain:
+            return (yield from self._merge(item, payloads, held))
+        end_ms = record.ends_ms.get(payloads[0], 0)
+        if not item.ttl_ms and any(x == payloads[0] and end_ms in (0, e) for x, e in held.values):
             return THERE
-        for payload in missing:
-            yield from self._put(record, payload)
-        present = Counter(payloads) & Counter(held)
-        if present and record.context is not None:
-            # They may have been what the context covers, and gone with the first put.
-            _, held = yield from self._raw.get(full)
-            for payload in (present - Counter(held)).elements():
-                yield from self._put(record, payload)
+        if len(held.values) > 1 and not held.identical:
+            raise Skipped("several values are there already")
+        yield from self._write(item, payloads[0], held.context)
         return WRITTEN
 
-    def _put(self, record: Record, payload: bytes) -> Flow[None]:
-        """One sibling, causally where its context is of this cluster."""
-        ttl_ms = _left_ms(record, payload)
-        if record.context is not None and self.home is not False:
+    def _may_write_first(self, record: Record) -> bool:
+        if self._retrying or self._trend < 0 or is_state(record.payloads[0]):
+            return False
+        return record.plain or (
+            len(record.payloads) == 1
+            and (self.home is False or not record.context)
+            and split_key(record.full)[0] not in self._newest
+        )
+
+    def _create(self, item: Item) -> Flow[bool]:
+        """Store a single value if its key does not exist, and return whether it did so."""
+        (payload,) = item.record.payloads
+        answer = yield from self._write(item, payload, b"", m.IF_SAME)
+        if isinstance(answer, m.Conflict):
+            return False
+        if answer.values:  # the coordinator was stale, and another replica has the key
+            found = Held.of(answer).payloads
+            equal = set(found) == {payload}
+            if len(found) == 2 and (equal or (item.record.plain and not any(map(is_state, found)))):
+                yield from self._write(item, payload, answer.context)
+            else:
+                self._doubt(item, _SIBLING)
+        return True
+
+    def _merge(self, item: Item, payloads: list[bytes], held: Held) -> Flow[str]:
+        """Add an exported line to the key without replacing newer data."""
+        record, stored = item.record, held.payloads
+        saved = Held.joined([Stored(payload) for payload in payloads])
+        missing = list((Counter(payloads) - Counter(stored)).elements())
+        missing = [payload for payload in missing if not is_absorbed(payload, stored)]
+        if not missing or (stored and split_key(record.full)[0] in self._newest):
+            if _contents(saved) <= _contents(held.values):
+                return THERE
+            self._doubt(item, "not restored, because the ring has newer data")
+            return KEPT
+        for payload in missing:
+            yield from self._put(item, payload)
+        if not stored:
+            return WRITTEN
+        # The line's context may have covered siblings that were present before these puts.
+        after = yield from self._raw.read(record.full)
+        for payload in (Counter(payloads) - Counter(missing) - Counter(after.payloads)).elements():
+            if not is_absorbed(payload, after.payloads):
+                yield from self._put(item, payload)
+        if _contents(after.values) - _contents(saved):
+            self._doubt(item, _SIBLING if len(after.values) > 1 else "merged with an existing CRDT")
+        return WRITTEN
+
+    def _doubt(self, item: Item, reason: str) -> None:
+        self.doubts.add(reason, *item.place)
+        if not item.record.plain:
+            self.outdated = item.record.full
+
+    def _put(self, item: Item, payload: bytes) -> Flow[None]:
+        """Write one sibling, with the line's context if that is from this cluster."""
+        if item.record.context and self.home is not False:
             try:
-                yield from self._raw.put(
-                    record.full, payload, record.context, ttl_ms, record.identical
-                )
+                yield from self._write(item, payload, item.record.context)
             except BadContext:
                 if self.home:
-                    raise  # others were good, so this one is of another key
+                    raise  # other contexts were valid, so this one belongs to another key
                 self.home = False
             else:
                 self.home = True
                 return
-        yield from self._raw.put(record.full, payload, None, ttl_ms, record.identical)
+        yield from self._write(item, payload, None)
+
+    def _write(
+        self, item: Item, payload: bytes, context: bytes | None, flags: int = 0
+    ) -> Flow[m.WithValues]:
+        record = item.record
+        plain, end_ms = record.plain or record.identical, record.ends_ms.get(payload, 0)
+        return self._raw.put(record.full, payload, context, item.ttl_ms, plain, end_ms, flags)
 
 
-def _left_ms(record: Record, payload: bytes) -> int:
-    """What is left of a value's time to live; 0 for one that stays."""
-    ends_ms = record.ends_ms.get(payload)
-    return max(1, ends_ms - int(time.time() * 1000)) if ends_ms else 0
+def unexpired(record: Record, now_ms: int) -> list[bytes]:
+    """Return the payloads of a record that have not expired."""
+    return [x for x in record.payloads if record.ends_ms.get(x, now_ms + 1) > now_ms]
+
+
+def _contents(values: list[Stored]) -> Counter[object]:
+    return Counter(content(value.payload) for value in values)
 
 
 def _nothing_else(full: bytes, value: None, error: Exception | None) -> None:
@@ -249,39 +316,3 @@ def _reason(error: Exception) -> str:
         if isinstance(error, kind):
             return reason
     raise error
-
-
-def _batches(lines: Iterator[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
-    batch: list[tuple[int, bytes]] = []
-    size = 0
-    for number, line in lines:
-        batch.append((number, line))
-        size += len(line)
-        if len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
-
-
-def numbered(file: IO[bytes], first: int) -> Iterator[tuple[int, bytes]]:
-    """The lines of a file from line `first` on, each with its number; blank ones are left out."""
-    for number, line in enumerate(_lines(file), 1):
-        if number >= first and not line.isspace():
-            yield number, line
-
-
-def _lines(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield lines, truncating any that exceed the size limit."""
-    while line := file.readline(LINE_BYTES_MAX + 1):
-        yield line
-        while len(line) > LINE_BYTES_MAX and not line.endswith(b"\n"):
-            line = file.readline(LINE_BYTES_MAX + 1)
-
-
-def count_lines(file: IO[bytes]) -> int:
-    """Count the lines of a seekable file and rewind it."""
-    chunks: Iterable[bytes] = iter(lambda: file.read(1 << 20), b"")
-    count = sum(chunk.count(b"\n") for chunk in chunks)
-    file.seek(0)
-    return count

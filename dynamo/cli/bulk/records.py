@@ -14,24 +14,37 @@ If a value expires, "expires_ms" lists each sibling's expiry in Unix millisecond
 Import skips expired values. Write timestamps are not exported.
 
 "identical": true marks siblings that are repeats of one plain put, and so read as one value.
+
+A key in a group is {"group": "ada", "sort": 7}, with {"datetime": "..."} for a time. Releases
+before 0.4.0 reject this form, whereas they would ignore a separate field and store a plain key.
 """
 
 from __future__ import annotations
 
-import binascii
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
 
+from dynamo.cli.bulk.crdt_states import is_state
+from dynamo.cli.common import show
+from dynamo.client.api.raw import Stored
 from dynamo.client.calls.answers import Identical
 from dynamo.client.causality.context import Context
-from dynamo.client.encoding.codec import AUTO, Coder
-from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key, split_key
+from dynamo.client.encoding.codec import AUTO, CUSTOM_TAG_MIN, PICKLE, Coder
+from dynamo.client.errors import CodecError
+from dynamo.core.base import groups, sort_keys
+from dynamo.core.base.messages import Malformed
+from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
+from dynamo.core.values import convergent
 
+EXPIRED = "expired since it was exported"
+_BAD_NAME = "a key or bucket that is neither text nor b64"
+_BAD_VALUE = "a value that cannot be stored"
 _TAG = bytes([AUTO])
-_WRAPPERS = ("b64", "raw")
 _pack = msgspec.msgpack.Encoder().encode
 _unpack: Callable[[bytes], Any] = msgspec.msgpack.Decoder().decode
 _to_json = msgspec.json.Encoder().encode
@@ -42,9 +55,10 @@ _coder = Coder()
 class BadLine(ValueError):
     """An invalid line. `reason` is a short, stable label used as a key in JSON output."""
 
-    def __init__(self, reason: str) -> None:
+    def __init__(self, reason: str, advice: str = "") -> None:
         super().__init__(reason)
         self.reason = reason
+        self.advice = advice
 
 
 class Record(NamedTuple):
@@ -62,23 +76,6 @@ class Record(NamedTuple):
         return isinstance(self.payloads, Identical)
 
 
-class _B64(msgspec.Struct):
-    b64: str
-
-
-class _Line(msgspec.Struct):
-    key: str | _B64
-    bucket: str | _B64 | None = None
-    siblings: list[msgspec.Raw] | None = None
-    value: msgspec.Raw = msgspec.Raw(b"")  # the text of it, so that null is a value
-    context: str | None = None
-    expires_ms: list[int] | None = None
-    identical: bool = False
-
-
-_decode_line = msgspec.json.Decoder(_Line).decode
-
-
 # --- out --------------------------------------------------------------------------------------
 
 
@@ -90,11 +87,10 @@ def line_of(
     identical: bool = False,
 ) -> bytes:
     """The line of one key, with its newline. `ends_ms`: when each expires, 0 for never."""
-    bucket, key = split_key(full)
     ends = b',"expires_ms":%b' % _to_json(list(ends_ms)) if any(ends_ms) else b""
     return b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b%b}\n' % (
-        _name(bucket),
-        _name(key),
+        _to_json(show.key_json(groups.split(full).bucket)),
+        _to_json(key_field(full)),
         b",".join(map(_sibling, payloads)),
         _to_json(Context(context).to_token()),
         ends,
@@ -102,11 +98,22 @@ def line_of(
     )
 
 
-def _name(raw: bytes) -> bytes:
-    try:
-        return _to_json(raw.decode())
-    except UnicodeDecodeError:
-        return _wrapped("b64", raw)
+def key_field(full: bytes) -> object:
+    """Return the "key" field for a full key."""
+    _, group, key = groups.split(full)
+    if not group:
+        return show.key_json(key)
+    sort = sort_keys.decode(key)
+    field = {"datetime": sort.isoformat()} if isinstance(sort, datetime) else show.value_json(sort)
+    return {"group": show.key_json(group), "sort": field}
+
+
+def key_label(full: bytes) -> str:
+    """Format a full key for a message, without its bucket."""
+    _, group, key = groups.split(full)
+    if not group:
+        return show.key_text(key)
+    return f"{show.value_text(sort_keys.decode(key))} in group {show.key_text(group)}"
 
 
 def _wrapped(what: str, raw: bytes) -> bytes:
@@ -116,14 +123,13 @@ def _wrapped(what: str, raw: bytes) -> bytes:
 def _sibling(payload: bytes) -> bytes:
     """A payload as plain JSON where that is exact, else wrapped."""
     try:
-        # Tried, and not derived from types: whatever a codec may write, what is not certain to
-        # come back as it was does not pass here.
+        # Test the round trip, because a codec can write any bytes.
         value = _unpack(payload[1:])
         if type(value) is bytes:
             text = _wrapped("b64", value)
         else:
             text = _to_json(value)
-        if _payload(text) == payload:
+        if _payload(_of_json(text)) == payload:
             return text
     except (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError):
         pass
@@ -136,81 +142,143 @@ def _sibling(payload: bytes) -> bytes:
 def record_of(line: bytes, bucket: bytes) -> Record:
     """Parse a line, with `bucket` as the default bucket. Raises BadLine."""
     try:
-        said = _decode_line(line)
-    except msgspec.ValidationError as error:
-        raise BadLine(_not_a_record(str(error))) from None
+        fields = _of_json(line)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise BadLine("not JSON") from None
-    full = _full(said, bucket)
-    if said.siblings:
-        values = said.siblings
-    elif said.siblings is None and bytes(said.value):
-        values = [said.value]
-    else:
-        raise BadLine("no value")
-    try:
-        payloads = [_payload(bytes(value)) for value in values]
-    except (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError):
-        raise BadLine("a value that cannot be stored") from None
-    ends_ms = said.expires_ms or [0] * len(payloads)
-    if len(ends_ms) != len(payloads) or min(ends_ms) < 0:
-        raise BadLine("expires_ms that does not fit the values")
-    ends = {payload: end for payload, end in zip(payloads, ends_ms, strict=True) if end}
-    if said.identical:
+    return record_from(fields, bucket)
+
+
+def record_from(fields: Any, bucket: bytes, literal: bool = False) -> Record:
+    """Interpret a decoded line. With `literal`, wrappers are ordinary values. Raises BadLine."""
+    full, values = full_of(fields, bucket), values_of(fields, literal)
+    payloads = [value.payload for value in values]
+    # Equal siblings get the latest of their expiry times.
+    ends = {x: end for x, end in sorted(values) if end and (x, 0) not in values}
+    if fields.get("siblings") is None:
+        return Record(full, payloads, None, True, ends)
+    if fields.get("identical") is True:
         payloads = Identical(payloads)
-    return Record(full, payloads, _context(said), said.siblings is None, ends)
+    return Record(full, payloads, _context(fields.get("context")), False, ends)
 
 
-def _not_a_record(text: str) -> str:
-    if "missing required field `key`" in text:
-        return "no key"
-    if "$.key" in text or "$.bucket" in text:
-        return "a key or bucket that is neither text nor b64"
-    return "not a record"
+def values_of(fields: dict[str, Any], literal: bool = False) -> list[Stored]:
+    """Return the payloads of a decoded line with their expiry times. Raises BadLine."""
+    values = fields.get("siblings")
+    exported = values is not None and "context" in fields
+    if values is None:
+        values = [fields["value"]] if "value" in fields else []
+    if type(values) is not list:
+        raise BadLine("not a record", '"siblings" must be a list')
+    if not values:
+        raise BadLine(
+            "no value", "name the value field with --value, or use --key for whole records"
+        )
+    payloads = [
+        _unwrapped(value, exported) if is_wrapper(value) and not literal else packed(value)
+        for value in values
+    ]
+    if not (ends := fields.get("expires_ms")):
+        return [Stored(payload) for payload in payloads]
+    fits = type(ends) is list and len(ends) == len(values)
+    if not fits or not all(type(end) is int and 0 <= end < 1 << 63 for end in ends):
+        raise BadLine("expires_ms that does not fit the values")
+    return list(map(Stored, payloads, ends))
 
 
-def _full(said: _Line, bucket: bytes) -> bytes:
-    key = _bytes_of(said.key)
-    if not key:
-        raise BadLine("an empty key")
-    if said.bucket is not None:
-        bucket = _bytes_of(said.bucket)
+def full_of(fields: Any, bucket: bytes) -> bytes:
+    """Return the full key of a decoded line. Raises BadLine."""
+    if type(fields) is not dict:
+        raise BadLine("not a record")
+    if "key" not in fields:
+        raise BadLine("no key")
+    if (named := fields.get("bucket")) is not None:
+        bucket = bytes_of(named)
     if not 1 <= len(bucket) <= BUCKET_BYTES_MAX:
         raise BadLine(f"a bucket name that has not 1 to {BUCKET_BYTES_MAX} bytes")
-    return full_key(bucket, key)
+    key = fields["key"]
+    if type(key) is dict and key.keys() == {"group", "sort"}:
+        return grouped(bucket, bytes_of(key["group"]), key["sort"])
+    if not (raw := bytes_of(key)):
+        raise BadLine("an empty key")
+    return full_key(bucket, raw)
 
 
-def _bytes_of(name: str | _B64) -> bytes:
-    if isinstance(name, str):
-        return name.encode()
+def grouped(bucket: bytes, group: bytes, sort: Any) -> bytes:
+    """Return the full key for a sort key in a group. Raises BadLine."""
     try:
-        return b64decode(name.b64, validate=True)
-    except (binascii.Error, ValueError):
-        raise BadLine("a key or bucket that is neither text nor b64") from None
+        if not 1 <= len(group) <= groups.GROUP_BYTES_MAX:
+            raise ValueError(f"a group name must have 1 to {groups.GROUP_BYTES_MAX} bytes")
+        if type(sort) is dict:
+            sort = (
+                datetime.fromisoformat(sort["datetime"]) if "datetime" in sort else bytes_of(sort)
+            )
+        return groups.prefix(bucket, group) + sort_keys.encode(sort)
+    except (TypeError, ValueError) as error:
+        raise BadLine("an invalid group or sort key", str(error)) from None
 
 
-def _context(said: _Line) -> bytes | None:
-    if said.siblings is None or said.context is None:
-        return None
+def bytes_of(name: Any) -> bytes:
+    """Return a key or bucket name that is given as text or {"b64": ...}. Raises BadLine."""
     try:
-        return bytes(Context.from_token(said.context))
+        return name.encode() if isinstance(name, str) else b64decode(name["b64"], validate=True)
+    except (TypeError, KeyError, ValueError):
+        raise BadLine(_BAD_NAME, "for numeric keys, use --key key --value value") from None
+
+
+def _context(token: object) -> bytes | None:
+    try:
+        return None if token is None else bytes(Context.from_token(str(token)))
     except ValueError:
         raise BadLine("a damaged context") from None
 
 
-def _payload(text: bytes) -> bytes:
-    """The payload that a sibling in a line stands for."""
-    value = _of_json(text)
-    if type(value) is dict and len(value) == 1:
-        what, inner = next(iter(value.items()))
-        if what in _WRAPPERS and type(inner) is str:
-            raw = b64decode(inner, validate=True)
-            if what == "b64":
-                return _TAG + _pack(raw)
-            if not raw:
-                raise ValueError("a payload has at least its codec tag")
-            return raw
+def is_wrapper(value: object) -> bool:
+    """Whether a decoded value has the form {"b64": "..."} or {"raw": "..."}."""
+    return (
+        type(value) is dict and len(value) == 1 and type(value.get("b64", value.get("raw"))) is str
+    )
+
+
+def _unwrapped(wrapper: dict[str, str], exported: bool) -> bytes:
+    """Return a wrapper's payload. Only an export may hold one that no codec can decode."""
     try:
-        return _TAG + _pack(value)  # what JSON can say, the codec packs as it is
-    except OverflowError:  # but for numbers beyond 64 bits
+        payload = _payload(wrapper)
+        if not exported and payload[0] != PICKLE and payload[0] < CUSTOM_TAG_MIN:
+            _coder.decode("", payload)
+    except ValueError:
+        raise BadLine(
+            _BAD_VALUE,
+            f"{show.value_text(wrapper, 40)} looks like an export wrapper but cannot be decoded; "
+            "to store it as it is written, use --literal",
+        ) from None
+    if is_state(payload):
+        with suppress(Malformed):
+            return convergent.encode(convergent.decode(payload))  # nodes require sorted elements
+    return payload
+
+
+def _payload(value: Any) -> bytes:
+    """Return the payload that a decoded sibling stands for."""
+    if not is_wrapper(value):
+        return packed(value)
+    if "b64" in value:
+        return _TAG + _pack(b64decode(value["b64"], validate=True))
+    if not (raw := b64decode(value["raw"], validate=True)):
+        raise ValueError("a payload has at least its codec tag")
+    return raw
+
+
+def packed(value: object) -> bytes:
+    """A faster `encoded` for a value that was decoded from JSON."""
+    try:
+        return _TAG + _pack(value)
+    except (OverflowError, RecursionError):  # integers beyond 64 bits need an extension type
+        return encoded(value)
+
+
+def encoded(value: object) -> bytes:
+    """Return the payload of a value in the default codec. Raises BadLine."""
+    try:
         return _coder.encode("", value)
+    except CodecError as error:
+        raise BadLine(_BAD_VALUE, str(error.__cause__)) from None

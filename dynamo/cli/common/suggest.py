@@ -16,6 +16,8 @@ from contextvars import ContextVar
 from typing import Protocol
 from urllib.parse import quote
 
+import click
+
 from dynamo.cli.common import show
 
 # Commands that do not use --url.
@@ -63,6 +65,21 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
     else:
         words += flags
     return show.unbroken(" ".join(["dynamo", name, *map(show.shell_word, words)]))
+
+
+def again(**changes: object) -> str:
+    """Return the running command with all its arguments and options, apart from `changes`."""
+    context = click.get_current_context()
+    arguments, options = [], dict(changes)
+    for parameter in context.command.params:
+        given = context.params.get(parameter.name or "")
+        if isinstance(parameter.type, show.KeyText) and given is not None:
+            given = tuple(map(key, given)) if isinstance(given, tuple) else key(given)
+        if isinstance(parameter, click.Argument):
+            arguments.append(given)
+        elif parameter.name != "url":
+            options.setdefault(parameter.opts[-1].lstrip("-").replace("-", "_"), given)
+    return command(context.command_path.partition(" ")[2], *arguments, **options)
 
 
 def key(name: str | bytes) -> str:

@@ -13,7 +13,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import groupby
 from operator import itemgetter
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import msgspec
 
+from dynamo.cli.bulk.records import key_field, key_label, line_of
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.exits import Refused
 from dynamo.cli.common.shared import Shell, command
@@ -97,13 +98,11 @@ def salvage(shell: Shell, directory: Path, into: Path | None, older: bool, aside
 
     If some data is unreadable, reports its extent on stderr and exits with 5.
     """
-    # Silence the store's repair logs; the final summary covers them.
-    logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
     stores = stores_in(directory)
     if into is not None:
         return _make(shell, stores, into, older)
     counts = Counts()
-    with _reading(stores, None, older) as remains:
+    with reading(stores, None, older) as remains:
         with shell.progress(sum(each.count for each in remains.values()), "rows read") as bar:
             for line in lines_of(remains, counts, aside, bar.advance):
                 sys.stdout.buffer.write(line)
@@ -135,13 +134,15 @@ def stores_in(directory: Path) -> dict[str, Path]:
 
 
 @contextmanager
-def _reading(
+def reading(
     stores: Mapping[str, Path], near: Path | None, older: bool
 ) -> Iterator[dict[str, Remains]]:
     """Open the stores, keeping temporary files under `near`."""
     from dynamo.storage import StoreLocked
     from dynamo.storage.offline import Remains
 
+    # Silence the store's repair logs; the final summary covers them.
+    logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
     draft = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", dir=near))
     try:
         with ExitStack() as stack:
@@ -172,8 +173,23 @@ def lines_of(
     remains: Mapping[str, Remains], counts: Counts, aside: bool, told: Any
 ) -> Iterator[bytes]:
     """Yield a line for every key with a value, reporting rows read to `told`."""
-    from dynamo.cli.bulk.records import line_of
+    for full, values, context in keys_of(remains, counts, aside, told):
+        payloads, ends = [x[dvv.PAYLOAD] for x in values], [x[dvv.EXPIRES_MS] for x in values]
+        line = line_of(full, payloads, context, ends, dvv.are_identical(values))
+        counts.keys += 1
+        counts.siblings += len(values)
+        counts.bytes += len(line)
+        yield line
 
+
+def keys_of(
+    remains: Mapping[str, Remains],
+    counts: Counts,
+    aside: bool,
+    told: Callable[[int], None],
+    at_ms: int | None = None,
+) -> Iterator[tuple[bytes, list[dvv.Value], bytes]]:
+    """Yield each full key with its context and the values that are live at `at_ms`, or now."""
     origin = _origin(remains)
     rows = heapq.merge(
         *(
@@ -187,24 +203,13 @@ def lines_of(
         clock: dvv.Clock = []
         for _, known in found:
             clock = dvv.merge(clock, known)
-        values = _shown(remains, origin, skey_key(skey), clock)
-        if values:
-            context = seal(origin.secret, skey_key(skey), clock) if origin.secret else b""
-            line = line_of(
-                skey_key(skey),
-                [x[dvv.PAYLOAD] for x in values],
-                context,
-                [x[dvv.EXPIRES_MS] for x in values],
-                dvv.are_identical(values),
-            )
-            counts.keys += 1
-            counts.siblings += len(values)
-            counts.bytes += len(line)
-            yield line
+        full = skey_key(skey)
+        if values := _shown(remains, origin, full, clock, at_ms or int(time.time() * 1000)):
+            yield full, values, seal(origin.secret, full, clock) if origin.secret else b""
 
 
 def _shown(
-    remains: Mapping[str, Remains], origin: _Origin, full: bytes, clock: dvv.Clock
+    remains: Mapping[str, Remains], origin: _Origin, full: bytes, clock: dvv.Clock, at_ms: int
 ) -> list[dvv.Value]:
     """The values that a reader of the ring would see."""
     ids = dvv.ids_of(clock)
@@ -213,7 +218,7 @@ def _shown(
         stores = remains.values()
         dead = [x for x in ids if any(store.get(spaces.IDS, x) is not None for store in stores)]
     is_newest = properties_of(origin.properties, full).conflicts == NEWEST
-    return (newest.shown if is_newest else dvv.live)(clock, int(time.time() * 1000), dead)
+    return (newest.shown if is_newest else dvv.live)(clock, at_ms, dead)
 
 
 def _rows(store: Remains, space: int, counts: Counts, aside: bool, told: Any) -> Iterator[Found]:
@@ -303,7 +308,7 @@ def _make(shell: Shell, stores: Mapping[str, Path], into: Path, older: bool) -> 
         raise Refused(f"{into} is inside the source directory, which must not be modified")
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     counts = Counts()
-    with _reading(stores, target.parent, older) as remains:
+    with reading(stores, target.parent, older) as remains:
         store = remains[name]
         with shell.progress(store.count, "rows written") as bar:
             made = store.write(target, bar.advance)
@@ -410,13 +415,15 @@ def _say(shell: Shell, counts: Counts, missing: _Missing, into: Path | None) -> 
 def _key_json(skey: bytes | None) -> Any:
     if skey is None:
         return None
-    bucket, key = split_key(skey_key(skey))
-    return {"bucket": show.key_json(bucket), "key": show.key_json(key)}
+    full = skey_key(skey)
+    bucket, _ = split_key(full)
+    return {"bucket": show.key_json(bucket), "key": key_field(full)}
 
 
 def _key_text(skey: bytes | None) -> str:
     """Format a storage key, including its bucket unless that is the default."""
     if skey is None:
         return "the end"
-    bucket, key = split_key(skey_key(skey))
-    return show.key_text(key) if bucket == b"default" else show.key_text(bucket + b"/" + key)
+    full = skey_key(skey)
+    bucket, _ = split_key(full)
+    return key_label(full) if bucket == b"default" else f"{show.key_text(bucket)}/{key_label(full)}"

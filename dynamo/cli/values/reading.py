@@ -78,7 +78,9 @@ def siblings(shell: Shell, key: str | bytes, bucket: str | None, **levels: Any) 
 
     Exits with 4 if the key has no value.
     """
-    entry = shell.bucket(bucket).read(key, **levels)
+    from dynamo.client.api.raw import lenient
+
+    entry = lenient(shell.bucket(bucket)).read(key, **levels)
     if shell.json:
         shell.emit(_found(key, entry))
     elif entry.exists:

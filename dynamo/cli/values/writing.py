@@ -10,6 +10,7 @@ import json
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -25,6 +26,7 @@ from dynamo.cli.values.reading import (
     traced,
     ways_out,
 )
+from dynamo.storage.textfile import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket
@@ -181,7 +183,12 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
     """
 )
 @KEY
-@click.option("--pick", type=click.IntRange(min=1), metavar="N", help="Keep the N-th sibling.")
+@click.option(
+    "--pick",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Keep the N-th sibling, with its expiry.",
+)
 @click.option("--value", metavar="VALUE|-", help="Replace all siblings with VALUE.")
 @AS
 @BUCKET
@@ -206,24 +213,22 @@ def resolve(
     """
     if (pick is None) == (value is None):
         raise click.UsageError("give either --pick N or --value VALUE")
-    place = shell.bucket(bucket)
+    from dynamo.client.api.raw import Raw, lenient
+
+    place = lenient(shell.bucket(bucket))
     context = None if token is None else _context(token)
     if pick is not None:
-        entry = place.read(key)
+        entry, values = Raw(place).entry(key)
         _check_pick(key, bucket, entry, pick, context)
         if len(entry.siblings) < 2:
             return _nothing_to_resolve(shell, key, bucket, entry)
-        content, context = entry.siblings[pick - 1], entry.context
+        write = partial(Raw(place, **levels).rewrite, key, values[pick - 1], bytes(entry.context))
     else:
         content = parse_value(value or "", kind)
-        context = context or place.read(key).context
-    return _write(
-        shell,
-        key,
-        bucket,
-        lambda: place.put(key, content, context=context, **levels),
-        beside=exits.CONFLICT,
-    )
+        write = partial(
+            place.put, key, content, context=context or place.read(key).context, **levels
+        )
+    return _write(shell, key, bucket, write, beside=exits.CONFLICT)
 
 
 def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, context: Any) -> None:
@@ -260,7 +265,9 @@ def parse_value(text: str, kind: str) -> Any:
     if kind == "bytes":
         return raw
     try:
-        decoded = raw.decode()
+        decoded = raw.decode() if kind == "text" else decode_text(raw)
+    except EncodingError as error:
+        raise click.UsageError(f"the value is not JSON: {error}") from None
     except UnicodeDecodeError as error:
         raise click.UsageError(
             f"the value is not UTF-8 (byte {error.start}): store it with --as bytes"

@@ -7,29 +7,93 @@ read contexts.
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from dynamo.client.api.blocking import Bucket
-from dynamo.client.calls.answers import Identical, answered
+from dynamo.client.calls.answers import Identical, answered, joined
 from dynamo.client.calls.batch import Flow, stream
+from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Found, Position, Walk
+from dynamo.client.causality.context import Context
+from dynamo.client.causality.memory import moment
+from dynamo.client.encoding.codec import Coder
+from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
+
+T = TypeVar("T")
+
+
+class Stored(NamedTuple):
+    """An undecoded value and its expiry in Unix milliseconds, or 0 for none."""
+
+    payload: bytes
+    expires_ms: int = 0
+
+
+class Held(NamedTuple):
+    """A key's context and values, newest first. `identical` siblings read as one value."""
+
+    context: bytes
+    values: list[Stored]
+    identical: bool
+
+    @classmethod
+    def of(cls, answer: m.WithValues) -> Held:
+        values = [
+            Stored(*value[m.VALUE_PAYLOAD : m.VALUE_EXPIRES_MS + 1]) for value in answer.values
+        ]
+        return cls(answer.context, values, bool(getattr(answer, "identical", 0)))
+
+    @staticmethod
+    def joined(values: list[Stored]) -> list[Stored]:
+        """Merge CRDT siblings of the same type, as a read does."""
+        if len(values) < 2:
+            return values
+        stamped = [[-at, *value] for at, value in enumerate(values)]
+        return [Stored(*value[m.VALUE_PAYLOAD :]) for value in joined(stamped)]
+
+    @property
+    def payloads(self) -> list[bytes]:
+        return [value.payload for value in self.values]
+
+
+class LenientCoder(Coder):
+    """A coder for display: a value that needs another codec decodes as {"raw": base64}."""
+
+    __slots__ = ()
+
+    def decode(self, key: Any, payload: bytes) -> Any:
+        try:
+            return super().decode(key, payload)
+        except CodecError:
+            return {"raw": b64encode(payload).decode()}
+
+
+def lenient(bucket: Bucket[Any]) -> Bucket[Any]:
+    """Make a bucket decode with `LenientCoder`, and return it."""
+    bucket._coder = LenientCoder(bucket._coder.name)
+    return bucket
 
 
 class Raw:
     """A wrapper around a client that bypasses its codecs."""
 
-    __slots__ = ("_bucket", "_core", "_options")
+    __slots__ = ("_bucket", "_core", "_levels", "_options")
 
-    def __init__(self, client: Bucket[Any]) -> None:
+    def __init__(
+        self, client: Bucket[Any], w: Level | None = None, durable: bool | None = None
+    ) -> None:
         self._bucket = client
         self._core = client._core
         self._options = client._options
+        self._levels = client._put_tail(w, None, None, durable)
 
     # --- all keys -----------------------------------------------------------------------------
 
@@ -53,17 +117,16 @@ class Raw:
     # --- single keys --------------------------------------------------------------------------
 
     def get(self, full: bytes, weight_bytes: int = 0) -> Flow[tuple[bytes, list[bytes]]]:
-        """Read a key's context and payloads.
+        """Read a key's context and payloads."""
+        held = yield from self.read(full, weight_bytes)
+        return held.context, Identical(held.payloads) if held.identical else held.payloads
 
-        `weight_bytes` is extra memory held by the caller, counted towards the batch's limit.
-        """
-        bucket = self._bucket
-        op = bucket._get_op(full, bucket._until(None), None, None, None)
+    def read(self, full: bytes, weight_bytes: int = 0, r: Level | None = None) -> Flow[Held]:
+        """Read a key. `weight_bytes` is the caller's memory, counted towards the batch's limit."""
+        op = self._bucket._get_op(full, self._until(), r, None, None)
         op.size += weight_bytes
         yield op
-        answer: m.GetOk = answered(op)
-        payloads = [value[m.VALUE_PAYLOAD] for value in answer.values]
-        return answer.context, Identical(payloads) if answer.identical else payloads
+        return Held.of(answered(op))
 
     def put(
         self,
@@ -72,27 +135,64 @@ class Raw:
         context: bytes | None,
         ttl_ms: int = 0,
         plain: bool = False,
-    ) -> Flow[None]:
-        """Replace the versions that `context` covers. With None, add the payload as a sibling."""
-        bucket = self._bucket
-        tail = (
-            *bucket._put_tail(None, None, None, None, None, m.PLAIN if plain else 0)[:3],
-            ttl_ms,
-            payload,
-        )
-        mode = m.BLIND if context is None else m.CAUSAL
+        expires_ms: int = 0,
+        flags: int = 0,
+    ) -> Flow[m.WithValues]:
+        """Replace the versions that `context` covers. With None, add the payload as a sibling.
+
+        `expires_ms` is a Unix time that replaces `ttl_ms`. With the flag IF_SAME, the result is a
+        `Conflict` if the key has versions beyond `context`.
+        """
+        w, pw, usual, _ = self._levels
+        flags |= usual | (m.PLAIN if plain else 0)
+        tail: tuple[object, ...] = (w, pw, flags, ttl_ms, payload)
+        if expires_ms:
+            tail = (w, pw, flags, max(1, expires_ms - self.wall_ms()), payload, expires_ms)
+        mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
         op = Op(
-            m.Put, full, bucket._until(None), tail,
+            m.Put, full, self._until(), tail,
             mode=mode, context=context or b"", tries=self._options.tries,
         )  # fmt: skip
         yield op
-        answered(op)
+        answer: m.WithValues = answered(op)
+        return answer
+
+    def run(self, flow: Flow[T]) -> T:
+        """Run one flow to completion."""
+        result: T = self._core.run(flow)
+        return result
+
+    def entry(self, key: Any) -> tuple[Entry[Any], list[Stored]]:
+        """Read a key of the wrapped bucket, and return its siblings both decoded and as stored."""
+        bucket, began = self._bucket, moment()
+        op = self._core.one(bucket._get_op(bucket._full(key), self._until(), None, None, None))
+        return bucket._entry(key, op.key, began, op), Held.of(answered(op)).values
+
+    def rewrite(self, key: Any, value: Stored, context: bytes) -> Written:
+        """Write a value to the wrapped bucket with its codec and expiry unchanged."""
+        full = self._bucket._full(key)
+        answer = self.run(
+            self.put(full, value.payload, context, 0, False, value.expires_ms, m.NO_TTL)
+        )
+        assert isinstance(answer, m.PutOk), "only IF_SAME can cause a conflict"
+        siblings = self._bucket._decode_all(key, answer.values)
+        written = None if siblings else Context(answer.context)
+        return Written(written, siblings, answer.acked, dict(answer.stand_ins))
+
+    def wall_ms(self) -> int:
+        """Return the Unix time in milliseconds."""
+        return self._bucket._wall_ms()
+
+    def properties(self) -> dict[bytes, reports.Bucket]:
+        """Return the properties of every bucket that has any."""
+        answer = answered(self._core.one(Op(m.Status, b"", self._until(), ("buckets",))))
+        return {bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(answer.body)["buckets"]}
 
     def newest(self) -> frozenset[bytes]:
         """Return the names of all last-write-wins buckets."""
-        answer = answered(self._core.one(Op(m.Status, b"", self._until(), ("buckets",))))
-        held = msgspec.json.decode(answer.body)["buckets"]
-        return frozenset(bytes.fromhex(b["bucket"]) for b in held if b["conflicts"] == "newest")
+        return frozenset(
+            x for x, held in self.properties().items() if held["conflicts"] == "newest"
+        )
 
     def tag(self) -> str:
         """Return the ring's unique id, which does not depend on its name."""

@@ -113,6 +113,13 @@ class Put(Request, tag=1):
     flags: int
     ttl_ms: int
     value: bytes
+    # An exact Unix time that overrides a nonzero `ttl_ms`. Nodes before 0.4.0 ignore it.
+    expires_ms: int = 0
+
+    if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
+
+        def __getitem__(self, index):
+            return Message.__getitem__(self, slice(-1))[index]
 
 
 class Get(Request, tag=2):

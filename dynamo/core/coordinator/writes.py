@@ -220,6 +220,7 @@ class Writes:
             len(asked.put_id) != PUT_ID_BYTES
             or mode not in (CAUSAL, AUTO, BLIND)
             or not 0 <= asked.ttl_ms < NEVER_MS
+            or not 0 <= asked.expires_ms < NEVER_MS
             or not 0 <= asked.attempt <= ATTEMPTS_MAX  # each node that passes it on adds to it
         ):
             raise Refused(INVALID, "the put has an invalid id, mode, ttl or attempt count")
@@ -254,7 +255,7 @@ class Writes:
             asked.put_id,
             dvv.MERGES if op.update else check_plain(payload, flags),
             wall_ms,
-            wall_ms + asked.ttl_ms if asked.ttl_ms else 0,
+            (asked.expires_ms or wall_ms + asked.ttl_ms) if asked.ttl_ms else 0,
             payload,
         )
         return op

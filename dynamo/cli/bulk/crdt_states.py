@@ -1,0 +1,73 @@
+"""Comparison of saved CRDT states with live ones, and their preparation for a rollback."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from hashlib import blake2b
+
+from dynamo.core.values import convergent
+from dynamo.core.values.context import peek
+from dynamo.core.values.convergent import FLAG, MAP, SET, State, Store
+from dynamo.core.values.dvv import ACTOR_BYTES
+
+
+def is_state(payload: bytes) -> bool:
+    """Whether a payload is a CRDT state."""
+    return payload[:1] == convergent.CONVERGENT
+
+
+def content(payload: bytes) -> Hashable:
+    """Return what a reader sees of a payload, without the causal history of a CRDT."""
+    if not is_state(payload):
+        return payload
+    state = convergent.decode(payload)
+    return _content(state.kind, state.store)
+
+
+def _content(kind: int, store: Store) -> Hashable:
+    if kind == MAP:
+        return kind, frozenset((key, _content(key[0], below)) for key, below in store.items())
+    if kind == SET:
+        return kind, frozenset(store)
+    return kind, convergent.value(State(kind, store=store), bytes)
+
+
+def is_absorbed(payload: bytes, held: Iterable[bytes]) -> bool:
+    """Whether a stored state already includes, or has removed, every change in `payload`."""
+    if not is_state(payload):
+        return False
+    saved = convergent.decode(payload)
+    states = (convergent.decode(other) for other in held if is_state(other))
+    return any(
+        convergent.encode(convergent.merge([state, saved])) == convergent.encode(state)
+        for state in states
+        if state.kind == saved.kind
+    )
+
+
+def reissued(payload: bytes, held: Iterable[bytes], context: bytes) -> bytes:
+    """Return a saved state as new changes that supersede everything in `context` and `held`.
+
+    Later states have removed the saved dots (T2), so any merge with one of them would undo a
+    rollback that reused those dots. The new actors derive from the input: if two attempts are both
+    applied, they merge into one instead of doubling a counter.
+    """
+    if not is_state(payload):
+        return payload
+    saved = convergent.decode(payload)
+    known = convergent.both(saved.known, peek(context))
+    for other in filter(is_state, held):
+        known = convergent.both(known, convergent.split_payload(other)[1])
+    stem = blake2b(context + payload, digest_size=ACTOR_BYTES - 3).digest()
+    # Actors keep their order, which breaks ties between the values of a register.
+    actors = {old: stem + at.to_bytes(3) for at, old in enumerate(sorted(saved.known))}
+
+    def renamed(kind: int, store: Store) -> Store:
+        if kind in (SET, MAP):
+            return {key: renamed(key[0] if kind == MAP else FLAG, s) for key, s in store.items()}
+        known.update((actors[old], saved.known[old]) for old, _, _ in store)
+        return {(actors[old], n, i): fields for (old, n, i), fields in store.items()}
+
+    store = renamed(saved.kind, saved.store)
+    removed = convergent.unknown(saved.removed, known)
+    return convergent.encode(State(saved.kind, known, removed, store))

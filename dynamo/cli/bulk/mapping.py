@@ -1,0 +1,266 @@
+"""Decides which key, value and expiry each record of an imported file stands for."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from dynamo.cli.bulk import records
+from dynamo.cli.bulk.records import BadLine, Record
+from dynamo.cli.common import show
+from dynamo.core.cluster.ring import full_key
+from dynamo.datafiles import dialects, find_field
+
+Warn = Callable[[str, str], None]  # receives a short label and advice
+TTL_S_MAX = 10**9  # a larger number is almost certainly a Unix time
+UNIX_S_MAX = 10**11  # a larger number is a Unix time in milliseconds
+NAMES_MAX = 1_000
+_SHORT_FORM = frozenset(("key", "value", "bucket", "ttl", "expires_ms"))
+_EXPORTED = frozenset(("key", "siblings", "bucket", "context", "expires_ms", "identical"))
+_REDIS = frozenset(("key", "value", "ttl", "db", "type", "size"))
+_EXPIRY_NAME = re.compile("ttl$|expir|time_?to_?live", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class FieldOptions:
+    """The options of `dynamo import` that select and interpret fields."""
+
+    key: tuple[str, ...] = ()
+    key_prefix: str = ""
+    group: str | None = None
+    value: str | None = None
+    omit: tuple[str, ...] = ()
+    ttl_field: str | None = None
+    expires_field: str | None = None
+    literal: bool = False
+    dialect: str | None = None
+    redis_db: int | None = None
+
+
+class Mapper:
+    """Maps the records of one file, whose first record determines the dialect."""
+
+    def __init__(self, bucket: bytes, options: FieldOptions, tabular: bool = False) -> None:
+        self._bucket = bucket
+        self._options = options
+        self._tabular = tabular
+        self._first_db: object = None
+        self._has_expiry_option = bool(options.ttl_field or options.expires_field)
+        self._names: set[str] = set()  # fields that were checked for looking like an expiry
+        self.key = options.key
+        self.dialect = ""
+        # Fields that the options name but that no record has had so far.
+        self.unseen = {*options.omit, *filter(None, (options.ttl_field, options.expires_field))}
+
+    def start(self, fields: dict[str, Any], warn: Warn) -> None:
+        """Examine the first record of the file."""
+        options = self._options
+        self.dialect = options.dialect or (
+            dialects.PLAIN if self._tabular else dialects.detect(fields)
+        )
+        self._first_db = fields.get("db")
+        if self.dialect == dialects.MONGO and not self.key:
+            if {"key", "value"} <= fields.keys() and not options.dialect:
+                self.dialect = dialects.PLAIN
+            else:
+                self.key = ("_id",)
+        if not self.key and (options.value or options.group):
+            self.key = ("key",)
+        for wanted in self.key if self._tabular and not options.value else ():
+            if (name := find_field(fields, wanted)) not in (wanted, None):
+                advice = "field names keep the case of the header; see --lowercase-header"
+                warn(f"the key column is spelled {name!r}", advice)
+
+    def selects(self, fields: Any) -> bool:
+        """Whether a record is in the chosen Redis database."""
+        wanted = self._options.redis_db
+        return wanted is None or not isinstance(fields, dict) or fields.get("db", 0) == wanted
+
+    def map(self, fields: Any, warn: Warn) -> tuple[Record, int]:
+        """Return what to store and its time to live in ms, or 0. Raises BadLine."""
+        if type(fields) is not dict:
+            raise BadLine("not a record", "each record must be a JSON object")
+        options, converted = self._options, self.dialect != dialects.PLAIN
+        if converted:
+            fields = self._converted(fields, warn)
+        ttl = self._optional(fields, options.ttl_field)
+        expires = self._optional(fields, options.expires_field)
+        if self.key:
+            if self.dialect == dialects.REDIS:
+                ttl = fields.get("ttl")
+            elif not self._has_expiry_option:
+                expires = self._implied_expiry(fields, warn)
+            record = self._document(fields, converted or self._tabular, warn)
+        else:
+            if self._tabular:
+                names = {find_field(fields, name): name for name in _SHORT_FORM}
+                fields = {names.get(name, name): cell for name, cell in fields.items()}
+            record = self._key_value(fields, converted or self._tabular, warn)
+            if record.plain and not options.ttl_field:
+                ttl = fields.get("ttl")
+        if expires not in (None, "", 0, "0"):
+            record = record._replace(ends_ms=dict.fromkeys(record.payloads, _unix_ms(expires)))
+        return record, 0 if ttl is None or record.ends_ms else self._ttl_ms(ttl, warn)
+
+    def _implied_expiry(self, fields: dict[str, Any], warn: Warn) -> object:
+        """Return DynamoDB's conventional TTL attribute, and mention other likely expiry fields.
+
+        An export does not say which attribute the table used.
+        """
+        found = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
+        if found and type(fields[found]) is int and TTL_S_MAX < fields[found] < UNIX_S_MAX:
+            return fields[found]
+        if len(self._names) < NAMES_MAX and not self._names.issuperset(fields):
+            for name in filter(_EXPIRY_NAME.match, fields.keys() - self._names):
+                advice = "to apply it, use --expires-field for a time or --ttl-field for seconds"
+                warn(f"field {name[:40]!r} does not expire the key", advice)
+            self._names.update(fields)
+        return None
+
+    def _converted(self, fields: dict[str, Any], warn: Warn) -> dict[str, Any]:
+        try:
+            if self.dialect == dialects.MONGO:
+                return {name: dialects.from_mongo(value) for name, value in fields.items()}
+            if self.dialect == dialects.DYNAMODB:
+                return dialects.from_dynamodb(fields)
+            if self._options.redis_db is None and fields.get("db") != self._first_db:
+                advice = "all go into one bucket; to separate them, use --redis-db with --bucket"
+                warn("keys of another Redis database", advice)
+            return fields | {"value": dialects.from_redis(fields)}
+        except dialects.INVALID as error:
+            raise BadLine(f"not a valid {self.dialect} record", f"{error!r:.200}") from None
+
+    def _key_value(self, fields: dict[str, Any], typed: bool, warn: Warn) -> Record:
+        """Map an exported line, or a record with "key" and "value" fields."""
+        options = self._options
+        if "key" not in fields:
+            raise BadLine("no key", f"name the key field with --key. {field_list(fields)}")
+        if options.key_prefix:
+            key = options.key_prefix.encode() + records.bytes_of(fields["key"])
+            fields = fields | {"key": show.key_json(key), "context": None}
+        if typed and "value" in fields:
+            full = records.full_of(fields, self._bucket)
+            record = Record(full, [records.encoded(fields["value"])], None, True, {})
+            used = _REDIS if self.dialect == dialects.REDIS else _SHORT_FORM - {"expires_ms"}
+        else:
+            record = records.record_from(fields, self._bucket, options.literal)
+            used = _SHORT_FORM if record.plain else _EXPORTED
+            if record.plain and not options.literal and records.is_wrapper(fields["value"]):
+                advice = "to store the object as it is written, use --literal"
+                warn('ambiguous value, read as a "raw" or "b64" export wrapper', advice)
+        if not used.issuperset(fields):
+            self._unused(fields, used, "to store whole records, use --key", warn)
+        return record
+
+    def _document(self, fields: dict[str, Any], typed: bool, warn: Warn) -> Record:
+        """Map a record whose key fields were named."""
+        options = self._options
+        parts = [_required(fields, name, "key") for name in self.key]
+        prefix = options.key_prefix.encode()
+        if options.group is None:
+            full = full_key(self._bucket, prefix + b":".join(map(_key_bytes, parts)))
+        else:
+            group = prefix + _key_bytes(_required(fields, options.group, "group"))
+            sort = parts[0] if len(parts) == 1 else b":".join(map(_key_bytes, parts))
+            full = records.grouped(self._bucket, group, sort)
+        value: object = fields
+        if options.value is not None:
+            value = _required(fields, options.value, "value")
+            named = (*self.key, options.value, options.group)
+            used = [find_field(fields, name) for name in named if name]
+            self._unused(fields, used, "to store whole records, leave out --value", warn)
+        elif options.omit:
+            omitted = [self._find(fields, name) for name in options.omit]
+            value = {name: item for name, item in fields.items() if name not in omitted}
+        payload = records.encoded(value) if typed else records.packed(value)
+        return Record(full, [payload], None, True, {})
+
+    def _find(self, fields: dict[str, Any], wanted: str) -> str | None:
+        name = find_field(fields, wanted)
+        if name is not None:
+            self.unseen.discard(wanted)
+        return name
+
+    def _optional(self, fields: dict[str, Any], wanted: str | None) -> object:
+        name = wanted and self._find(fields, wanted)
+        return fields[name] if name else None
+
+    def _unused(
+        self, fields: dict[str, Any], used: Collection[str | None], advice: str, warn: Warn
+    ) -> None:
+        options = self._options
+        named = (*options.omit, options.ttl_field, options.expires_field)
+        known = [self._find(fields, name) for name in named if name]
+        for name, value in fields.items():
+            if name not in used and name not in known and (name, value) != ("context", None):
+                warn(f"unused field {name[:40]!r}", advice)
+
+    def _ttl_ms(self, ttl: object, warn: Warn) -> int:
+        seconds = _number(ttl)
+        if ttl == "" or seconds == -1:
+            return 0
+        if self.dialect == dialects.REDIS and seconds <= 0:
+            raise BadLine(records.EXPIRED)
+        if not 0 <= seconds <= (UNIX_S_MAX if self.dialect == dialects.REDIS else TTL_S_MAX):
+            advice = "expected seconds, or -1 for none; for a point in time, use --expires-field"
+            raise BadLine("an invalid ttl", f"found {ttl!r:.40}: {advice}")
+        if not seconds:
+            warn("a ttl of 0", "the value is stored without an expiry of its own")
+        return math.ceil(seconds * 1000)
+
+
+def field_list(names: Collection[str]) -> str:
+    """Return a sentence that lists a record's fields."""
+    return f"The fields are: {show.value_text(', '.join(names), 200) or 'none'}"
+
+
+def _required(fields: dict[str, Any], wanted: str, role: str) -> Any:
+    """Return a field by its name, or by a dotted path into nested objects."""
+    if (name := find_field(fields, wanted)) is not None:
+        return fields[name]
+    outer, dot, rest = wanted.partition(".")
+    if dot and isinstance(inner := fields.get(outer), dict):
+        return _required(inner, rest, role)
+    raise BadLine(f"no {role}", f"--{role} names {wanted!r}. {field_list(fields)}")
+
+
+def _key_bytes(value: object) -> bytes:
+    if value in (None, "", b""):
+        raise BadLine("an empty key")
+    if type(value) in (str, int, Decimal, UUID):
+        return str(value).encode()
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, date):
+        return value.isoformat().encode()
+    if isinstance(value, float):
+        return repr(value).removesuffix(".0").encode()
+    advice = f"found {value!r:.60}: name another field, or a nested one as --key outer.inner"
+    raise BadLine("a key that is not text or a number", advice)
+
+
+def _number(value: object) -> float:
+    """Return a number or numeric text as a float, and anything else as NaN."""
+    try:
+        return float(str(value))
+    except ValueError:
+        return math.nan
+
+
+def _unix_ms(value: object) -> int:
+    number = _number(value)
+    if 0 < number < UNIX_S_MAX * 10_000:
+        return math.ceil(number if number > UNIX_S_MAX else number * 1000)
+    try:
+        if (moment := datetime.fromisoformat(str(value))).tzinfo is not None:
+            return max(1, round(moment.timestamp() * 1000))
+    except ValueError:
+        pass
+    advice = "expected a Unix time, or a time with a zone such as 2030-01-31T12:00:00Z"
+    raise BadLine("an invalid expiry time", f"found {value!r:.40}: {advice}")

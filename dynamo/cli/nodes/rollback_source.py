@@ -1,0 +1,115 @@
+"""Reads the saved state for a rollback from an export or a backup, and checks that it is whole."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from dynamo.cli.bulk import records
+from dynamo.cli.bulk.crdt_states import content
+from dynamo.cli.bulk.reverting import Advance, Saved, Selection
+from dynamo.cli.common import show
+from dynamo.cli.common.exits import Refused
+from dynamo.cli.nodes import salvage
+from dynamo.client.api.raw import Stored
+from dynamo.core.base import groups, spaces
+from dynamo.core.base.messages import Malformed
+from dynamo.core.cluster.items import KINDS
+from dynamo.core.cluster.ring import Register
+from dynamo.core.values import dvv
+from dynamo.datafiles import ReadOptions, open_records
+from dynamo.server.backup import BackupError, read_note
+
+if TYPE_CHECKING:
+    from dynamo.storage.offline import Remains
+
+BUCKETS_NAMED = 10
+
+
+class Source:
+    """A backup directory, an export file, or "-" for an export on stdin.
+
+    After `read`, `gaps` explains why keys may be missing, and `buckets` names some that it has.
+    """
+
+    def __init__(self, name: str, selection: Selection, size_max: int) -> None:
+        self._size_max = size_max
+        self._name = name
+        self._selection = selection
+        self.gaps: list[str] = []
+        self.buckets: set[bytes] = set()
+        self.taken_ms: int | None = None
+
+    def read(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
+        """Yield the selected keys. Raises Refused if the source is invalid."""
+        is_backup = self._name != "-" and Path(self._name).is_dir()
+        return self._backup(advance) if is_backup else self._export(advance)
+
+    def _selects(self, full: bytes) -> bool:
+        bucket = groups.split(full).bucket
+        if len(self.buckets) < BUCKETS_NAMED or bucket == self._selection.bucket:
+            self.buckets.add(bucket)
+        return self._selection.includes(full)
+
+    def _export(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
+        if self._name.endswith(".partial"):
+            self.gaps.append("the export did not finish")
+        with open_records(self._name, ReadOptions(record_size_max=self._size_max)) as rows:
+            for row in rows:
+                advance(1)
+                try:
+                    if row.problem:
+                        raise records.BadLine(row.problem)
+                    full = records.full_of(row.value, self._selection.bucket)
+                    if "siblings" not in row.value:
+                        raise records.BadLine('no "siblings" field')
+                    if self._selects(full):
+                        values = records.values_of(row.value)
+                        for value in values:
+                            content(value.payload)  # validates a CRDT state
+                        yield full, Saved(values, row.value.get("identical") is True)
+                except (records.BadLine, Malformed) as error:
+                    raise Refused(
+                        f"line {row.line:,} of {self._name} is not a valid export line ({error}); "
+                        "nothing was changed",
+                        hint=row.warning or "Use a backup, or a file from `dynamo export`",
+                    ) from None
+
+    def _backup(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
+        stores, counts = salvage.stores_in(Path(self._name)), salvage.Counts()
+        with suppress(BackupError):  # a stopped node's directory has no note
+            self.taken_ms = max(read_note(path.parent)["wall_ms"] for path in stores.values())
+        with salvage.reading(stores, None, False) as remains:
+            if len({store.identity.get("cluster") for store in remains.values()}) > 1:
+                raise Refused(f"{self._name} holds the data of more than one ring: specify one")
+            names = {store.identity.get("node", "") for store in remains.values()}
+            self._check_replicas(remains, names)
+            for full, values, _ in salvage.keys_of(remains, counts, False, advance, self.taken_ms):
+                if self._selects(full):
+                    stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
+                    yield full, Saved(stored, dvv.are_identical(values))
+            if counts.rotten or any(store.gaps or store.is_partial for store in remains.values()):
+                self.gaps.append("part of the backup is unreadable")
+
+    def _check_replicas(self, remains: Mapping[str, Remains], present: set[str]) -> None:
+        """Note partitions whose absent replicas could have formed a write quorum on their own."""
+        owners: dict[bytes, Register] = {}
+        for store in remains.values():
+            for key, row in store.rows(spaces.RING):
+                if key.startswith(b"r/"):
+                    register = KINDS["r"].parse(msgspec.msgpack.decode(row))
+                    owners[key] = max(register, owners.get(key, register))
+        lacking: set[str] = set()
+        for register in owners.values():
+            absent = set(register.readers) - present
+            if len(absent) > len(register.readers) // 2:
+                lacking |= absent
+        if lacking:
+            self.gaps.append(
+                f"the backup lacks {show.listed(sorted(lacking, key=show.rank))}, so keys may be "
+                "missing or stale (copy the backups of all nodes into one directory)"
+            )

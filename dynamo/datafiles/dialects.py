@@ -1,0 +1,156 @@
+"""The typed JSON of mongoexport, DynamoDB and redis-dump, converted to Python values.
+
+The converters raise one of `INVALID` for a malformed value.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+PLAIN, MONGO, DYNAMODB, REDIS = "plain", "mongoexport", "dynamodb", "redis-dump"
+INVALID = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_UUID_SUBTYPE = 4
+_Converters = dict[str, Callable[[Any], object]]
+
+
+def detect(fields: dict[str, Any]) -> str:
+    """Return the tool that wrote a record."""
+    item = _item(fields)
+    if item and all(_is_attribute(value) for value in item.values()):
+        return DYNAMODB
+    if "_id" in fields:
+        return MONGO
+    dumped = {"db", "key", "ttl", "type", "value", "size"}
+    if dumped - {"db", "size"} <= fields.keys() <= dumped and str(fields["type"]) in _REDIS:
+        return REDIS
+    return PLAIN
+
+
+def _binary(text: str) -> bytes:
+    return b64decode(text, validate=True)
+
+
+def _only(kind: type) -> Callable[[Any], Any]:
+    def check(value: Any) -> Any:
+        if type(value) is not kind:
+            raise TypeError(f"expected {kind.__name__}, found {value!r:.40}")
+        return value
+
+    return check
+
+
+_text, _list = _only(str), _only(list)
+
+# --- MongoDB Extended JSON, versions 1 and 2 ------------------------------------------------------
+
+
+def from_mongo(value: Any) -> Any:
+    """Convert a document. Types without a Python equivalent keep their Extended JSON form."""
+    if type(value) is list:
+        return [from_mongo(item) for item in value]
+    if type(value) is not dict:
+        return value
+    if len(value) == 1 and (name := next(iter(value))) in _MONGO:
+        return _MONGO[name](value[name])
+    if "$binary" in value and value.keys() == {"$binary", "$type"}:
+        return _mongo_binary({"base64": value["$binary"], "subType": value["$type"]})
+    return {name: from_mongo(item) for name, item in value.items()}
+
+
+def _mongo_date(value: Any) -> object:
+    try:
+        if isinstance(value, str):
+            moment = datetime.fromisoformat(value)
+            return moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
+        return _EPOCH + timedelta(milliseconds=from_mongo(value))
+    except OverflowError:  # outside the years 1 to 9999
+        return {"$date": value}
+
+
+def _mongo_binary(value: dict[str, str]) -> bytes | UUID:
+    data = _binary(value["base64"])
+    return UUID(bytes=data) if int(value["subType"], 16) == _UUID_SUBTYPE else data
+
+
+_MONGO: _Converters = {
+    "$oid": _text,
+    "$symbol": _text,
+    "$numberInt": lambda number: int(str(number)),
+    "$numberLong": lambda number: int(str(number)),
+    "$numberDouble": float,
+    "$numberDecimal": lambda number: Decimal(str(number)),
+    "$date": _mongo_date,
+    "$binary": _mongo_binary,
+    "$uuid": UUID,
+    "$undefined": lambda _: None,
+}
+
+# --- DynamoDB JSON --------------------------------------------------------------------------------
+
+
+def from_dynamodb(fields: dict[str, Any]) -> dict[str, object]:
+    """Convert an item from an export to S3 or from `aws dynamodb scan`."""
+    return _attributes(_item(fields))
+
+
+def _item(fields: dict[str, Any]) -> dict[str, Any]:
+    item = fields.get("Item")
+    return item if len(fields) == 1 and isinstance(item, dict) else fields
+
+
+def _is_attribute(value: object) -> bool:
+    return isinstance(value, dict) and len(value) == 1 and next(iter(value)) in _DYNAMODB
+
+
+def _attributes(item: dict[str, Any]) -> dict[str, object]:
+    return {name: _attribute(value) for name, value in item.items()}
+
+
+def _attribute(value: Any) -> object:
+    if not _is_attribute(value):
+        raise ValueError(f"{value!r:.40} has no DynamoDB type")
+    ((kind, inner),) = value.items()
+    return _DYNAMODB[kind](inner)
+
+
+def _number(text: str) -> int | Decimal:
+    """DynamoDB numbers have up to 38 digits, which a float would round."""
+    return int(text) if _text(text).removeprefix("-").isdecimal() else Decimal(text)
+
+
+_DYNAMODB: _Converters = {
+    "S": _text,
+    "N": _number,
+    "B": _binary,
+    "BOOL": _only(bool),
+    "NULL": lambda _: None,
+    "M": _attributes,
+    "L": lambda items: list(map(_attribute, _list(items))),
+    "SS": lambda items: set(map(_text, _list(items))),
+    "NS": lambda items: set(map(_number, _list(items))),
+    "BS": lambda items: set(map(_binary, _list(items))),
+}
+
+# --- redis-dump -----------------------------------------------------------------------------------
+
+
+def from_redis(fields: dict[str, Any]) -> object:
+    """Return the value of a redis-dump line. A sorted set becomes a dict of scores by member."""
+    if fields["type"] not in _REDIS:
+        raise ValueError(f"the type {fields['type']!r:.40} is not supported")
+    return _REDIS[fields["type"]](fields["value"])
+
+
+_REDIS: _Converters = {
+    "string": lambda value: value,
+    "list": _list,
+    "hash": _only(dict),
+    "set": lambda members: set(_list(members)),
+    "zset": lambda pairs: {member: float(score) for member, score in dict(pairs).items()},
+}

@@ -1,0 +1,145 @@
+"""Files give the same records however they were saved, or an error that names the fix."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import json
+import tracemalloc
+from datetime import date
+from decimal import Decimal
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
+from dynamo.storage.textfile import EncodingError, decode_text
+
+PEOPLE = [{"id": "007", "name": "Zoë, Z"}, {"id": "8", "name": ""}, {"id": "9", "name": "a;b"}]
+CSV = 'id,name\n007,"Zoë, Z"\n8,\n9,a;b\n'
+SEMICOLONS = 'id;name\n007;Zoë, Z\n8;\n9;"a;b"\n'
+LAYOUTS = {
+    "lines": "".join(json.dumps(each, ensure_ascii=False) + "\n\n" for each in PEOPLE),
+    "array": json.dumps(PEOPLE),
+    "indented array": json.dumps(PEOPLE, indent=2),
+    "indented objects": "\n".join(json.dumps(each, indent=2) for each in PEOPLE),
+    "csv": CSV,
+    "tsv": "id\tname\n007\tZoë, Z\n8\t\n9\ta;b",
+    "semicolons": SEMICOLONS,
+    "declared delimiter": "sep=;\n" + SEMICOLONS,
+    "title": "[2024] Staff, by id;\n;\n" + SEMICOLONS,
+    "empty rows": "\n" + CSV.replace("\n", "\n,\n\n"),
+    "empty column": CSV.replace("\n", ",\n"),
+    "spaces": 'id, name\n007, "Zoë, Z"\n8, \n9, a;b\n',
+}
+
+
+def rows(data: str | bytes, **options) -> list[Row]:
+    raw = data.encode() if isinstance(data, str) else data
+    return list(Records(io.BytesIO(raw), ReadOptions(**options)))
+
+
+def values(data: str | bytes, **options) -> list[object]:
+    return [row.problem or row.value for row in rows(data, **options)]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_encoding_line_endings_and_compression_do_not_change_the_records(layout):
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"):
+        for newline in ("\n", "\r\n", "\r"):
+            data = LAYOUTS[layout].replace("\n", newline).encode(encoding)
+            assert values(data, key=("ID",)) == values(gzip.compress(data)) == PEOPLE
+            assert decode_text(data) == LAYOUTS[layout]
+
+
+def test_a_code_page_is_reported_and_can_be_specified():
+    data = CSV.encode("cp1252")
+    with pytest.raises(DataFileError, match=r"line 2: not valid UTF-8.*--encoding"):
+        rows(data)
+    with pytest.raises(EncodingError, match="line 2 is not valid UTF-8"):
+        decode_text(data)
+    assert values(data, encoding="cp1252") == PEOPLE
+    assert values(LAYOUTS["lines"].encode("cp1252")) == ["not valid UTF-8", *PEOPLE[1:]]
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"PK\x03\x04", "Excel workbook"),
+        (gzip.compress(CSV.encode(), mtime=0)[:-9], "gzip data is truncated"),
+        (CSV.encode("utf-16")[:-1], "truncated or is not UTF-16"),
+        ('[{"a":1},\n{"a":2}', "line 2: .*truncated"),
+        ('[{"a":1}\n\n{"a":2}]', "line 3: .*comma"),
+        ('a,b\n1,"x\n2,y\n', "line 2: .*--no-quotes"),
+        ("a,a\n1,2\n", "more than one column named 'a'"),
+    ],
+)
+def test_an_unreadable_file_names_the_cause(data, message):
+    with pytest.raises(DataFileError, match=message):
+        rows(data)
+
+
+def test_irregular_rows_are_reported_with_their_lines():
+    found = rows('a,b,c\n1,"x\ny",3\n1,2,3,4\n1,2\na,b,c\nTotal: 3\n')
+    assert [(row.line, row.problem or row.warning) for row in found] == [
+        (2, ""),
+        (4, "more cells than columns"),
+        (5, "fewer cells than columns, so the rest are empty"),
+        (6, "a repeated header"),
+        (7, "a row without delimiters"),
+    ]
+
+
+@pytest.mark.parametrize("first", ["nonsense", "[1]", "{", '{"a":'])
+def test_json_lines_survive_an_invalid_first_line(first):
+    assert values(first + '\n{"a":1}\n{"a":2}\n')[1:] == [{"a": 1}, {"a": 2}]
+
+
+def test_cells_are_typed_only_on_request():
+    data = "id;zip;n;x;on;day;price;gap\n1;007;-5;1,5;TRUE;2024-02-29;9,90;\n"
+    types = {"*": "auto", "DAY": "date", "price": "decimal"}
+    assert values(data, key=("id",), types=types, decimal_comma=True) == [
+        {"id": "1", "zip": "007", "n": -5, "x": 1.5, "on": True, "day": date(2024, 2, 29),
+         "price": Decimal("9.90"), "gap": None}
+    ]  # fmt: skip
+    assert "--decimal-comma" in rows(data, types={"x": "float"})[0].warning
+    assert values('1\t"x\n', columns=("a", "b"), no_quotes=True) == [{"a": "1", "b": '"x'}]
+
+
+@given(st.lists(st.dictionaries(st.text(), st.text() | st.integers() | st.none()) | st.integers()))
+def test_an_array_may_be_split_anywhere(items):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(json_rows, "CHUNK", 3)
+        assert values(json.dumps(items), format="json") == items
+
+
+@given(st.lists(st.text(',;\t|"\n x'), min_size=1), st.sampled_from(",;\t|"))
+def test_cell_contents_do_not_mislead_the_detection(cells, delimiter):
+    out = io.StringIO()
+    csv.writer(out, delimiter=delimiter).writerows([("id", "v"), *(("k", x) for x in cells)])
+    assert values(out.getvalue(), key=("id",)) == [{"id": "k", "v": x} for x in cells]
+
+
+@pytest.mark.parametrize("layout", ['{"a":1}\n{"a":"%s"}\n', '[{"a":1},\n{"a":"%s"}]', "a\n%s\n"])
+def test_an_oversized_record_is_refused_without_being_loaded(layout, tmp_path):
+    (tmp_path / "f").write_text(layout % ("x" * 30_000_000))
+    tracemalloc.start()
+    try:
+        with open_records(tmp_path / "f", ReadOptions(record_size_max=100_000)) as records:
+            (message,) = (f"line {row.line}: {row.problem}" for row in records if row.problem)
+    except DataFileError as error:
+        message = str(error)
+    finally:
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+    assert message.startswith("line 2: line too long")
+    assert peak < 8_000_000
+
+
+def test_the_size_limit_is_exact_and_allows_exports_with_many_siblings():
+    found = rows('{"a":1}\r\n{"a":12}\r\n{"a":3}', record_size_max=7)
+    assert [(row.line, row.problem) for row in found] == [(1, ""), (2, "line too long"), (3, "")]
+    line = {"bucket": "b", "key": "k", "siblings": ["x" * 50] * 9}
+    assert values(json.dumps(line, separators=",:"), record_size_max=100) == [line]
