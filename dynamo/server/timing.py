@@ -102,7 +102,7 @@ class Timing:
         asked.count += len(messages)
         kinds = None
         for message in messages:
-            if not isinstance(message, m.Get):
+            if type(message) is not m.Get:
                 if kinds is None:
                     kinds = asked.kinds.setdefault(client, {})
                 kinds[message.req] = type(message)
@@ -113,9 +113,9 @@ class Timing:
         """Record responses that are about to be sent."""
         kinds = None
         for message in messages:
-            if isinstance(message, m.GetOk):
+            if type(message) is m.GetOk:
                 self._gets += 1
-            elif isinstance(message, m.PutOk):
+            elif type(message) is m.PutOk:
                 self._puts += 1
                 if kinds is None:
                     kinds = self._asked.kinds.get(client, {})

@@ -344,6 +344,8 @@ class RocksStore:
     def commit(self, sync: bool = False) -> None:
         if not self._open:
             self._refuse()
+        if not (self._told or self._lagging or self._is_dirty()):
+            return  # a step of reads or acknowledgements
         told, self._told = self._told, False
         self._persist("a commit", lambda: self._write(sync or self._is_due()))
         if told and not self._told and not self._lagging:
@@ -384,6 +386,8 @@ class RocksStore:
         for space, start, end in self._cuts:
             batch.delete_range(_PREFIX[space] + start, _bound(space, end))
         for prefix, dirty in zip(_PREFIX, self._dirty, strict=True):
+            if not dirty:
+                continue
             for key, value in dirty.items():
                 if value is None:
                     batch.delete(prefix + key)

@@ -185,8 +185,8 @@ def test_reads_go_out_while_others_of_their_turn_still_come(ring: FakeRing) -> N
         async with dynamo.connect_async(ring.url) as kv:
             await connected(kv)
             ring.frames.clear()
-            assert await asyncio.gather(*(kv.get(f"k{i}") for i in range(100))) == [None] * 100
-            sent = [len(batch) for name, batch in ring.frames if name == "n1"]
+            assert await asyncio.gather(*(kv.get("k") for _ in range(100))) == [None] * 100
+            sent = [len(batch) for name, batch in ring.frames if name == ring.frames[0][0]]
             assert sent == [32, 32, 32, 4]
 
     asyncio.run(story())

@@ -11,6 +11,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import convergent, packed
 
+_WITH_VALUES = frozenset(kind for kind in m.NUMBERS if issubclass(kind, m.WithValues))
+
 
 class Identical(list[Any]):
     """Siblings that are plain puts of the same bytes. They read as one value."""
@@ -27,7 +29,7 @@ def answered(op: Op) -> Any:
         raise op.error
     answer = op.answer
     assert answer is not None, "flows are resumed when their operation has ended"
-    if isinstance(answer, m.WithValues) and len(answer.values) > 1:
+    if type(answer) in _WITH_VALUES and len(answer.values) > 1:
         return replace(answer, values=joined(siblings_of(answer)))
     return answer
 

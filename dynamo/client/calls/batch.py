@@ -31,7 +31,7 @@ BATCH_OPS_MIN = 16
 GROWS_EVERY = 32
 # Writes start with a smaller window, which follows their latency: it grows until they queue for
 # QUEUED_MS, which is less than the wait at which a node rejects them (`admission.WAIT_MS`).
-WRITE_OPS, WRITE_OPS_MIN = 96, 64
+WRITE_OPS, WRITE_OPS_MIN = 100, 64
 QUEUED_MS = 25
 WRITE_STEP = 0.25  # per response, so the window changes by a quarter per round trip
 PROGRESS_KEYS = 100  # are done between two calls of `progress`

@@ -155,7 +155,8 @@ class Operations(View[T]):
         memory, began = self._memory(), moment()
         op = self._get_op(full, until, r, pr, sloppy)
         yield op
-        op = yield from self._fresh(full, op)
+        if self._session is not None:
+            op = yield from self._fresh(full, op)
         answer: m.GetOk = answered(op)
         context, values = answer.context, answer.values
         if not memory.tells:
@@ -203,7 +204,8 @@ class Operations(View[T]):
         """Execute a get and return its entry."""
         began = moment()
         yield op
-        op = yield from self._fresh(full, op)
+        if self._session is not None:
+            op = yield from self._fresh(full, op)
         return self._entry(key, full, began, op)
 
     def _entry(self, key: Key, full: bytes, began: int, op: Op) -> Entry[T]:
@@ -223,7 +225,7 @@ class Operations(View[T]):
             summary(op, answer.acked),
             lambda: self._conflict(key, siblings, context, False, left_ms(values)),
             expiry_of(op.answer.values),
-            shown_group(full),
+            None if full[0] else shown_group(full),
         )
 
     # --- scans --------------------------------------------------------------------------------

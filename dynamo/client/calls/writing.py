@@ -108,10 +108,10 @@ def put(
             # After a forgotten read, only the caller's own last write is safe to replace silently.
             raw = (seen.context if seen else b"") if is_forgotten else common.told(full)
             tail = tail if is_forgotten else _plain(tail)
-            op = Op(m.Put, full, until, (*tail, payload), mode=m.AUTO, context=raw, tries=tries)
+            op = Op(m.Put, full, until, (*tail, payload), m.AUTO, raw, tries)
             op.place = None if is_forgotten else Place()  # a queue passes newer contexts on
             yield op
-            if op.answer is not None and isinstance(op.answer, m.Conflict):
+            if type(op.answer) is m.Conflict:
                 if is_forgotten:
                     _report_forgotten(view, key, op)
                 op = yield from _over(view, key, value, payload, op)
@@ -128,7 +128,7 @@ def put(
         raise WrongType(
             f"context must be a Context, None or dynamo.AUTO, not {type(context).__name__}"
         )
-    op = Op(m.Put, full, until, (*tail, payload), mode=mode, context=raw, tries=tries)
+    op = Op(m.Put, full, until, (*tail, payload), mode, raw, tries)
     yield op
     answer = _settled(view, full, op)
     if answer.values and mode != m.BLIND and common.are_own(full, payload, answer.values):
@@ -256,7 +256,7 @@ def written(
         memory.wrote(full, covered)
     if not memory.tells or (values and not is_read):
         common.tell(full, context, len(values))
-    homes = dict(answer.stand_ins)
+    homes = dict(answer.stand_ins) if answer.stand_ins else {}
     if not values:
         return Written(Context(context), [], answer.acked, homes)
     return Written(None, view._decode_all(key, values), answer.acked, homes)

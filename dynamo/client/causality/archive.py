@@ -31,13 +31,14 @@ _hashes = Struct("<III").unpack
 class Archive:
     """Maps a caller's number and a full key to bytes. One client's threads share it."""
 
-    __slots__ = ("_evicted", "_lock", "_page_count", "_pages", "_room", "_used", "budget")
+    __slots__ = ("_evicted", "_lock", "_page_count", "_pages", "_room", "_used", "budget", "in_use")
 
     def __init__(self, lock: AbstractContextManager[Any]) -> None:
         self._lock = lock
         self._pages: dict[int, bytes] = {}
         self._evicted = bytearray()  # the Bloom filter, allocated by the first eviction
         self._used = 0
+        self.in_use = False  # lets callers skip lookups, since most clients never archive anything
         self.set_budget(CONTEXT_BYTES_DEFAULT)
 
     def set_budget(self, budget: int) -> None:
@@ -63,6 +64,7 @@ class Archive:
         digest = _digest(caller, key)
         number = self._page_of(digest)
         with self._lock:
+            self.in_use = True
             page = self._pages.get(number, b"")
             before, start = len(page), page.find(digest)
             if start >= 0:

@@ -19,8 +19,10 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
 from types import TracebackType
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 from weakref import ref
+
+import msgspec
 
 from dynamo.client.causality.memory import Common, Memory, Own
 from dynamo.client.origin import freed_in_children
@@ -116,7 +118,7 @@ class request:  # noqa: N801 - used as a statement
         leave()
 
 
-class Entered(NamedTuple):
+class Entered(msgspec.Struct, frozen=True):
     """An active request and the request that encloses it."""
 
     request: request

@@ -190,9 +190,10 @@ class Common:
         keys = self._keys
         known = keys.get(key)
         if known is None:
-            known = keys[key] = Known(_archived(self.archive, SHARED, key))
+            archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
+            known = keys[key] = Known(archived)
             if len(keys) > self._limit:
-                oldest, evicted = keys.popitem(last=False)
+                oldest, evicted = keys.popitem(False)
                 if evicted.is_read:
                     self.archive.put(SHARED, oldest, _pack(evicted.latest))
         else:
@@ -205,7 +206,7 @@ class Common:
         if known is not None:
             return known
         with self._lock:  # another thread may be moving it
-            archived = _archived(self.archive, SHARED, key)
+            archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
             return self._keys.get(key) or (None if archived is None else Known(archived))
 
     # --- what nodes have told -----------------------------------------------------------------
@@ -269,7 +270,8 @@ class Own(Memory):
 
     def has_forgotten(self, key: bytes) -> bool:
         """See `Memory.has_forgotten`."""
-        return self._common.archive.was_evicted(SHARED, key)
+        archive = self._common.archive
+        return archive.in_use and archive.was_evicted(SHARED, key)
 
     def _own(self, key: bytes, known: Known) -> Seen | None:
         """What this thread or task itself saw last."""
@@ -314,9 +316,8 @@ class Own(Memory):
         common = self._common
         with common._lock:
             known = common._of(key)
-            held = self._own(key, known)
-            if held is not None:
-                is_read = is_read or held.is_read
+            if not is_read and known.latest is not None and (held := self._own(key, known)):
+                is_read = held.is_read
             seen = Seen(context, is_read, True, now_ms, moment(), known.era)
             self._record(key, known, seen)
             known.is_read = known.is_read or is_read

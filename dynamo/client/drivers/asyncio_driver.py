@@ -137,7 +137,8 @@ class AsyncCore:
                     end(op, error)  # the flow knows what it has done by now
                 op = flow.send(op)
         except StopIteration as stop:
-            return cast(R, stop.value)
+            result: R = stop.value
+            return result
 
     async def one(self, op: Op) -> Op:
         """Carry out one operation; returns it finished."""

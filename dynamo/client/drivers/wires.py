@@ -126,11 +126,9 @@ class Wires:
     def flush(self) -> None:
         """Send the engine's queued frames and receive any responses."""
         engine = self.engine
-        while True:
+        while engine.has_outgoing:
             now = now_ms()
             frames = engine.outgoing(now)
-            if not frames:
-                break
             for address, messages in frames:
                 try:
                     socket = self._sockets.get(address) or self._open(address)
@@ -142,7 +140,7 @@ class Wires:
                     if isinstance(error, zmq.Again):
                         why, unknown = self._reach(now, address)
                     engine.unsent(now, address, messages, why, unknown)
-            for address in dict.fromkeys(address for address, _ in frames):
+            for address in dict(frames):
                 while self.arrived(address):
                     pass  # its descriptor has said so once, and says no more
         if engine.ring is not self._ring:

@@ -95,6 +95,7 @@ class Engine:
         self._wheel = Wheel()
         self._waits = Waits(self, self._finder, self._wheel, self._ops, via)
         self._stalled_until_ms = 0
+        self._submitted_ms = -1  # the ring's age is checked once per millisecond
         self._queues = Queues()
         self._written = RecentWrites()
         self._admitted: list[Op] = []  # whose turn has come, while they are being sent
@@ -128,7 +129,9 @@ class Engine:
                 op.note(now_ms, CLIENT, "asks for the ring first")
             else:
                 self.route(now_ms, op)
-                self._finder.refresh(now_ms, REFRESH_MS)
+                if now_ms != self._submitted_ms:
+                    self._submitted_ms = now_ms
+                    self._finder.refresh(now_ms, REFRESH_MS)
 
     def _no_room(self, now_ms: int, op: Op) -> DynamoError:
         """The error for exceeding the client's limits. It is retryable only if waiting helps."""
@@ -243,7 +246,7 @@ class Engine:
                 self._waits.answered(now_ms, op, message)
                 continue
             node.latency_ms += (now_ms - item.sent_ms - node.latency_ms) / 8
-            if isinstance(message, m.Failed):
+            if type(message) is m.Failed:
                 self._refused(now_ms, op, node, message)
             elif isinstance(message, ANSWERS[op.kind]):
                 if item.flags:

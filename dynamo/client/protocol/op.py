@@ -109,7 +109,6 @@ class Op:
         key: bytes,
         deadline_ms: int,
         tail: tuple[Any, ...],
-        *,
         mode: int = m.CAUSAL,
         context: bytes = b"",
         tries: int = 3,

@@ -58,7 +58,7 @@ class Queues:
             if op in self._waiting.get(key, ()):
                 self._stop_waiting(op)
             return None
-        if answer is not None and isinstance(answer, (m.GetOk, m.Conflict)):
+        if type(answer) is m.GetOk or type(answer) is m.Conflict:
             return None  # its call goes on
         waiting = self._waiting.get(key)
         if not waiting:

@@ -19,7 +19,7 @@ REPLICATE_OK.
 
 from __future__ import annotations
 
-from typing import Any
+import re
 
 from dynamo.core.base import client_messages, peer_messages
 from dynamo.core.base.client_messages import *  # noqa: F403
@@ -37,11 +37,7 @@ KINDS: dict[int, type[Message]] = {
 NUMBERS = {kind: number for number, kind in KINDS.items()}
 FROM_PEER: Kinds = frozenset(KINDS.values()) - FROM_CLIENT - TO_CLIENT
 
-
-def __getattr__(name: str) -> Any:
-    """The numbers of kinds by the names that they had here in earlier releases, such as PUT_OK."""
-    named = {kind.__name__: number for kind, number in NUMBERS.items()}
-    if name.isupper() and (number := named.get(name.title().replace("_", ""))):
-        globals()[name] = number  # the next time Python finds it
-        return number
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+# Earlier releases exported the numbers under names such as PUT_OK. They are defined eagerly because
+# a module-level `__getattr__` would stop CPython from caching any lookup in this module.
+for _kind, _number in NUMBERS.items():
+    globals().setdefault(re.sub(r"\B(?=[A-Z])", "_", _kind.__name__).upper(), _number)

@@ -18,6 +18,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.cluster.releases import GROUPS, SINCE
+from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.reads import Reads
@@ -98,7 +99,8 @@ class Dispatch:
         forwarded: bool,
         paced: bool = False,
     ) -> None:
-        deadline_ms = born_ms + min(asked.timeout_ms, self._config.timeout_ms_max)
+        most_ms = self._config.timeout_ms_max
+        deadline_ms = born_ms + (asked.timeout_ms if asked.timeout_ms < most_ms else most_ms)
         if deadline_ms <= self._turn.now_ms:
             self._stats["expired"] += 1  # nobody is waiting any more
             return
@@ -157,6 +159,8 @@ class Dispatch:
     def _admit(self, key: bytes) -> None:
         self.check_load()
         config = self._config
+        if 2 < len(key) <= config.key_bytes_max and 0 < key[0] < len(key) - 1 <= BUCKET_BYTES_MAX:
+            return  # a short plain key is valid without being split
         try:
             size = len(ring.split_key(key)[1])
         except ValueError as error:

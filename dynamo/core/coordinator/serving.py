@@ -176,7 +176,8 @@ class Serving:
             clock = dvv.decode(record[CHECK_BYTES:])
             context = self._visibility.sealed(asked.key, clock)
             shown = self._visibility.told(clock, self._visibility.keeps_newest(asked.key))
-            values, identical = as_values(shown), int(dvv.are_identical(shown))
+            values = as_values(shown)
+            identical = 1 if len(shown) > 1 and dvv.are_identical(shown) else 0
         check = record[:CHECK_BYTES]
         self._replies.reply(
             client, m.GetOk(asked.req, context, values, [self._me], part, check, identical)

@@ -25,7 +25,7 @@ class Visibility:
     def keeps_newest(self, key: bytes) -> bool:
         """Whether this full key is in a last-write-wins bucket."""
         held = self._cluster.properties
-        return bool(held) and properties_of(held, key).conflicts == NEWEST
+        return properties_of(held, key).conflicts == NEWEST if held else False
 
     def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
         """The values of a clock that are currently live."""
