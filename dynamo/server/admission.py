@@ -96,6 +96,18 @@ class Admission:
             self._cost_us += (cost_us - self._cost_us) / 8
             self._capacity = _capacity(self._cost_us)
 
+    def share_puts(self, inbox: list[tuple[Any, m.Message, int]], replicas: int) -> None:
+        """Charge this turn's puts to the rate limits of all their replicas, in equal parts.
+
+        Otherwise, a ring with one primary would accept only as many writes as a single node.
+        """
+        part = 1_000 // replicas
+        for _, message, _ in inbox:
+            if type(message) is m.Put:
+                self._credit += 1_000 - part  # `admit` has charged a whole request
+            elif type(message) is m.Replicate and message.actor:  # not a repair or a handoff
+                self._credit = max(self._credit - part, -self._per_s * BURST_MS)
+
     def patience_ms(self) -> int:
         """How long the next poll may block while requests are queued."""
         return PAUSE_MS if self._per_s and self._credit < 1_000 else 0

@@ -295,6 +295,10 @@ class Server:
             inbox += self._intake.admit(clients, len(inbox), now_ms)
             if self._intake.refused:
                 self._shed(now_ms)
+        if self._settings.requests_per_s:
+            table = self._node.cluster.table
+            if len(table.names) == table.n:
+                self._intake.share_puts(inbox, table.n)
         began_ns = thread_time_ns() if len(inbox) >= MEASURED_MIN else 0
         ahead = self._node.prepare(now_ms, inbox, time.time_ns() // 1_000_000)
         if ahead:
@@ -424,9 +428,9 @@ class Server:
             messages = self._permitted(self._guard, client, public, messages, now_ms)
         self.hot_keys.sample(messages, now_ms)
         for message in messages:
-            if isinstance(message, m.Faults):
+            if type(message) is m.Faults:
                 self._on_faults(client, message)
-            elif isinstance(message, m.Backup):
+            elif type(message) is m.Backup:
                 self._saver.save(client, message.req, message.path)
             else:
                 inbox.append((client, message, born_ms))

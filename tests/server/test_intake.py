@@ -118,6 +118,20 @@ def test_a_set_limit_holds_and_pressure_does_not_lower_it() -> None:
     assert refused >= 79_000
 
 
+@pytest.mark.parametrize(("puts_per_s", "gets_per_s"), [(1_200, 600), (3_000, 0)])
+def test_replicas_share_the_rate_limit_of_puts(puts_per_s: int, gets_per_s: int) -> None:
+    primary, replica = Admission(per_s=1_000), Admission(per_s=1_000)
+    copy = ("n1", m.Replicate(1, 900, b"k", 1, 0, "", 1, 0, b"actor", [], b""), 0)
+    written = read = 0
+    for now_ms in range(5, 10_001, 5):
+        puts = primary.admit([put(1)] * (puts_per_s // 200), 0, now_ms)
+        primary.share_puts(puts, 3)
+        replica.share_puts([copy] * len(puts), 3)
+        written += len(puts)
+        read += len(replica.admit(gets(10), 0, now_ms))
+    assert (written / 10, read / 10) == pytest.approx((puts_per_s, gets_per_s), abs=10)
+
+
 def test_below_a_set_limit_nobody_waits() -> None:
     door = Admission(per_s=2_000)
     assert pressed(door, 1, 1_000) == (1_000, 0)
