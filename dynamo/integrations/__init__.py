@@ -1,0 +1,21 @@
+"""Session and cache backends for web frameworks. See docs/web-apps.md.
+
+    django.sessions, flask, asgi    session adapters
+    django.cache, flask_caching     cache adapters
+    sessions, session_records       the session implementation, and its storage format
+    cache                           the cache implementation
+    connections                     one client per process and location
+
+A framework is imported only when its adapter is used.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from types import ModuleType
+
+
+def __getattr__(name: str) -> ModuleType:
+    if name in ("asgi", "django", "flask", "flask_caching"):
+        return import_module(f"{__name__}.{name}")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,0 +1,140 @@
+"""Server-side sessions for Starlette, FastAPI and other ASGI frameworks that run on asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Awaitable, Callable, MutableMapping
+from typing import Any, Literal, TypeVar
+
+from dynamo.client.api.aio import AsyncBucket
+from dynamo.client.calls.batch import Flow
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.options import Seconds, seconds_ms
+from dynamo.integrations.connections import Location, Store, bucket_name
+from dynamo.integrations.sessions import BUCKET, Cookie, SessionDict, WebSession
+
+R = TypeVar("R")
+Scope = MutableMapping[str, Any]
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+App = Callable[[Scope, Receive, Send], Awaitable[None]]
+Headers = list[tuple[bytes, bytes]]
+
+MAX_AGE = 14 * 86_400
+
+
+class Session(SessionDict):
+    """`request.session`: a dict of JSON values, with the additional method `regenerate`."""
+
+    accessed = False
+    modified = False
+
+    def mark_accessed(self) -> None:
+        """Add `Vary: Cookie` to the response. Starlette calls this from `request.session`."""
+        self.accessed = True
+
+    def mark_modified(self) -> None:
+        """Save the session and renew its expiry, even if no field has changed."""
+        self.modified = True
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value)
+        self.mark_modified()
+
+
+class SessionMiddleware:
+    """Provides `request.session`, stored in `store`: a bucket, a URL or a directory.
+
+    `store` defaults to DYNAMO_URL. The other options are those of Starlette's SessionMiddleware.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        store: Store | AsyncBucket[Any] = None,
+        *,
+        session_cookie: str = "session",
+        max_age: Seconds | None = MAX_AGE,
+        path: str = "/",
+        same_site: Literal["lax", "strict", "none"] = "lax",
+        https_only: bool = False,
+        domain: str | None = None,
+        partitioned: bool = False,
+    ) -> None:
+        if same_site.lower() not in ("lax", "strict", "none"):
+            raise ConfigurationError(f"same_site must be lax, strict or none, not {same_site!r}")
+        for text in session_cookie, path, *([domain] if domain else []):
+            if not re.fullmatch(r"[!#-:>-~]+", text):
+                raise ConfigurationError(f"{text!r} is not a valid cookie name, path or domain")
+        self.app = app
+        self._store: Location | AsyncBucket[Any]
+        if isinstance(store, AsyncBucket):
+            name = bucket_name(store.name, BUCKET)
+            self._store = store if name == store.name else store.bucket(name)
+        else:
+            self._store = Location(store, BUCKET)
+        self._name = session_cookie
+        self._lifetime = MAX_AGE if max_age is None else -(-seconds_ms("max_age", max_age) // 1000)
+        self._expiry = "" if max_age is None else f"; Max-Age={self._lifetime}"
+        self._attributes = (
+            f"; path={path}; httponly; samesite={same_site}"
+            + ("; secure" if https_only else "")
+            + (f"; domain={domain}" if domain else "")
+            + ("; partitioned" if partitioned else "")
+        )
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] not in ("http", "websocket"):
+            await self.app(scope, receive, send)
+            return
+        bucket = self._store.open() if isinstance(self._store, Location) else self._store
+        key = _cookie(scope["headers"], self._name)
+        stored = WebSession(bucket, key, json, lambda _: self._lifetime)
+        data = await self._run(stored, stored.load()) if stored.key else {}
+        scope["session"] = session = Session(data)
+
+        async def send_with_cookie(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                if scope.get("session") is not session:  # the application replaced the dict
+                    dict.clear(session)
+                    session.update(scope.get("session") or {})
+                    session.cleared |= not session
+                headers = list(message.get("headers", ()))
+                await self._save(stored, session, headers)
+                message = {**message, "headers": headers}
+            await send(message)
+
+        await self.app(scope, receive, send_with_cookie)
+
+    async def _save(self, stored: WebSession, session: Session, headers: Headers) -> None:
+        cookie = Cookie.KEEP
+        if session.modified or stored.is_dirty(session):
+            cookie = await self._run(stored, stored.commit(session))
+        if cookie is not Cookie.KEEP:
+            value = stored.key + self._expiry if cookie is Cookie.SET else "; Max-Age=0"
+            headers.append((b"set-cookie", f"{self._name}={value}{self._attributes}".encode()))
+        # Not every framework reports access, so any response for a live session may be personal.
+        if session.accessed or stored.live or cookie is not Cookie.KEEP:
+            _vary_on_cookie(headers)
+
+    async def _run(self, stored: WebSession, flow: Flow[R]) -> R:
+        if isinstance(self._store, Location):
+            return await asyncio.to_thread(stored.run, flow)
+        return await self._store._core.run(flow)
+
+
+def _cookie(headers: Headers, name: str) -> str | None:
+    """Find a cookie. `SimpleCookie` would stop at the first malformed one."""
+    text = b";".join(value for header, value in headers if header == b"cookie").decode("latin-1")
+    pairs = (pair.strip().partition("=") for pair in text.split(";"))
+    return next((value for found, _, value in pairs if found == name), None)
+
+
+def _vary_on_cookie(headers: Headers) -> None:
+    values = [value for name, value in headers if name.lower() == b"vary"]
+    if not {b"cookie", b"*"} & {part.strip() for part in b",".join(values).lower().split(b",")}:
+        headers[:] = [(name, value) for name, value in headers if name.lower() != b"vary"]
+        headers.append((b"vary", b", ".join([*values, b"Cookie"])))

@@ -1,0 +1,136 @@
+"""The cache behind the Django and Flask-Caching backends. It stores serialized values.
+
+Each call has its own `request` scope, so a write replaces the current value whatever the caller
+has read before. The newest sibling wins, which needs no bucket property.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from hashlib import sha256
+
+from dynamo.client import merge
+from dynamo.client.api.blocking import Bucket
+from dynamo.client.calls.results import Results
+from dynamo.client.causality.callers import request
+from dynamo.client.errors import ConfigurationError, ConflictError, Overtaken
+from dynamo.integrations.connections import Location, Store
+
+BUCKET = "cache"
+KEY_BYTES_MAX = 512  # longer keys are hashed
+UPDATE_ATTEMPTS = 5
+
+Ttl = float | None  # seconds; None never expires, and zero or less expires immediately
+
+
+class Cache:
+    """The keys of one bucket that start with `prefix`."""
+
+    def __init__(self, store: Store, prefix: str) -> None:
+        if isinstance(store, Bucket) and store._coder.is_custom:
+            raise ConfigurationError("a cache serializes its own values: remove the bucket's codec")
+        self._location = Location(store, BUCKET)
+        self._prefix = prefix.encode()
+        self._opened: tuple[int, Bucket[bytes]] | None = None  # with the process id
+
+    @property
+    def _bucket(self) -> Bucket[bytes]:
+        if self._opened is None or self._opened[0] != os.getpid():
+            # A write-back would give the newest sibling the longest TTL among them.
+            view = self._location.open().with_options(write_back=False)
+            self._opened = os.getpid(), view.bucket(view.name, codec="raw", merge=merge.newest)
+        return self._opened[1]
+
+    def _key(self, key: str) -> bytes:
+        raw = str(key).encode(errors="surrogatepass")
+        if len(raw) > KEY_BYTES_MAX:
+            raw = b"\xff" + sha256(raw).digest()  # no text encodes to this
+        return self._prefix + raw
+
+    def get(self, key: str) -> bytes | None:
+        with request():
+            return self._bucket.get(self._key(key))
+
+    def has(self, key: str) -> bool:
+        return self._key(key) in self._bucket
+
+    def set(self, key: str, data: bytes, ttl: Ttl) -> None:
+        with request():
+            if _is_expired(ttl):
+                self._bucket.delete(self._key(key))
+            else:
+                self._bucket.put(self._key(key), data, ttl=ttl)
+
+    def add(self, key: str, data: bytes, ttl: Ttl) -> bool:
+        if _is_expired(ttl):
+            return not self.has(key)
+        with request():
+            try:
+                return self._bucket.add(self._key(key), data, ttl)
+            except Overtaken:
+                return False
+
+    def touch(self, key: str, ttl: Ttl) -> bool:
+        if _is_expired(ttl):
+            return self.delete(key)
+        with request():
+            return self._bucket.touch(self._key(key), ttl)
+
+    def delete(self, key: str) -> bool:
+        """Delete a key, and return whether it had a value."""
+        try:
+            with request():
+                return self._bucket.pop(self._key(key), None) is not None
+        except Overtaken:
+            self.delete_many([key])
+            return True
+
+    def update(self, key: str, change: Callable[[bytes | None], bytes]) -> bytes:
+        """Replace a value with `change(value)`, and keep its expiry."""
+        # With a merge function, `modify` gives up under contention by writing a sibling, which
+        # would lose an increment. So merge only if the key already has siblings.
+        attempts = 0
+        with request():
+            while True:
+                try:
+                    return self._bucket.modify(self._key(key), change, merge=merge.raise_)
+                except ConflictError:
+                    return self._bucket.modify(self._key(key), change)
+                except Overtaken as error:
+                    attempts += 1
+                    if error.maybe_applied or attempts == UPDATE_ATTEMPTS:
+                        raise
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, bytes]:
+        names = {self._key(key): key for key in keys}
+        with request():
+            found = _checked(self._bucket.get_many(names)).found
+        return {key: found[stored] for stored, key in names.items() if stored in found}
+
+    def set_many(self, items: Mapping[str, bytes], ttl: Ttl) -> None:
+        if _is_expired(ttl):
+            self.delete_many(items)
+            return
+        stored = {self._key(key): data for key, data in items.items()}
+        with request():
+            _checked(self._bucket.put_many(stored, ttl=ttl))
+
+    def delete_many(self, keys: Iterable[str]) -> None:
+        with request():
+            _checked(self._bucket.delete_many(map(self._key, keys)))
+
+    def clear(self) -> None:
+        with request():
+            self._bucket.delete_all(self._prefix)
+
+
+def _is_expired(ttl: Ttl) -> bool:
+    return ttl is not None and ttl <= 0
+
+
+def _checked(results: Results) -> Results:
+    """Raise the first error of a batch, so that batches fail like single calls."""
+    for error in results.failed.values():
+        raise error
+    return results

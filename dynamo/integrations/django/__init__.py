@@ -1,0 +1,1 @@
+"""Django backends: the session engine `sessions`, and `cache.DynamoCache`."""

@@ -1,0 +1,104 @@
+"""A Django session engine: SESSION_ENGINE = "dynamo.integrations.django.sessions"."""
+
+from __future__ import annotations
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+
+from dynamo.integrations.connections import Location
+from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, is_id
+
+
+class SessionStore(SessionBase):
+    """Stores sessions at DYNAMO_URL, in the bucket DYNAMO_SESSION_BUCKET."""
+
+    _session_key: str | None
+
+    def __init__(self, session_key: str | None = None) -> None:
+        super().__init__(session_key)
+        self._opened: WebSession | None = None
+        self._cleared = False
+
+    def _open(self, key: str | None) -> WebSession:
+        location = Location(getattr(settings, "DYNAMO_URL", None), BUCKET)
+        location.bucket = getattr(settings, "DYNAMO_SESSION_BUCKET", BUCKET)
+        return WebSession(location.open(), key, self.serializer(), self._lifetime)
+
+    def _current(self) -> WebSession:
+        if self._opened is None or self.session_key not in (None, self._opened.key):
+            self._opened = self._open(self.session_key)
+        return self._opened
+
+    def _lifetime(self, data: Data) -> float:
+        return float(self.get_expiry_age(expiry=data.get("_session_expiry")))
+
+    def load(self) -> Data:
+        stored = self._current()
+        data = stored.run(stored.load())
+        if not stored.live:
+            self._session_key = None
+        return data
+
+    def exists(self, session_key: str | None) -> bool:
+        stored = self._open(session_key)
+        stored.run(stored.load())
+        return stored.live
+
+    def create(self) -> None:
+        self._create(None)
+        self.modified = True
+
+    def _create(self, key: str | None) -> None:
+        stored = self._current()
+        stored.run(stored.create(self._get_session(no_load=True), key))
+        self._session_key, self._cleared = stored.key, False
+
+    def save(self, must_create: bool = False) -> None:
+        data = self._get_session(no_load=must_create)  # loading discards an unknown id
+        if self._cleared and not must_create:
+            self.cycle_key()
+        elif self.session_key is None:
+            self.create()
+        elif must_create:
+            if not is_id(self.session_key) or self.exists(self.session_key):
+                raise CreateError
+            self._create(self.session_key)
+        else:
+            stored = self._current()
+            try:
+                stored.run(stored.save(data))
+            except SessionEnded:
+                raise UpdateError from None
+
+    def delete(self, session_key: str | None = None) -> None:
+        is_own = session_key in (None, self.session_key)
+        stored = self._current() if is_own else self._open(session_key)
+        stored.run(stored.revoke())
+
+    def clear(self) -> None:
+        """Remove all fields. The next `save` revokes the id and issues a new one."""
+        super().clear()
+        self._cleared = True
+
+    def cycle_key(self) -> None:
+        """Move the session to a new id. After a concurrent logout, the new session is empty."""
+        data, stored = self._get_session(), self._current()
+        if self._cleared:
+            self.delete()
+        elif stored.live:
+            try:
+                stored.run(stored.rotate(data))
+            except SessionEnded:
+                data.clear()
+            else:
+                self._session_key, self.modified = stored.key, True
+                return
+        self.create()
+
+    async def acycle_key(self) -> None:
+        await sync_to_async(self.cycle_key)()
+
+    @classmethod
+    def clear_expired(cls) -> None:
+        """Do nothing, because the nodes purge expired sessions."""

@@ -1,0 +1,267 @@
+"""The life cycle of a web session, shared by all frameworks: load, save, rotate and revoke.
+
+The methods are flows (see `client.calls.operations`), so blocking and asyncio clients can both run
+them. `session_records` describes what is stored.
+
+Rotation copies a session to a new key, which the old key's revocation marker does not cover. Two
+links close that gap. A logout follows `successors` to ids that were issued during its request. If
+a rotation cannot check every replica for a logout, loads check the `unverified` old id instead.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import Enum, auto
+from typing import Any, Protocol, TypeGuard, TypeVar
+
+from msgspec.structs import replace
+
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.changes import PLAIN, check_codec
+from dynamo.client.calls.operations import Operations
+from dynamo.client.errors import CodecError, OperationError, QuorumTimeout, QuorumUnavailable
+from dynamo.integrations.session_records import GRACE_MS, Field, Record, read, write
+
+R = TypeVar("R")
+Data = dict[str, Any]
+
+BUCKET = "sessions"
+REFRESH_MS_MAX = 3_600_000
+UNVERIFIED_MAX = 8  # per session; each costs a load up to two more reads
+_ID = re.compile(r"[A-Za-z0-9_-]{8,128}")
+
+
+class Serializer(Protocol):
+    """A framework's session serializer."""
+
+    def dumps(self, data: Data, /) -> str | bytes: ...
+    def loads(self, data: Any, /) -> Any: ...
+
+
+class SessionEnded(Exception):
+    """The session was revoked, was rotated or expired after this request loaded it."""
+
+
+class Cookie(Enum):
+    """What a response must do with the session cookie."""
+
+    KEEP = auto()
+    SET = auto()
+    DELETE = auto()
+
+
+class SessionDict(dict[str, Any]):
+    """Session data that records requests for a new id. They take effect with the response."""
+
+    cleared = False
+    regenerated = False
+
+    def clear(self) -> None:
+        """Log out: remove all fields and revoke the id. Fields set afterwards get a new id."""
+        super().clear()
+        self.cleared = True
+
+    def regenerate(self) -> None:
+        """Move the fields to a new id. Call this at login to prevent session fixation."""
+        self.regenerated = True
+
+
+def is_id(text: object) -> TypeGuard[str]:
+    """Whether a cookie value has the form of a session id."""
+    return isinstance(text, str) and _ID.fullmatch(text) is not None
+
+
+def new_id() -> str:
+    """Return 160 random bits in 40 characters, the longest id that Django's models hold."""
+    return secrets.token_hex(20)
+
+
+class WebSession:
+    """One request's view of a stored session. `lifetime` gives the seconds to keep given data."""
+
+    def __init__(
+        self,
+        bucket: Operations[Any],
+        key: str | None,
+        serializer: Serializer,
+        lifetime: Callable[[Data], float],
+    ) -> None:
+        check_codec(bucket)
+        self.key = key if is_id(key) else ""
+        self.live = False  # whether this request has loaded or created the session
+        self._bucket = bucket
+        self._serializer = serializer
+        self._lifetime = lifetime
+        self._base: dict[str, Field] = {}  # the fields that the request's changes are relative to
+        self._stored = Record()
+
+    def run(self, flow: Flow[R]) -> R:
+        """Run a flow with a blocking client."""
+        result: R = self._bucket._carry_out(flow)
+        return result
+
+    def load(self) -> Flow[Data]:
+        """Return the session's data, which is empty if the id is unknown or no longer valid."""
+        self.live, self._base = False, {}
+        if not self.key:
+            return {}
+        record, context, live = yield from read(self._bucket, self.key)
+        if live and record.unverified:
+            checked = yield from self._verify(record)
+            if checked != record and not checked.revoked:
+                with suppress(OperationError):
+                    yield from write(self._bucket, self.key, checked, context)
+            record = checked
+        if record.ended and record.fields:  # erase what was written concurrently with the logout
+            with suppress(OperationError):
+                yield from self._end(self.key, record, context)
+        if live and not record.ended:
+            self.live, self._base, self._stored = True, record.fields, record
+        return self._data(self._base)
+
+    def create(self, data: Data, key: str | None = None) -> Flow[None]:
+        """Store `data` under a new id. `key` must never come from a client."""
+        self.live, self._base = False, {}
+        key, changes = key or new_id(), self._changes(data)
+        self._stored = yield from write(self._bucket, key, self._updated(Record(), changes), b"")
+        self.key, self.live, self._base = key, True, changes
+
+    def save(self, data: Data) -> Flow[None]:
+        """Store the fields that this request changed, and renew the expiry. Raises SessionEnded."""
+        changes = self._changes(data)
+        record, context, live = yield from read(self._bucket, self.key)
+        if not live:
+            raise SessionEnded
+        record = self._updated(record, changes)
+        if record.revoked:  # the application set an expiry in the past
+            yield from self._end(self.key, record, context)
+            return
+        self._stored = yield from write(self._bucket, self.key, record, context)
+        if self._stored.ended:
+            yield from self.load()
+            raise SessionEnded
+        self._base = self._base | changes
+
+    def rotate(self, data: Data) -> Flow[None]:
+        """Like `save`, but move the session to a new id and invalidate the old one."""
+        changes, key = self._changes(data), new_id()
+        old, context, live = yield from read(self._bucket, self.key)
+        for successor in () if old.revoked else old.successors:  # a login form submitted twice
+            live = live or (yield from read(self._bucket, successor)).live
+        if not live:
+            raise SessionEnded
+        source = self._stored if old.ended else old
+        record = self._updated(source, changes)
+        if len(record.unverified) < UNVERIFIED_MAX:
+            record.unverified |= {self.key}
+        # The new id is written first, so that a failure leaves the user logged in.
+        yield from write(self._bucket, key, record, b"")
+        yield from self._end(self.key, replace(old, successors=old.successors | {key}), context)
+        base, self.key = self._base | changes, key
+        yield from self.load()  # checks the old id for a concurrent logout
+        if not self.live:
+            raise SessionEnded
+        self._base = base
+
+    def revoke(self) -> Flow[None]:
+        """Log out. An unknown id gets a marker too: it may exist across a network partition."""
+        pending = [self.key] if self.key else []
+        while pending:
+            key = pending.pop()
+            record, context, _ = yield from read(self._bucket, key)
+            if record.ended and not self.live:
+                break  # an id that was already invalid has no authority over its successors
+            record = yield from self._end(key, replace(record, revoked=True), context)
+            pending += record.successors
+        self.key, self.live, self._base = "", False, {}
+
+    def is_dirty(self, session: SessionDict) -> bool:
+        """Whether the request has changed the session, including inside a mutable value."""
+        return session.cleared or session.regenerated or bool(self._changes(session))
+
+    def is_refresh_due(self, data: Data) -> bool:
+        """Whether a sliding expiry lags far enough behind to be worth a write."""
+        lifetime_ms = self._lifetime(data) * 1000
+        lag_ms = self._bucket._wall_ms() + lifetime_ms - self._stored.expires_ms
+        return abs(lag_ms) > min(lifetime_ms / 10, REFRESH_MS_MAX)
+
+    def commit(self, session: SessionDict) -> Flow[Cookie]:
+        """Store the outcome of a request."""
+        if session.cleared:
+            yield from self.revoke()
+        if self.live:
+            try:
+                yield from self.rotate(session) if session.regenerated else self.save(session)
+            except SessionEnded:
+                return Cookie.KEEP  # the browser may have the cookie of a newer login by now
+        elif session:
+            yield from self.create(session)
+        else:
+            return Cookie.DELETE if session.cleared else Cookie.KEEP
+        has_data = any(field.data for field in self._stored.fields.values())
+        return Cookie.SET if has_data else Cookie.DELETE
+
+    def _end(self, key: str, record: Record, context: bytes) -> Flow[Record]:
+        """Replace a session with a marker that holds none of its data."""
+        lifetime_ms = max(record.lifetime_ms, round(self._lifetime({}) * 1000))
+        marker = Record({}, lifetime_ms, revoked=record.revoked, successors=record.successors)
+        return (yield from write(self._bucket, key, marker, context))
+
+    def _verify(self, record: Record) -> Flow[Record]:
+        """Check a session's earlier ids for a logout, and drop those that every replica clears."""
+        for key in record.unverified:
+            earlier = Record()
+            try:
+                earlier = (yield from read(self._bucket, key, "all")).record
+                record = replace(record, unverified=record.unverified - {key})
+            except (QuorumUnavailable, QuorumTimeout):
+                with suppress(QuorumUnavailable, QuorumTimeout):
+                    earlier = (yield from read(self._bucket, key)).record
+            if earlier.revoked:
+                return replace(record, revoked=True)
+        return record
+
+    def _updated(self, record: Record, changes: Mapping[str, Field]) -> Record:
+        """Apply changes to a record, drop its old removals, and renew its expiry."""
+        now_ms = self._bucket._wall_ms()
+        fields = {
+            name: field
+            for name, field in record.fields.items()
+            if field.data or field.version > now_ms - GRACE_MS
+        }
+        for name, field in changes.items():
+            fields[name] = field._replace(version=max(now_ms, fields.get(name, field).version + 1))
+        lifetime_ms = round(self._lifetime(self._data(fields)) * 1000)
+        if lifetime_ms <= 0:
+            return Record(lifetime_ms=record.lifetime_ms, revoked=True)
+        return Record(fields, lifetime_ms, now_ms + lifetime_ms, unverified=record.unverified)
+
+    def _changes(self, data: Data) -> dict[str, Field]:
+        """Return the fields that differ from those loaded, without versions."""
+        changes, removed = {}, Field(0, b"")
+        items = {str(name): {name: value} for name, value in data.items()}
+        for name, item in items.items():
+            old = self._base.get(name, removed)
+            new = self._dump(item, old.legacy)
+            # A value that is loaded and dumped again does not always give the same bytes.
+            if new.data != old.data and new != self._dump(self._data({name: old}), old.legacy):
+                changes[name] = new
+        gone = [name for name, field in self._base.items() if field.data and name not in items]
+        return changes | dict.fromkeys(gone, removed)
+
+    def _dump(self, item: Data, legacy: bool) -> Field:
+        if legacy:  # it may have a type that the framework cannot serialize
+            with suppress(CodecError):
+                return Field(0, PLAIN.encode("", item), True)
+        data = self._serializer.dumps(item)
+        return Field(0, data.encode() if isinstance(data, str) else data)
+
+    def _data(self, fields: Mapping[str, Field]) -> Data:
+        data: Data = {}
+        for _, item, legacy in fields.values():
+            if item:
+                data |= PLAIN.decode("", item) if legacy else self._serializer.loads(item)
+        return data
