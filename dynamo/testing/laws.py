@@ -131,6 +131,8 @@ def _mix(rng: random.Random, pool: Values) -> Any:
     """Generate a value from parts of the values in `pool`."""
     like = rng.choice(pool)
     pool = tuple(value for value in pool if type(value) is type(like))
+    if hasattr(like, "_make"):  # a named tuple has a fixed length
+        return like._make(_mix(rng, column) for column in zip(*pool, strict=True))
     if isinstance(like, list | tuple | set | frozenset):
         items: list[Any] = []
         for value in pool:
@@ -159,6 +161,9 @@ def _smaller(value: Any) -> Iterator[Any]:
         for name in value:
             yield {key: item for key, item in value.items() if key != name}
             yield from ({**value, name: less} for less in _smaller(value[name]))
+    elif hasattr(value, "_make"):
+        for name, item in value._asdict().items():
+            yield from (value._replace(**{name: less}) for less in _smaller(item))
     elif isinstance(value, list | tuple | set | frozenset):
         items = list(value)
         for at, item in enumerate(items):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -100,3 +100,14 @@ def test_an_error_of_the_merge_names_the_values() -> None:
     assert "[{'at': 1}, {'name': 1}]" in failure.value.__notes__[0]
     with pytest.raises(ValueError, match="an example"):
         check_merge(max)
+
+
+def test_named_tuples_keep_their_fields() -> None:
+    class Cart(NamedTuple):
+        version: int
+        items: list[str]
+
+    carts = Cart(1, ["tea"]), Cart(2, ["jam", "milk"])
+    check_merge(max, *carts)
+    with pytest.raises(AssertionError, match="not commutative"):
+        check_merge(lambda siblings: siblings[0], *carts)
