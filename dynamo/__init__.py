@@ -188,6 +188,8 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
+    if name == "integrations":
+        return import_module("dynamo.integrations")
     if name not in __all__:
         raise AttributeError(f"module 'dynamo' has no attribute {name!r}")
     if name == "__version__":

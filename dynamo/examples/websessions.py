@@ -6,6 +6,9 @@ can undo a logout. Here, each field has a version number, and siblings are merge
 change is lost only if two requests change the same field concurrently.
 
 If the session cannot be read or saved, the request fails instead of silently losing a login.
+
+This example demonstrates a merge function. For Django, Flask and ASGI, use `dynamo.integrations`,
+which also revokes and rotates session ids, and loads the sessions stored here.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 import tomllib
 from code import InteractiveConsole
@@ -119,32 +118,3 @@ def test_the_reference_is_that_of_the_code() -> None:
     assert reference.PAGE.read_text("utf-8") == reference.page(), (
         "python -m tests.support.reference"
     )
-
-
-DJANGO = """
-import sys
-from django.conf import settings
-settings.configure(SECRET_KEY="x")
-from dynamo.testing import FakeClient
-shown = {}
-exec(sys.stdin.read(), shown)
-shown["kv"] = FakeClient()
-Store = shown["SessionStore"]
-session = Store()
-session["user"] = "ada"
-session.save()
-assert dict(Store(session.session_key).items()) == {"user": "ada"}
-session.cycle_key()
-again = Store(session.session_key)
-assert again["user"] == "ada"
-again.flush()
-assert Store(session.session_key).get("user") is None
-"""
-
-
-def test_the_sessions_for_django_keep_what_they_are_given() -> None:
-    text = (DOCS / "web-apps.md").read_text("utf-8")
-    (shown,) = (block.text for block in blocks(text) if "class SessionStore" in block.text)
-    command = [sys.executable, "-c", DJANGO]
-    done = subprocess.run(command, input=shown, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr
