@@ -61,7 +61,7 @@ def test_the_merge_converges() -> None:
         merge,
         Record({"a": Field(1, b"x"), "b": Field(2, b"")}, 5, 10),
         Record({"a": Field(1, b"y"), "b": Field(1, b"z")}, 7, 8, unverified=frozenset("u")),
-        Record(revoked=True, successors=frozenset("s")),
+        Record({}, 1, 1, revoked=True, successors=frozenset("s")),
     )
 
 
