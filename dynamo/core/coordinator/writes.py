@@ -152,12 +152,9 @@ class Writes:
         register = self._table.registers[skey_arc(skey)]
         if not register.ver:
             raise self._routing.unheard()
-        # No try of a put that can have been applied is older than this one, if it is the first.
-        most_ms = self._config.timeout_ms_max
-        begun_ms = deadline_ms - (most_ms if asked.attempt else min(asked.timeout_ms, most_ms))
-        asked = self._doubt_if_late(asked, deadline_ms)
-        op = self._operation(client, asked, deadline_ms, skey, register)
-        if op.once and asked.attempt and self._is_beyond(op, begun_ms):
+        checked = self._doubt_if_late(asked, deadline_ms)
+        op = self._operation(client, checked, deadline_ms, skey, register)
+        if op.once and checked.attempt and self._is_beyond(op, self._begun_ms(asked, deadline_ms)):
             op.maybe = True
             self._refuse(
                 op, Refused(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
@@ -165,7 +162,7 @@ class Writes:
         elif op.is_owner:
             if self._detector.doubts:
                 self._check_reachable(op)
-            self._ask_or_mint(op, asked.attempt)
+            self._ask_or_mint(op, checked.attempt)
         elif forwarded:
             raise unavailable("a forwarded put", 1, 0, list(op.owners))
         else:
@@ -174,7 +171,12 @@ class Writes:
                 # empty row must not pass for "never applied".
                 self._replica.ids.lose_ids(op.arc)
             stand_in = partial(self._stand_in, op)
-            self._forwarding.pass_on(client, asked, skey, deadline_ms, register, stand_in)
+            self._forwarding.pass_on(client, checked, skey, deadline_ms, register, stand_in)
+
+    def _begun_ms(self, asked: m.Put, deadline_ms: int) -> int:
+        """The earliest time at which any attempt of this put can have been sent."""
+        most_ms = self._config.timeout_ms_max
+        return deadline_ms - (most_ms if asked.attempt else min(asked.timeout_ms, most_ms))
 
     def _doubt_if_late(self, asked: m.Put, deadline_ms: int) -> m.Put:
         """Take a first attempt that was long under way for a further one: it asks before it mints.
@@ -182,9 +184,10 @@ class Writes:
         Its client may have retried elsewhere and gone on to other writes meanwhile. A second dot of
         a put that was superseded is to be avoided where that costs one question (D5).
         """
-        timeout_ms = min(asked.timeout_ms, self._config.timeout_ms_max)
+        most_ms = self._config.timeout_ms_max
+        timeout_ms = asked.timeout_ms if asked.timeout_ms < most_ms else most_ms
         age_ms = timeout_ms - (deadline_ms - self._turn.now_ms)
-        if asked.attempt or age_ms < max(LATE_MS, timeout_ms // LATE_SHARE):
+        if asked.attempt or age_ms < LATE_MS or age_ms < timeout_ms // LATE_SHARE:
             return asked
         self._stats["late_puts"] += 1
         return replace(asked, attempt=1)
@@ -235,7 +238,7 @@ class Writes:
         op.mode = mode
         op.newest = self._visibility.keeps_newest(key)
         try:
-            op.context = unseal(self._visibility.secret, key, asked.context)
+            op.context = unseal(self._visibility.secret, key, asked.context) if asked.context else {}
         except Malformed as error:
             raise Refused(BAD_CONTEXT, str(error)) from None
         if w or pw:
@@ -283,7 +286,8 @@ class Writes:
         synced: what is missing here would pass for "no value", and a plain overwrite be a sibling.
         """
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        self._be_latest(op, attempt)
+        if op.newest:
+            self._be_latest(op, attempt)
         repeated = attempt > 0 and not op.once
         if repeated or op.mode == AUTO:
             known = self._knows(op)
@@ -400,7 +404,7 @@ class Writes:
             self._check_is_sloppy(op)
             record = b""
             held = self._copy.obj(op.skey, is_owner=False)
-        clock = dvv.decode(held)
+        clock = dvv.decode(held) if held else []
         context = self._context(op, clock)
         if context is None:
             return
@@ -429,7 +433,7 @@ class Writes:
         """What the put covers; None if it met values it may not cover and was answered so."""
         if op.flags & KEEP_TTL or (op.flags & UPDATE and not op.value[dvv.EXPIRES_MS]):
             self._keep_ttl(op, clock)
-        if not op.flags & UPDATE and dvv.has_merges(clock):
+        if clock and not op.flags & UPDATE and dvv.has_merges(clock):
             if self._is_applied(op, clock):
                 return op.context
             refuse_plain(op.value, self._visibility.told(clock, op.newest))
