@@ -238,7 +238,9 @@ class Writes:
         op.mode = mode
         op.newest = self._visibility.keeps_newest(key)
         try:
-            op.context = unseal(self._visibility.secret, key, asked.context) if asked.context else {}
+            op.context = (
+                unseal(self._visibility.secret, key, asked.context) if asked.context else {}
+            )
         except Malformed as error:
             raise Refused(BAD_CONTEXT, str(error)) from None
         if w or pw:
