@@ -101,7 +101,8 @@ async def idle(ring: Ring, count: int, clients: int, seconds: float) -> None:
 async def puts(ring: Ring, rounds: int) -> None:
     async def cost_us(kv: dynamo.AsyncClient, pids: set[str]) -> float:
         before = cpu_s(pids)
-        await kv.put_many({f"k{i}": i for i in range(PUT_KEYS)}, w="all", timeout=10)
+        items = {f"k{i}": i for i in range(PUT_KEYS)}
+        await kv.put_many(items, w="all", timeout=10, raise_on_error=True)
         return (cpu_s(pids) - before) / PUT_KEYS * 1e6
 
     plain = children()

@@ -236,6 +236,17 @@ def test_finished_polls_with_long_timeouts_do_not_accumulate(ring):
     ring.run_async(main)
 
 
+def test_one_write_wakes_more_watchers_than_the_client_may_have_requests(ring):
+    async def main(kv):
+        watches = [kv.watch("k", retry_for=0) for _ in range(600)]
+        await asyncio.gather(*map(anext, watches))
+        waiting = asyncio.gather(*map(anext, watches))
+        await kv.put("k", 1)
+        assert [entry.value for entry in await waiting] == [1] * 600
+
+    ring.run_async(main, max_in_flight=400)
+
+
 def test_temporary_errors_are_retried_except_on_the_first_read():
     fake = FakeClient()
     watch = fake.watch("k")

@@ -5,12 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
 
 from dynamo.client.calls.results import Entry
 from dynamo.client.calls.view import Key
 from dynamo.client.errors import ClientClosed, ConfigurationError, DeadlineExceeded, WrongType
 from dynamo.client.options import Level, Seconds, as_seconds, level, seconds_ms
+from dynamo.client.protocol.waits import BUSY_REQUESTS
 
 if TYPE_CHECKING:
     from dynamo.client.calls.operations import Operations
@@ -20,6 +22,11 @@ T = TypeVar("T")
 
 RETRY_FOR = 5.0
 _YEAR_S = 365 * 24 * 3600  # a longer `deadline` block counts as none
+
+
+def _is_busy(bucket: Operations[Any]) -> bool:
+    engine = bucket._core.engine  # a fake client has none
+    return engine is not None and engine.in_flight >= BUSY_REQUESTS
 
 
 class _Watch(Generic[T]):
@@ -53,7 +60,7 @@ class _Watch(Generic[T]):
         self._after = after.etag if isinstance(after, Entry) else after
         self._busy = threading.Lock()
         topic = bucket._group if key is None else bucket._full(key)
-        self._watcher = Watcher(bucket, topic, r, retry_ms)
+        self._watcher = Watcher(bucket, topic, r, retry_ms, partial(_is_busy, bucket))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {self._bucket!r}{', closed' if self.closed else ''}>"

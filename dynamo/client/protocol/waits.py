@@ -7,10 +7,12 @@ The engine never retries one; the watch decides what follows.
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import arc_of
 
@@ -18,10 +20,13 @@ if TYPE_CHECKING:
     from dynamo.client.protocol.engine import Engine
     from dynamo.client.protocol.finder import Finder
     from dynamo.client.protocol.routing import Node
-    from dynamo.client.protocol.wheel import Wheel
 
 # Long timers are set in steps, because the wheel keeps a cancelled one until it is due.
 TIMER_STEP_MS = 5_000
+# With this many requests in flight, watches queue for a `Permit` before they read. Otherwise one
+# write that wakes thousands of them would overload the client and the replicas.
+BUSY_REQUESTS = 256
+GRANT_MS, GRANTS_MIN = 2, 2  # the minimum keeps other traffic from starving the watches
 
 
 class Wait(Op):
@@ -60,6 +65,15 @@ class Limit(Timer):
     __slots__ = ()
 
 
+class Permit(Timer):
+    """Finishes when a busy client has room for another watch's read."""
+
+    __slots__ = ()
+
+    def __init__(self) -> None:
+        super().__init__(NEVER_MS)
+
+
 class Interrupt(Timer):
     """Finishes a timer of another thread or task immediately."""
 
@@ -73,7 +87,7 @@ class Interrupt(Timer):
 class Waits:
     """Starts and routes the operations of this module."""
 
-    __slots__ = ("_engine", "_finder", "_ops", "_via", "_wheel")
+    __slots__ = ("_engine", "_finder", "_grant_timer", "_ops", "_permits", "_via", "_wheel")
 
     def __init__(
         self, engine: Engine, finder: Finder, wheel: Wheel, ops: dict[Op, None], via: str
@@ -83,10 +97,20 @@ class Waits:
         self._wheel = wheel
         self._ops = ops
         self._via = via
+        self._permits: deque[Permit] = deque()
+        self._grant_timer = Timer(NEVER_MS)  # set while `_permits` is not empty
 
     def route(self, now_ms: int, op: Op) -> None:
         """Set a timer or send a WAIT. A WAIT that cannot be sent finishes without a response."""
         engine = self._engine
+        if op is self._grant_timer:
+            self._grant(now_ms)
+            return
+        if isinstance(op, Permit):
+            if not self._permits:
+                self._wheel.add(self._grant_timer, now_ms + GRANT_MS)
+            self._permits.append(op)
+            return
         if isinstance(op, Interrupt) and op.timer in self._ops:
             engine.end(now_ms, op.timer)
         if isinstance(op, Wait) and engine.ring is None and now_ms < op.deadline_ms:
@@ -116,6 +140,16 @@ class Waits:
             self._engine.end(now_ms, op)
         if outdated:
             self._finder.refresh(now_ms)
+
+    def _grant(self, now_ms: int) -> None:
+        room = max(GRANTS_MIN, BUSY_REQUESTS - self._engine.in_flight)
+        while room and self._permits:
+            permit = self._permits.popleft()
+            if not permit.done:
+                self._engine.end(now_ms, permit)
+                room -= 1
+        if self._permits:
+            self._wheel.add(self._grant_timer, now_ms + GRANT_MS)
 
     def _replica(self, op: Wait) -> Node | None:
         ring = self._engine.ring

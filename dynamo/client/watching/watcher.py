@@ -17,7 +17,7 @@ abandoned at any yield: the next one repeats its unfinished reads.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from itertools import islice
 from typing import Protocol
 
@@ -29,7 +29,7 @@ from dynamo.client.causality.memory import moment
 from dynamo.client.errors import ClientClosed, DynamoError, StaleRead
 from dynamo.client.options import Level, Options, Seconds
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.waits import Backoff, Interrupt, Limit, Timer, Wait
+from dynamo.client.protocol.waits import Backoff, Interrupt, Limit, Permit, Timer, Wait
 from dynamo.client.watching.subscriptions import Subscriptions
 from dynamo.client.watching.versions import Version
 from dynamo.core.base import groups
@@ -72,13 +72,22 @@ class Scope(Protocol):
 class Watcher:
     """Follows `topic`, which is a full key or a group prefix."""
 
-    def __init__(self, view: Scope, topic: bytes, r: Level | None, retry_ms: int) -> None:
+    def __init__(
+        self,
+        view: Scope,
+        topic: bytes,
+        r: Level | None,
+        retry_ms: int,
+        busy: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`busy` returns whether the client has so much in flight that reads must queue."""
         self.ready: deque[Found] = deque()  # states to deliver
         self.closed = False
         self._view = view
         self._topic = topic
         self._r = r
         self._retry_ms = retry_ms
+        self._busy = busy
         self._is_group = groups.is_prefix(topic)
         self._subscriptions = Subscriptions(topic)
         self._versions: dict[bytes, Version] = {}
@@ -193,7 +202,7 @@ class Watcher:
                 self._timed_out = True
             elif op is self._timer:
                 self._timer = None
-            elif not isinstance(op, Timer):
+            else:
                 others.append(op)
         return others
 
@@ -215,6 +224,8 @@ class Watcher:
 
     def _read_dirty(self) -> Steps:
         """List the group if that is next, or else read a page of dirty keys."""
+        if self._busy():
+            yield [Permit()]
         self._read_ms = self._view._now()
         page = dict(islice(self._dirty.items(), PAGE_KEYS))
         if self._is_group:

@@ -1,0 +1,80 @@
+"""`dynamo watch`: print a key or a group, and then each change."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dynamo.cli.common import exits, show
+from dynamo.cli.common.shared import BUCKET, GROUP, Duration, Shell, command
+from dynamo.cli.values.reading import R, _found
+
+if TYPE_CHECKING:
+    from dynamo.client.calls.results import Entry
+    from dynamo.client.calls.view import Key
+    from dynamo.client.options import Level
+
+
+@command(
+    examples="""
+    dynamo watch config
+    dynamo watch -b devices -g ada      every key of a group
+    dynamo watch config --count 2       exit after the first change
+    dynamo watch config --json | jq .siblings
+    """
+)
+@click.argument("key", type=show.KeyText(), metavar="[KEY]", required=False)
+@BUCKET
+@GROUP
+@R
+@click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N states.")
+@click.option("--after", metavar="ETAG", help="Skip the first state if it has this etag.")
+@click.option(
+    "--retry-for",
+    type=Duration(),
+    default="5s",
+    show_default=True,
+    metavar="TIME",
+    help="Exit with an error if reads keep failing for this long.",
+)
+def watch(
+    shell: Shell,
+    key: Key | None,
+    bucket: str | None,
+    r: Level | None,
+    count: int | None,
+    after: str | None,
+    retry_for: float,
+) -> int:
+    """Print the current state of KEY or of a group, and then a line for each change.
+
+    Intermediate states may be skipped, but the latest is always printed. With --json, each line is
+    an object like that of `dynamo get`. Runs until you press Ctrl-C.
+    """
+    if key is None and shell.group is None:
+        raise click.UsageError("specify a KEY or a --group: a whole bucket cannot be watched")
+    if key is None and after is not None:
+        raise click.UsageError("--after requires a KEY")
+    entries = shell.bucket(bucket).watch(key, after=after, r=r, retry_for=retry_for)
+    if sys.stderr.isatty():
+        shell.say("Watching for changes. Press Ctrl-C to stop.")
+    for number, entry in enumerate(entries, 1):
+        if shell.json:
+            shell.emit(_found(entry.key, entry) | show.entry_json(entry.group, entry.key))
+        else:
+            name = show.key_text(entry.key, entry.group is not None)
+            shell.print(f"{show.clock(time.time())}  {name}  {_state(entry)}")
+            sys.stdout.flush()
+        if number == count:
+            break
+    return exits.OK
+
+
+def _state(entry: Entry[Any]) -> str:
+    values = [show.value_text(value, limit=sys.maxsize) for value in entry.siblings]
+    if entry.conflict:
+        return f"({len(values)} siblings) {' | '.join(values)}"
+    return values[0] if values else "(no value)"

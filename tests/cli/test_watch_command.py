@@ -1,0 +1,49 @@
+"""`dynamo watch`."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+import dynamo
+from dynamo.cli.common import exits
+from tests.support.commands import run_json, run_text
+
+pytestmark = pytest.mark.net
+
+
+@pytest.fixture(scope="module")
+def ring():
+    with dynamo.local(nodes=1, durability="memory", partitions=4) as found:
+        yield found
+
+
+def test_each_state_reaches_a_pipe_at_once_until_ctrl_c(ring):
+    command = [sys.executable, "-m", "dynamo", "watch", "k", "--url", ring.url]
+    with ring.client() as kv, subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as cli:
+        try:
+            assert cli.stdout.readline().endswith("  k  (no value)\n")
+            kv["k"] = "two\nlines"
+            assert cli.stdout.readline().endswith("  k  two\\nlines\n")
+            kv.put("k", 2, context=None)
+            assert "(2 siblings)" in cli.stdout.readline()
+            cli.send_signal(signal.SIGINT)
+            assert cli.wait(30) == exits.INTERRUPTED
+        finally:
+            cli.kill()
+
+
+def test_a_group_entry_is_printed_as_json(ring, capsys):
+    with ring.client() as kv:
+        kv.group("ada")[17] = {"total": 30}
+    for key in ((), ("int:17",)):
+        found = run_json(capsys, "watch", *key, "--count", "1", "-g", "ada", "--url", ring.url)
+        assert (found["group"], found["key"], found["siblings"]) == ("ada", 17, [{"total": 30}])
+
+
+@pytest.mark.parametrize("arguments", [(), ("-g", "ada", "--after", "x"), ("k", "--count", "0")])
+def test_invalid_usage_is_rejected(ring, capsys, arguments):
+    run_text(capsys, "watch", *arguments, "--url", ring.url, code=exits.USAGE)
