@@ -36,7 +36,7 @@ class Trace(NamedTuple):
         if self.answered:
             text = f"answered after {_ms(self.elapsed)} by {_listed(self.answered)}"
         if self.owners:
-            text += f"; the owners are {_listed(self.owners)}"
+            text += f"; the replicas are {_listed(self.owners)}"
         return "\n".join([text, *(f"{_ms(at):>9}  {node} {what}" for at, node, what in self.steps)])
 
 

@@ -45,7 +45,7 @@ def ring() -> Iterator[FakeRing]:
 SAMPLES: dict[str, Any] = {
     "str": "some text",
     "str | None": "a hint",
-    "str | bytes": b"key",
+    "Any": b"key",
     "int": 3,
     "float": 0.25,
     "bool | None": True,
@@ -174,6 +174,7 @@ RESULTS: dict[str, Callable[[], Any]] = {
 OTHERS = {
     *("AsyncBatch", "AsyncBucket", "AsyncClient", "AsyncScan", "Batch", "Bucket", "Client"),
     *("Codec", "Collector", "Scan", "Session", "deadline", "request"),
+    *("AsyncRange", "AsyncWatch", "Range", "Watch"),
 }
 
 
