@@ -22,7 +22,7 @@ from dynamo.core.base.pace import NEVER_MS, Bucket
 from dynamo.core.values import dvv
 
 RETRY_MS = 500
-PUSHED_MS = 20  # after which what was pushed has most likely arrived
+PUSHED_MS = 20  # pushed rows have most likely arrived after this long
 
 
 class Copy:
@@ -46,11 +46,11 @@ class Copy:
     def __init__(self, arc: int, need: int, stay: Collection[str]) -> None:
         self.arc = arc
         self.need = need
-        self.stay = stay  # who has to hold what is held here, too
-        self.owed: dict[str, dict[bytes, dvv.Context]] = {}  # peer -> what it has not shown yet
+        self.stay = stay  # the remaining replicas, which must receive this node's rows
+        self.owed: dict[str, dict[bytes, dvv.Context]] = {}  # peer -> unconfirmed pushed rows
         self.allowed: dict[str, None] = {}
-        self.ask: dict[str, None] = {}  # whose roots are to be asked for at the next turn
-        self.retry: dict[str, int] = {}  # when to ask those again that are no evidence yet
+        self.ask: dict[str, None] = {}  # peers to request roots from in the next step
+        self.retry: dict[str, int] = {}  # peer that does not count yet -> when to ask it again
         self.differ: dict[str, None] = {}
         self.met: dict[str, None] = {}
         self.walk: Walk | None = None
@@ -66,10 +66,10 @@ class Copies:
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = Bucket(bytes_per_s, now_ms)
         self.of: dict[int, Copy] = {}
-        self.done: dict[int, Copy] = {}  # arc -> its copy, which is whole; `moves` clears it
-        # request -> (peer, copies, when it counts as lost)
+        self.done: dict[int, Copy] = {}  # partition -> completed transfer; cleared by `moves`
+        # request -> (peer, transfers, deadline)
         self._asked: dict[int, tuple[str, list[Copy], int]] = {}
-        self._parked: dict[int, Walk] = {}  # arc -> a walk that waits for tokens
+        self._parked: dict[int, Walk] = {}  # partition -> walk waiting for the rate limit
 
     def allow(self, arc: int, peer: str, need: int, stay: Collection[str]) -> None:
         """Approve `peer` as a source. If `need` is 0, no source is required."""
@@ -107,7 +107,7 @@ class Copies:
             self.done[copy.arc] = copy
         return found
 
-    # --- what is due ------------------------------------------------------------------------------
+    # --- scheduling
 
     def questions(self, now_ms: int, known: Callable[[int], bool]) -> dict[str, list[Copy]]:
         """The roots to request from each peer. Partitions wait until their tree is `known`."""
@@ -166,7 +166,7 @@ class Copies:
         return [walk for walk in found if self.alive(walk)]
 
     def alive(self, walk: Walk) -> bool:
-        """Whether a walk still belongs to an active transfer."""
+        """Return whether a walk still belongs to an active transfer."""
         copy = self.of.get(walk.arc)
         return copy is not None and copy.walk is walk
 
@@ -192,14 +192,14 @@ class Copies:
         copy.differ.clear()
 
     def _wait_ms(self, copy: Copy, walk: Walk) -> int:
-        """When to ask a peer again that may lack something; 0 if it has all that it has to have."""
+        """Return the delay before rechecking a peer, or 0 if it has all the pushed rows."""
         owed = copy.owed.get(walk.peer)
         if owed is None:
             owed = copy.owed[walk.peer] = {skey: sent for skey, (sent, _) in walk.pushed.items()}
             return PUSHED_MS if owed else 0
         before = len(owed)
         for skey, context in list(owed.items()):
-            _, held = walk.pushed.get(skey, (context, context))  # not sent again: it has it
+            _, held = walk.pushed.get(skey, (context, context))  # not resent: the peer has it
             if all(held.get(actor, 0) >= n for actor, n in context.items()):
                 del owed[skey]
         if not owed:
@@ -218,7 +218,7 @@ class Copies:
     def next_due_ms(self, now_ms: int) -> int:
         """When work is next due, excluding pages in flight."""
         if not (self.of or self._asked or self._parked):
-            return NEVER_MS  # as on nearly every node
+            return NEVER_MS  # the common case
         due = min((at for _, _, at in self._asked.values()), default=NEVER_MS)
         for copy in self.of.values():
             due = min(due, *copy.retry.values(), NEVER_MS)

@@ -46,7 +46,7 @@ from dynamo.core.safety.sync_status import SyncStatus
 UNSYNCED_RETRY_MS = 500
 LATE_MS = 2_000
 ROUNDS_MAX = 8
-TAUGHT_MAX = 64  # registers that one answer may make this node tell
+TAUGHT_MAX = 64  # maximum ownership records sent in reply to one response
 
 
 class Exchange:
@@ -114,14 +114,14 @@ class Exchange:
         self.ready = True
         self._followed = [UNKNOWN] * config.partitions
         for arc, register in enumerate(table.registers):
-            # A copy that was whole before this node was stopped still is.
+            # A transfer that completed before a restart is still complete.
             whole = gaining(register) == me and replica.identity.synced(arc)
             self.follow(arc, now_ms)
             if whole:
                 replica.identity.set_synced(arc, True)
         self.ready = not self.sync_status.open
 
-    # --- who shares what ----------------------------------------------------------------------
+    # --- shared partitions
 
     def follow(self, arc: int, now_ms: int) -> None:
         """Apply any change to a partition's ownership record."""
@@ -137,7 +137,7 @@ class Exchange:
         self._look_ready()
 
     def _look_ready(self) -> None:
-        # Becoming ready is said by `run`, with the step that made it so.
+        # Only `run` sets `ready`, so that the event is emitted in the step that caused it.
         if self.sync_status.open:
             self.ready = False
 
@@ -153,7 +153,7 @@ class Exchange:
         self.stir()
 
     def is_missed(self) -> bool:
-        """Whether this node's unsynced partitions could leave reads short of a quorum.
+        """Return whether this node's unsynced partitions could leave reads short of a quorum.
 
         False if all other nodes are up and synced and reads do not need every replica.
         """
@@ -218,7 +218,7 @@ class Exchange:
             return
         self.peer_progress.stirred = False
         self.schedule.tend(now_ms)
-        # One peer a step, the one that has waited longest: each takes up to a millisecond.
+        # Compare one peer per step, the most overdue, because each takes up to a millisecond.
         up = [name for name in self._peers if self._detector.state(name) == "up"]
         if up:
             self._compare(min(up, key=lambda name: self._peers[name].next_ms), now_ms)
@@ -230,7 +230,7 @@ class Exchange:
         self._due_ms = self._next_due_ms(now_ms)
 
     def _compare(self, name: str, now_ms: int) -> None:
-        """Ask a peer about all arcs, or those left to it or not synced here, if that is due."""
+        """Send a peer any comparison that is due: of all, deferred or unsynced partitions."""
         peer = self._peers[name]
         if now_ms < peer.due_ms:
             if now_ms >= peer.late_ms:
@@ -242,7 +242,7 @@ class Exchange:
         lacking = [arc for arc in self.sync_status.open if self.sync_status.lacks(arc, name)]
         peer.due_ms = now_ms + (min(wait_ms, UNSYNCED_RETRY_MS) if lacking else wait_ms)
         if lacking and not hurried and now_ms < peer.whole_ms:
-            # Asking about all arcs, twice a second, would take 5 ms each time, and clients wait.
+            # Comparing all partitions twice a second would block clients for 5 ms each time.
             self._send_roots(name, lacking, False)
             return
         peer.whole_ms = now_ms + wait_ms
@@ -265,10 +265,10 @@ class Exchange:
         return req
 
     def _send_roots(self, name: str, arcs: list[int], sure: bool) -> None:
-        """Ask about those of the arcs whose trees are known, and expect answers about no others.
+        """Send the roots of the partitions with known trees, and expect results only for those.
 
-        An arc that is left out, and becomes known before the answer comes, would pass for equal,
-        and its owner for synced, without a look at the rows.
+        Otherwise an omitted partition whose tree became known before the response would be treated
+        as equal, and this replica as synced, without any rows being compared.
         """
         known = [arc for arc in arcs if self._replica.trees.known(arc)]
         self._put_roots(self._note_sent(name, known, sure), name, known, False)
@@ -296,10 +296,10 @@ class Exchange:
             if gaining(self._table.registers[copy.arc]) == self._me:
                 self._replica.identity.set_synced(copy.arc, True)
 
-    # --- answers --------------------------------------------------------------------------------
+    # --- responses
 
     def _answered(self, req: int, sender: str) -> tuple[list[int], bool, Peer | None]:
-        """The arcs that an answer is about, if it is one to a question of late."""
+        """Return (partitions, sure, peer) for a response. The peer is None if it is stale."""
         found, peer = self.asked.answered(sender, req), self._peers.get(sender)
         if found is None or peer is None:
             return [], False, None
@@ -318,8 +318,8 @@ class Exchange:
             self._send_roots(sender, list(peer.arcs), False)
             return
         for arc in arcs:
-            # Not for `sync_status`: what an unsynced owner has to know besides comes with roots
-            # alone.
+            # `sync_status` is not updated: an unsynced replica also needs the put ids and ballots,
+            # which only ROOTS_ARE carries.
             peer.arcs[arc] = born_ms
             peer.moving.pop(arc, None)
             peer.keys.pop(arc, None)
@@ -332,7 +332,7 @@ class Exchange:
         for copy in self.copies.answered(message.req, sender):
             known = copy.arc not in missing and self._replica.trees.known(copy.arc)
             equal, evidence = copy.arc not in differ, copy.arc not in doubted
-            self.copies.found(copy, sender, equal, evidence and known, born_ms)  # M3: asked again
+            self.copies.found(copy, sender, equal, evidence and known, born_ms)  # M3: retried
             if equal and evidence and known:
                 self.sync_status.remember(copy.arc, sender)
             self.stir()
@@ -355,7 +355,7 @@ class Exchange:
                 self.sync_status.compared(arc, sender, arc not in peer.unsynced)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
-        """Take over promises; teach a peer that holds another register, or be taught."""
+        """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
         other = self.sync_status.learn(sender, ballots)
         for arc in list(other)[:TAUGHT_MAX]:
             register = self._table.registers[arc]
@@ -365,7 +365,7 @@ class Exchange:
         return other
 
     def _differs(self, name: str, peer: Peer, arc: int, sure: bool, now_ms: int) -> None:
-        """Walk an arc, or leave it to the peer for a while."""
+        """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
         lacks = self.sync_status.lacks(arc, name)
         first = (self._me < name) == (arc % 2 == 0)
@@ -377,10 +377,10 @@ class Exchange:
             peer.doubtful[arc] = None
             peer.late_ms = min(peer.late_ms, now_ms + LATE_MS)
 
-    # --- when -------------------------------------------------------------------------------------
+    # --- timers
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do next, apart from messages."""
+        """Return when `run` next has work, unless a message arrives first."""
         return self._due_ms
 
     def _next_due_ms(self, now_ms: int) -> int:

@@ -19,9 +19,9 @@ from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.core.values.records import CHECK_BYTES
 
 PAGE_BYTES = 1 << 20
-SPANS_MAX = 64  # in a page: each is a seek
+SPANS_MAX = 64  # maximum ranges per page; each costs a seek
 
-Span = list[bytes]  # the first storage key, and the first one beyond
+Span = list[bytes]  # [start, end) storage keys
 Row = tuple[bytes, bytes]
 
 
@@ -90,7 +90,7 @@ class ExchangeReplies:
         self._outbox.append((sender, answer))
 
     def on_parents(self, sender: str, message: m.Parents, born_ms: int) -> None:
-        """Give the leaves of all parents that differ."""
+        """Respond with the leaves under every parent that differs."""
         arc = message.arc
         if not 0 <= arc < self._config.partitions or len(message.parents) != GROUP_BYTES:
             raise Malformed("PARENTS must have 64 hashes for a valid partition")
@@ -130,6 +130,6 @@ class ExchangeReplies:
             for skey, check in theirs.items()
             if skey < upto and mine.get(skey, b"")[:CHECK_BYTES] != check
         ]
-        # Asked only now: reading the page may have shown that a row has rotted (see `sync_status`).
+        # Check this last: reading the page may have found a corrupt row (see `sync_status`).
         counts = int(self._sync_status.counts(message.arc))
         self._outbox.append((sender, m.KeysAre(message.req, want, objs, upto, counts)))

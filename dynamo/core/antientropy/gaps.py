@@ -61,10 +61,11 @@ NAMES = {
     ASIDE: "rows kept for review",
     ERASED: "records of purged keys",
 }
-# Of more arcs than this no actors are retired one by one: the whole store takes new ones.
+# If a loss spans more partitions, all of the store's actors are replaced at once instead of being
+# retired per partition.
 RETIRED_MAX = 16
 LAPSED_MAX = 10_000
-SHOWN_MAX = 8  # arcs that a line of the log names
+SHOWN_MAX = 8  # maximum partitions listed in one log line
 UNCOUNTED = -1
 
 Loss = tuple[int, bytes, bytes | None]  # space, start, end
@@ -115,18 +116,18 @@ class Gaps:
         self._deletions = deletions
         self._store = store
         self._heard: list[Loss] = []
-        # Of hints, until the index agrees with the rows.
+        # Lost ranges of hints that have not been applied to the hint index yet.
         self._unowed: list[tuple[bytes, bytes | None]] = []
         self.arcs: dict[int, Gap] = _decode(store.get(META, KEY) or b"\x80")
-        # Arcs whose rows are being counted -> how many were lost before, or UNCOUNTED.
+        # Partition being recounted -> number of keys lost earlier, or UNCOUNTED.
         self._counting: dict[int, int] = {}
         replica.mend = self.settle
-        self._starting = True  # what is told now was found before anything was read
+        self._starting = True  # losses reported now were found before any row was read
         store.report_losses(self.hear)
         self.run()
         self._starting = False
 
-    # --- the store tells ------------------------------------------------------------------------
+    # --- loss reports from the store
 
     def hear(self, space: int, start: bytes, end: bytes | None) -> None:
         """Record lost rows, so that the rest of the step does not treat them as absent."""
@@ -145,14 +146,14 @@ class Gaps:
                     replica.identity.doubt(arc)
 
     def _is_alone(self, arc: int) -> bool:
-        """Whether nobody else could have a row of this arc."""
+        """Return whether this node is the partition's only remaining replica."""
         cluster = self._cluster
         owners = cluster.table.owners(arc)
         return owners == (cluster.name,) or (
             cluster.name in owners and all(x == cluster.name or cluster.forced(x) for x in owners)
         )
 
-    # --- what must be on disk -------------------------------------------------------------------
+    # --- persistence
 
     def settle(self) -> None:
         """Persist the effects of reported losses. Safe to call during any row read."""
@@ -186,7 +187,7 @@ class Gaps:
                 replica.identity.set_synced(arc, False)
             self._open(arc)
         if len(replica.identity.lapsed) > LAPSED_MAX:
-            replica.identity.lapsed.clear()  # they matter as long as their puts are under way
+            replica.identity.lapsed.clear()  # only needed while their puts are in flight
         replica.identity.lapsed.update(dict.fromkeys(map(replica.identity.prefix, arcs)))
         if len(arcs) > RETIRED_MAX:
             replica.identity.rename()
@@ -264,7 +265,7 @@ class Gaps:
             self._keep()
 
     def _judge(self, arc: int, back: list[int]) -> None:
-        """An arc whose rows are counted is healed, or its keys are gone, or it waits for others."""
+        """Classify a recounted partition as repaired, permanently lost or awaiting repair."""
         keys, gone = self.arcs[arc]
         if not keys:
             del self.arcs[arc]
@@ -276,7 +277,7 @@ class Gaps:
             del self.arcs[arc]
             back.append(arc)
 
-    # --- for people -----------------------------------------------------------------------------
+    # --- operator interface
 
     def accept(self) -> None:
         """Stop reporting permanent losses that an operator has acknowledged."""
@@ -292,7 +293,7 @@ class Gaps:
 
 
 def _told(gaps: dict[int, Gap]) -> reports.Loss:
-    """`counted`: whether there are no more keys than that."""
+    """Summarise losses. `counted` is true if `keys` is exact rather than a lower bound."""
     counts = [gap.keys for gap in gaps.values()]
     return {
         "keys": sum(max(0, count) for count in counts),
@@ -302,7 +303,7 @@ def _told(gaps: dict[int, Gap]) -> reports.Loss:
 
 
 def _count(gaps: dict[int, Gap]) -> str:
-    """How many keys, in words."""
+    """Format the number of lost keys for a message."""
     told = _told(gaps)
     if not told["keys"]:
         return "an unknown number of keys"
@@ -310,7 +311,7 @@ def _count(gaps: dict[int, Gap]) -> str:
 
 
 def _listed(arcs: Collection[int], how: str = "") -> str:
-    """Arcs in words, after `how`; "" for none."""
+    """Format a list of partitions, prefixed with `how`. Return "" if there are none."""
     if not arcs:
         return ""
     shown = ", ".join(map(str, sorted(arcs)[:SHOWN_MAX]))

@@ -40,9 +40,9 @@ from dynamo.core.values.records import CHECK_BYTES
 
 WALK_TIMEOUT_MS = 2_000
 GIVEN_UP_KEPT = 64
-LATE_MAX = 4  # times that this doubles
+LATE_MAX = 4  # maximum number of times that the page timeout doubles
 CONFIRM_MS = 200
-DIGEST_BYTES = 12  # of a row in a page, beside its key
+DIGEST_BYTES = 12  # size of a row's entry in a page, excluding its key
 
 
 class Walk:
@@ -72,23 +72,23 @@ class Walk:
         self.peer = peer
         self.arc = arc
         self.sure = sure
-        self.copying = copying  # it serves a copy (see `copying`), and not ordinary repair
+        self.copying = copying  # part of a transfer (see `copying`), not of ordinary repair
         self.at, self.end = ring.arc_range(arc)
         self.asked_ms = self.due_ms = 0
-        self.counts = True  # the peer was evidence for the arc with every answer so far
-        self.spans: list[Span] | None = None  # to be compared by rows; None: the trees will say
-        self.suspects: dict[int, bytes] = {}  # leaves that differed, as they were here
-        self.moved = False  # some have changed since, or found no room, and are left out
-        self.rows = self.bytes = 0  # that came, and of what came or went
-        self.keys = 0  # that differed
-        # Of a copy whose peer has to hold all that is held here: what it was sent, as the context
-        # of that, and of what it had.
+        self.counts = True  # every response so far said that the peer counts as synced
+        self.spans: list[Span] | None = None  # key ranges to compare; None until known
+        self.suspects: dict[int, bytes] = {}  # differing leaf -> its local hash at the time
+        self.moved = False  # some leaves or rows were skipped: they changed, or there was no room
+        self.rows = self.bytes = 0  # rows received; bytes received and sent
+        self.keys = 0  # number of keys that differed
+        # `stays` is set if the peer must receive all of this node's rows. `pushed` then maps each
+        # key sent to (the context sent, the context that the peer had).
         self.stays = False
         self.pushed: dict[bytes, tuple[dvv.Context, dvv.Context]] = {}
 
     @property
     def whole(self) -> bool:
-        """Whether the walk compared everything it had to."""
+        """Return whether the walk compared everything it had to."""
         return self.spans is not None and self.at >= self.end
 
 
@@ -101,8 +101,8 @@ class Patience:
     __slots__ = ("_given_up", "late")
 
     def __init__(self) -> None:
-        self.late: dict[str, int] = {}  # peer -> such pages in a row
-        self._given_up: dict[int, None] = {}  # the latest requests of which there is no answer yet
+        self.late: dict[str, int] = {}  # peer -> number of consecutive late pages
+        self._given_up: dict[int, None] = {}  # recent timed-out requests, still unanswered
 
     def give_up(self, req: int) -> None:
         """Record that a request timed out."""
@@ -133,7 +133,7 @@ class MerkleDiff:
         outbox: list[tuple[Any, Message]],
         heard: Callable[[int, str], Collection[bytes]],
     ) -> None:
-        """`heard`: what a peer has said that is superseded in an arc (see `sync_status`)."""
+        """`heard` returns the put ids that a peer reported as superseded (see `sync_status`)."""
         self._config = config
         self._heard = heard
         self._table = table
@@ -146,7 +146,7 @@ class MerkleDiff:
         tree = self._replica.trees.tree(walk.arc)
         if walk.spans is None and not tree.rows:
             walk.spans = [list(ring.arc_range(walk.arc))]
-        pages = walk.spans is not None  # the answers to all else are small
+        pages = walk.spans is not None  # only pages have large responses
         walk.asked_ms = now_ms
         walk.due_ms = now_ms + (WALK_TIMEOUT_MS << min(late, LATE_MAX) * pages)
         if walk.spans is None:
@@ -208,7 +208,7 @@ class MerkleDiff:
         self._begin_rows(walk, still)
 
     def _begin_rows(self, walk: Walk, leaves: dict[int, bytes]) -> None:
-        """Turn leaves into spans; neighbours share one."""
+        """Convert leaves to key ranges, merging adjacent ones."""
         base = walk.arc << 16
         spans: list[Span] = []
         for leaf in sorted(leaves):
@@ -253,17 +253,17 @@ class MerkleDiff:
         if skey_arc(skey) != walk.arc:
             raise Malformed("KEYS_ARE with a key from another partition")
         if not self._replica.has_room(obj):
-            walk.moved = True  # looked at again, until there is room
+            walk.moved = True  # retried until there is room
             return
-        # Of what the peer knows as superseded, what this very row still holds: noted with the row
-        # that it hides, or it would be shown again once the ids are forgotten.
+        # Store the row's put ids that the peer reported as superseded with the row. Otherwise their
+        # values would reappear once the ids expire from memory.
         told = self._heard(walk.arc, walk.peer)
         dead = [x for x in dvv.ids_of(dvv.decode(obj)) if x in told] if told else []
         self._replica.merge(walk.arc, skey, obj, dead)
         self.stats["exchange_pulled"] += 1
 
     def _push(self, walk: Walk, skey: bytes, theirs: bytes) -> None:
-        """Send a row that the peer lacks, or has in another form, unless its own form holds all."""
+        """Send a row that the peer wants, unless the peer's version already contains it."""
         if skey_arc(skey) != walk.arc:
             raise Malformed("KEYS_ARE wants a key from another partition")
         obj = self._replica.obj(skey)

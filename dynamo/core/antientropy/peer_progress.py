@@ -14,7 +14,7 @@ from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.ring import COPYING, Register
 from dynamo.core.rows.trees import Trees
 
-QUESTIONS_KEPT = 8  # to one peer
+QUESTIONS_KEPT = 8  # pending requests remembered per peer
 
 
 class Peer:
@@ -34,16 +34,16 @@ class Peer:
     )
 
     def __init__(self) -> None:
-        self.arcs: dict[int, int] = {}  # -> when it was last found equal, or was first shared
-        self.due_ms = 0  # when they are compared next, be it those alone that are not synced here
-        self.whole_ms = 0  # when all of them are
-        self.differing: dict[int, bool] = {}  # to be walked -> whether without confirmation
-        self.doubtful: dict[int, None] = {}  # left to the peer; looked at again at `late_ms`
+        self.arcs: dict[int, int] = {}  # partition -> time last matched, or first shared
+        self.due_ms = 0  # time of the next comparison, possibly of unsynced partitions only
+        self.whole_ms = 0  # time of the next comparison of all partitions
+        self.differing: dict[int, bool] = {}  # partition to walk -> skip confirmation
+        self.doubtful: dict[int, None] = {}  # left for the peer to walk; rechecked at `late_ms`
         self.late_ms = NEVER_MS
-        self.moving: dict[int, int] = {}  # -> rounds in a row in which leaves were left out
-        self.unsynced: dict[int, None] = {}  # arcs of which it says that it is no evidence
-        self.keys: dict[int, int] = {}  # -> rows that differed when it was walked last
-        self.bytes: dict[int, int] = {}  # -> of objects that went either way, since this start
+        self.moving: dict[int, int] = {}  # partition -> consecutive rounds with skipped leaves
+        self.unsynced: dict[int, None] = {}  # partitions that the peer reports as unsynced
+        self.keys: dict[int, int] = {}  # partition -> rows that differed in the last walk
+        self.bytes: dict[int, int] = {}  # partition -> object bytes exchanged since startup
 
     @property
     def next_ms(self) -> int:
@@ -74,8 +74,8 @@ class PeerProgress:
         self._me = me
         self._trees = trees
         self.peers: dict[str, Peer] = {}
-        # Something has changed since `exchange` looked for work. Most steps have nothing to do
-        # there, and find that out by one comparison.
+        # True if something changed since `exchange` last checked for work. Most steps have none,
+        # and need only test this flag.
         self.stirred = True
 
     def stir(self) -> None:
@@ -152,7 +152,7 @@ class Asked:
     __slots__ = ("_sent",)
 
     def __init__(self) -> None:
-        # peer -> request -> (arcs, whether differences are sure)
+        # peer -> request -> (partitions, whether to repair without confirmation)
         self._sent: dict[str, dict[int, tuple[list[int], bool]]] = {}
 
     def __len__(self) -> int:

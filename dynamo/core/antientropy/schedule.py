@@ -58,7 +58,7 @@ class Schedule:
         walks: MerkleDiff,
         reqs: Iterator[int],
     ) -> None:
-        """`reqs`: the numbers of requests, which `exchange` takes as well."""
+        """`reqs` generates request ids and is shared with `exchange`."""
         self._config = config
         self._detector = detector
         self._sync_status = evidence
@@ -70,9 +70,9 @@ class Schedule:
         self._reqs = reqs
         self.stats = walks.stats
         self._patience = Patience()
-        self._under_way: dict[int, Walk] = {}  # request -> the walk that waits for its answer
-        self._resting: list[Walk] = []  # what differs there has to last until `due_ms`
-        self._silent: dict[str, int] = {}  # peer -> questions in a row that it did not answer
+        self._under_way: dict[int, Walk] = {}  # request -> walk awaiting the response
+        self._resting: list[Walk] = []  # walks waiting for `due_ms` or the rate limit
+        self._silent: dict[str, int] = {}  # peer -> consecutive unanswered requests
 
     def ordinary(self) -> Iterator[Walk]:
         """The repair walks, excluding partition transfers."""
@@ -83,7 +83,7 @@ class Schedule:
         for walk in self.ordinary():
             walk.moved = walk.moved or walk.arc == arc
 
-    # --- what is due ----------------------------------------------------------------------------
+    # --- scheduling
 
     def tend(self, now_ms: int) -> None:
         """Time out overdue walks and resume waiting ones."""
@@ -95,14 +95,14 @@ class Schedule:
         waiting = {name: peer for name, peer in self._peers.items() if peer.differing}
         if not waiting or self._pace.free_ms(now_ms, urgent=True) > now_ms:
             return
-        # One arc, one peer at a time: the first one brings most of what the others have.
+        # Walk a partition with one peer at a time: the first supplies most of the missing rows.
         busy = dict.fromkeys(waiting, 0)
         walked: dict[int, None] = {}
         for walk in self.ordinary():
             walked[walk.arc] = None
             busy[walk.peer] = busy.get(walk.peer, 0) + 1
-        # Silent peers come last. Otherwise owners that cannot hear one another may ask the same
-        # silent one about an arc again and again, and never each other (I5).
+        # Unresponsive peers go last. Otherwise replicas that can reach each other could keep asking
+        # the same unreachable peer about a partition and never sync (I5).
         silent = self._silent
         for name in sorted(waiting, key=lambda name: (silent.get(name, 0), busy[name])):
             free = self._config.exchange_arcs - busy[name]
@@ -114,12 +114,11 @@ class Schedule:
                     self.ask(Walk(name, arc, waiting[name].differing.pop(arc)), now_ms)
 
     def _next_arcs(self, name: str, peer: Peer, walked: dict[int, None]) -> list[int]:
-        """What is to be walked with a peer: first what is not synced here, then what waits longest.
+        """Order the partitions to walk with a peer: unsynced first, then least recently matched.
 
-        In a busy ring a node that came back would not be ready while arcs without evidence wait
-        behind hundreds that merely differ. Of those without evidence the ones go first that were
-        compared with nobody: one walk brings most of what all others hold, and the next question
-        about roots may find them equal.
+        Otherwise, in a busy ring, a restarted node's readiness would wait behind hundreds of
+        partitions that merely differ. Unsynced partitions that have been compared with the fewest
+        peers go first: one walk supplies most rows, so the other roots may then already match.
         """
         unsynced, paused = self._sync_status.open, self._pace.paused
         arcs = [
@@ -142,7 +141,7 @@ class Schedule:
         self._walks.ask(walk, req, now_ms, self._patience.late.get(walk.peer, 0))
 
     def _confirm(self, now_ms: int) -> None:
-        """Go on with walks whose differences have lasted."""
+        """Resume waiting walks, keeping only the differences that persisted."""
         resting, self._resting = self._resting, []
         for walk in resting:
             if not self._goes_on(walk):
@@ -155,14 +154,14 @@ class Schedule:
             self._go_on(walk, now_ms)
 
     def _free_ms(self, arc: int, now_ms: int) -> int:
-        """When the next question about an arc may be asked.
+        """Return when the rate limit allows the next request for a partition.
 
-        One that is not synced here is never paused: this owner counts for nothing until it is.
+        Unsynced partitions are never paused, because this replica does not count until it syncs.
         """
         return self._pace.free_ms(now_ms, urgent=arc in self._sync_status.open)
 
     def _go_on(self, walk: Walk, now_ms: int) -> None:
-        """Ask the next question of an ordinary walk, now or in its turn, or end it."""
+        """Advance a repair walk: send its next request, make it wait, or finish it."""
         if walk.suspects:
             walk.due_ms = now_ms + CONFIRM_MS
             self._resting.append(walk)
@@ -175,7 +174,7 @@ class Schedule:
             self.ask(walk, now_ms)
 
     def _end(self, walk: Walk, now_ms: int) -> None:
-        """All that the peer held is here, unless something moved."""
+        """Finish a walk. Unless it skipped something, this node now has all the peer's rows."""
         arc, peer = walk.arc, self._peers[walk.peer]
         peer.bytes[arc] = peer.bytes.get(arc, 0) + walk.bytes
         if walk.moved:
@@ -188,7 +187,7 @@ class Schedule:
         peer.keys[arc] = walk.keys
 
     def _goes_on(self, walk: Walk) -> bool:
-        """Whether a walk still has a purpose: owners may have changed meanwhile."""
+        """Return whether a walk is still needed. The replica set may have changed."""
         if walk.copying:
             return self._copies.alive(walk)
         peer = self._peers.get(walk.peer)
@@ -207,10 +206,10 @@ class Schedule:
             else:
                 self._peers[walk.peer].differing[walk.arc] = walk.sure
 
-    # --- answers --------------------------------------------------------------------------------
+    # --- responses
 
     def _answered(self, req: int, sender: str) -> Walk | None:
-        """The walk that an answer belongs to, if it still has a purpose."""
+        """Return the walk that a response belongs to, if it is still needed."""
         walk = self._under_way.get(req)
         if walk is None or walk.peer != sender:
             return None
@@ -247,7 +246,7 @@ class Schedule:
         if walk.whole and walk.counts and not walk.moved:
             self._sync_status.remember(walk.arc, walk.peer)
 
-    # --- when -----------------------------------------------------------------------------------
+    # --- timers
 
     def next_due_ms(self, now_ms: int) -> int:
         """When a walk next times out, resumes or can start."""
@@ -263,5 +262,5 @@ class Schedule:
         return due
 
     def _urgent(self, peer: Peer) -> bool:
-        """Whether some of what differs is to be walked though repairs are paused."""
+        """Return whether repair is paused but an unsynced partition must be walked anyway."""
         return self._pace.paused and any(arc in self._sync_status.open for arc in peer.differing)
