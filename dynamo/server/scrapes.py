@@ -87,12 +87,17 @@ class Scrapes:
     # --- the process ------------------------------------------------------------------------------
 
     def _keep(self) -> None:
-        """Have the process run until the node ends. In a thread that does nothing but wait."""
-        while process := self._start():
-            code = process.wait()
-            if not self._ended.is_set():
-                log.error("the metrics HTTP process exited", extra={"data": {"code": code}})
-                self._ended.wait(RESTART_S)
+        """Keep the process running until the node stops. This runs in its own thread."""
+        while not self._ended.is_set():
+            try:
+                process = self._start()
+            except OSError as error:  # for example, at a container's process limit
+                log.error(f"cannot start the metrics HTTP process: {error}")
+            else:
+                code = process.wait() if process else 0
+                if not self._ended.is_set():
+                    log.error("the metrics HTTP process exited", extra={"data": {"code": code}})
+            self._ended.wait(RESTART_S)
 
     def _start(self) -> subprocess.Popen[bytes] | None:
         with self._starts:

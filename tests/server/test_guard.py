@@ -314,7 +314,7 @@ def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(
 ) -> None:
     monkeypatch.delenv("DYNAMO_KEY", raising=False)
     rig.settings.data_dir.mkdir(exist_ok=True)
-    lock = rig.settings.data_dir / "LOCK"
+    lock, config = rig.settings.data_dir / "LOCK", rig.directory / "n1.toml"
     hold = "import fcntl, sys; f = open(sys.argv[1], 'w'); fcntl.lockf(f, 2); print(); input()"
     holder = subprocess.Popen(
         [sys.executable, "-c", hold, str(lock)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -323,8 +323,8 @@ def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(
         assert holder.stdout is not None
         holder.stdout.readline()
         with pytest.raises(exits.Refused, match=rf"n1 is running \(process {holder.pid}\)"):
-            backup._check_stopped(rig.settings)
-    backup._check_stopped(rig.settings)  # whoever listens on its port is another one
+            backup._check_stopped(rig.settings, config)
+    backup._check_stopped(rig.settings, config)  # another process is listening on its port
     with Shell(False, None, 0.1) as shell, pytest.raises(exits.Refused, match="an access key"):
         stopping._check(shell, rig.settings)
 

@@ -280,6 +280,25 @@ def test_a_port_in_use_is_said_at_the_start(monkeypatch: pytest.MonkeyPatch) -> 
         scrapes.close()
 
 
+@pytest.mark.net
+def test_a_process_that_cannot_be_started_is_retried(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (port,) = free_ports(1)
+    monkeypatch.setattr(scraping, "RESTART_S", 0.01)
+    scrapes = Scrapes("n1", Address(HOST, port))
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr("sys.executable", "/missing/python")
+            scrapes.open()
+            while "cannot start the metrics HTTP process" not in caplog.text:
+                assert scrapes._keeper.is_alive()
+                time.sleep(0.01)
+        assert ask(port, "/missing")[0] == 404
+    finally:
+        scrapes.close()
+
+
 def test_beyond_loopback_it_is_opened_only_if_somebody_insists(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     member = '[[members]]\nname="n1"\nclient="127.0.0.1:7001"\npeer="127.0.0.1:7101"\n'

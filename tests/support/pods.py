@@ -104,11 +104,21 @@ class Pods:
             pytest.skip(f"network namespaces are unavailable: {error.stderr}")
         if (probe := self.execute(OPERATOR, "true")).returncode:
             pytest.skip(f"mount namespaces are unavailable: {probe.stderr}")
+        self._as_user = self._user_prefix()
+
+    def _user_prefix(self) -> list[str]:
+        """The command prefix that runs a node with the fewest privileges that work here.
+
+        The checkout or its interpreter may be in a private directory. The manifest's user then
+        needs the capability to read all files, or as a last resort, nodes run as root.
+        """
         user = self.manifest.user
-        as_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
-        # Nodes run as root if the manifest's user cannot read this checkout or its interpreter.
-        if not self.execute(OPERATOR, *as_user, sys.executable, "-c", "import dynamo").returncode:
-            self._as_user = as_user
+        plain = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
+        reading = [*plain, "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+        # setpriv can start a program that the user cannot, so `env` starts the interpreter.
+        check = "env", sys.executable, "-c", "import dynamo.server.main"
+        works = (x for x in (plain, reading) if not self.execute(OPERATOR, *x, *check).returncode)
+        return next(works, [])
 
     def close(self) -> None:
         for process in self.processes.values():

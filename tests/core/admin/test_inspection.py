@@ -208,7 +208,7 @@ def test_members_are_all_nodes_of_whatever_status() -> None:
     assert states[5] == "unknown"
     assert rows["n5"] == {
         "address": "far:7", "peer": "far:8", "zone": "z2", "weight": 1, "status": "out",
-        "incarnation": 3, "replicas": 0, "primary": 0,
+        "incarnation": 3, "replicas": 0, "primary": 0, "can_rejoin": False,
     }  # fmt: skip
     assert sum(row["replicas"] for row in rows.values()) == 24
     assert sum(row["primary"] for row in rows.values()) == 8
