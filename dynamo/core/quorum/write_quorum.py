@@ -21,10 +21,11 @@ class WriteQuorum:
         self.lists = tuple(lists)
         self.w = max([w for _, w, _ in self.lists])
         self.pw = max([pw for _, _, pw in self.lists])
-        self.is_simple = len(self.lists) == 1 and not self.pw  # then W nodes are enough
+        self.is_simple = len(self.lists) == 1 and not self.pw  # any W nodes are enough
 
     def met(self, homes: Mapping[str, str]) -> bool:
-        """Whether the quorum is met. `homes` maps each replica to the node that acknowledged.
+        """Return whether the quorum is met. `homes` maps each replica to the node that
+        acknowledged.
 
         A disk counts once per set, even if it acts for two replicas (C2).
         """
@@ -35,7 +36,7 @@ class WriteQuorum:
         return True
 
     def within(self, nodes: Container[str]) -> bool:
-        """Whether acknowledgements for these replicas would meet the quorum."""
+        """Return whether acknowledgements for these replicas would meet the quorum."""
         return all(sum([name in nodes for name in names]) >= w for names, w, _ in self.lists)
 
 

@@ -35,10 +35,10 @@ from dynamo.core.values.records import seal_record
 
 PAGE_ROWS = 5_000
 PAGE_BYTES = 4 << 20
-# Rows of a step, to see whether the ring has them, and how long clients come first after it.
+# Rows checked per step, and the pause afterwards that leaves time for client requests.
 LOOKED_AT, PAUSE_MS = 200, 20
-LET_GO = 1_000  # keys that people decide on with one question; they ask again
-AGAIN_MS = 5_000  # after which arcs are looked at that had not been compared
+LET_GO = 1_000  # keys restored or purged per request; the caller repeats it
+AGAIN_MS = 5_000  # delay before rechecking partitions that were unsynced
 
 Found = list[tuple[bytes, list[dvv.Value]]]
 
@@ -75,13 +75,13 @@ class Aside:
         self._marks = marks
         self._cluster = cluster
         self._store = store
-        self.kept = 0  # keys set aside, as the last look has found them
+        self.kept = 0  # quarantined keys, as of the last scan
         self._at = b""
-        self._counted = 0  # in the look that is under way
-        self._waits = False  # ... which has met arcs that are not compared yet
+        self._counted = 0  # quarantined keys found so far in the current scan
+        self._waits = False  # the current scan has met an unsynced partition
         self._due_ms: int | None = 0
 
-    # --- set aside --------------------------------------------------------------------------------
+    # --- quarantined keys
 
     def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
         """Remove a row from service and keep the given clock for review."""
@@ -114,7 +114,7 @@ class Aside:
         self._at, self._counted, self._waits, self._due_ms = b"", 0, False, due_ms
 
     def _is_needed(self, skey: bytes, record: bytes) -> bool:
-        """Whether it has a value that this owner, who has compared its arc, knows nothing of."""
+        """Return whether a row has a value that this node lacks, or its partition is unsynced."""
         arc = skey_arc(skey)
         owner = self._cluster.name in self._cluster.table.registers[arc].cur
         if owner and not self._replica.identity.counts(arc):
@@ -129,7 +129,7 @@ class Aside:
         """When `run` is next due, or None once all rows are checked."""
         return self._due_ms
 
-    # --- for people -------------------------------------------------------------------------------
+    # --- operator interface
 
     @property
     def keys(self) -> int:
@@ -146,7 +146,7 @@ class Aside:
         return {"rows": [_told(skey, values) for skey, values in found], "next": at.hex()}
 
     def _page(self, start: bytes, limit: int) -> tuple[Found, bytes]:
-        """What is found in up to `limit` rows, and where to go on, b"" at the end."""
+        """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
         found: Found = []
         count = size = 0
         alone = self._duplicates.given_up
@@ -160,7 +160,7 @@ class Aside:
         return found, start if count == limit else b""
 
     def _alone(self, skey: bytes) -> list[dvv.Value]:
-        """The values that were written through this process, if no other owner has them."""
+        """Return the values written through this process, unless another replica has them."""
         row, arc, replica = self._hints.row(skey), skey_arc(skey), self._replica
         writers = self._cluster.table.writers(arc)
         others = [name for name in writers if name != self._duplicates.name]
@@ -195,7 +195,7 @@ class Aside:
         return {"node": me, "keys": done, "more": more}
 
     def _let_go(self, offer: bool) -> int:
-        """Make the next of it rows, or erase it; how many keys."""
+        """Restore (if `offer`) or purge the next batch, and return the number of keys."""
         size = done = 0
         for skey, record in list(self._store.scan(ASIDE, limit=LET_GO)):
             clock = clock_of(skey, record) if offer else []

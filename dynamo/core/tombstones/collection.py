@@ -72,11 +72,11 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
 
 RESEND_MS = 2_000
-ARCS_MAX = 8_192  # of which one sweep asks; some 15 bytes each
-TRIES = 4  # to have a page erased; what is left behind comes back, and goes the next time
-SWEEPS_KEPT = 8  # of each who asks, the answers to the latest are remembered
+ARCS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
+TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged in the next round
+SWEEPS_KEPT = 8  # recent sweep responses remembered per leader
 
-# Why something is kept, as SWEPT says it.
+# Reasons for blocking a collection, as reported in SWEPT.
 MOVING, HINTED, LEFT_BEHIND, UNSYNCED, BUSY, STRANGERS, MARKED = range(1, 8)
 WHY = {
     MOVING: "{} sees different replicas, or the partition is moving",
@@ -90,11 +90,11 @@ WHY = {
 
 SILENT = "does not answer"
 
-Proof = tuple[Register, int, int]  # under which an arc is clean, by which sweep, and its mark
+Proof = tuple[Register, int, int]  # a clean partition's ownership record, sweep number and mark
 
 
 class _Sweep:
-    """One question to everybody: who has not answered, and which arcs are not clean."""
+    """A query to all members, with the pending responses and the blocked partitions."""
 
     __slots__ = ("arcs", "asked", "due_ms", "kept", "number", "people", "waiting")
 
@@ -104,15 +104,15 @@ class _Sweep:
         self.number = number
         self.people = people
         self.arcs = arcs
-        # The arcs and their registers as SWEEP has them.
+        # The partitions, epochs and marks in SWEEP's wire format.
         self.asked = [[arc, *register.epoch, mark] for arc, (register, _, mark) in arcs.items()]
         self.waiting = dict.fromkeys(waiting)
-        self.kept: dict[int, tuple[str, int]] = {}  # arc -> who keeps it from going, and why
-        self.due_ms = 0  # when to ask again
+        self.kept: dict[int, tuple[str, int]] = {}  # partition -> (blocking node, reason)
+        self.due_ms = 0  # when to resend
 
 
 class _Page:
-    """Rows of one arc that may go if all owners say so, and then do."""
+    """A page of one partition's rows, which are purged once all replicas confirm them."""
 
     __slots__ = (
         "arc",
@@ -131,7 +131,7 @@ class _Page:
         self.req = req
         self.arc = arc
         self.proof = proof
-        self.rows = rows  # storage key -> check
+        self.rows = rows  # storage key -> checksum
         self.waiting = dict.fromkeys(waiting)
         self.erase = False
         self.due_ms = 0
@@ -200,15 +200,15 @@ class TombstoneGC:
         self._due_ms = 0
         self._next_ms = 0  # when the next sweep may begin
         self._sweep: _Sweep | None = None
-        self._clean: dict[int, Proof] = {}  # arcs of which the last sweep found nothing,
-        self._proven: dict[int, Proof] = {}  # ... and the one before, which is noted here;
-        self._ready: dict[int, Proof] = {}  # ... and the same, `quiet_ms` later
-        self._asked = 0  # whom the last sweep asked, see `_people`
-        self._at = b""  # how far the first arc of `_ready` has been looked through
+        self._clean: dict[int, Proof] = {}  # partitions found clean by the last sweep
+        self._proven: dict[int, Proof] = {}  # clean in the last two; holds the first's proof
+        self._ready: dict[int, Proof] = {}  # proven, and `quiet_ms` has passed since
+        self._asked = 0  # hash of the last sweep's members (see `_people`)
+        self._at = b""  # cursor within the first partition of `_ready`
         self._page: _Page | None = None
-        # Who asked -> sweep -> when this node said that it is clean, by its own clock (Y2).
+        # leader -> sweep -> time of this node's first response, on its own clock (Y2)
         self._answered: dict[str, dict[int, int]] = {}
-        self.kept: dict[int, tuple[str, int]] = {}  # as the last sweep found it
+        self.kept: dict[int, tuple[str, int]] = {}  # blocked partitions in the last sweep
 
     # --- schedule -----------------------------------------------------------------------------
 
@@ -242,7 +242,7 @@ class TombstoneGC:
     # --- sweeps -------------------------------------------------------------------------------
 
     def _members(self) -> list[str]:
-        """Everybody else who may hold something: who belongs to the ring, or once did (Y3)."""
+        """Return the other members, including leaving ones, since any may hold data (Y3)."""
         cluster = self._cluster
         return [x for x in sorted(cluster.wishes) if x != cluster.name and not cluster.gone(x)]
 
@@ -261,18 +261,18 @@ class TombstoneGC:
             self.kept.clear()
             return
         people = self._people()
-        if people != self._asked:  # who was there for the last one need not be for this one
+        if people != self._asked:  # membership changed, so the last sweep does not count
             self._clean.clear()
         self._asked = people
         self._sweep = _Sweep(self._seq, people, arcs, self._members())
-        self._cluster.turn.sync = True  # as for the others, see `on_sweep`
+        self._cluster.turn.sync = True  # same reason as in `on_sweep`
         me = self._cluster.name
         for arc, why, _ in self._look(me, self._seq, self._sweep.asked):
             self._sweep.kept[arc] = me, why
         self._ask(self._sweep, now_ms)
 
     def _led(self, number: int) -> dict[int, Proof]:
-        """The arcs that are this node's to clear, and in which something is over."""
+        """Return the partitions that this node leads and that have deleted or expired rows."""
         registers, wall_ms = self._cluster.table.registers, self._turn.wall_ms
         found = {}
         for arc, known in self._expiry_index.arcs.items():
@@ -283,9 +283,9 @@ class TombstoneGC:
         return found
 
     def _ask(self, sweep: _Sweep, now_ms: int) -> None:
-        """Ask those who have not answered, if it is time; draw conclusions if there are none."""
+        """Send a sweep to the members that have not responded, or conclude it if all have."""
         if sweep.people != self._people():
-            self._sweep = None  # somebody came or went: all is asked anew
+            self._sweep = None  # membership changed: start again
             self._clean.clear()
         elif not sweep.waiting:
             self._conclude(sweep, now_ms)
@@ -341,7 +341,7 @@ class TombstoneGC:
             kept = [[row[0], STRANGERS, 0] for row in message.arcs]
         else:
             kept = self._look(sender, message.req, message.arcs)
-        # What was erased here must stay so: a hint that a power cut brings back is one again.
+        # Sync first: otherwise a power failure could restore a hint that was reported as gone.
         self._cluster.turn.sync = True
         self._outbox.append((sender, m.Swept(message.req, kept)))
 
@@ -380,7 +380,7 @@ class TombstoneGC:
     # --- rows ---------------------------------------------------------------------------------
 
     def _turn_page(self, now_ms: int) -> None:
-        """Offer the next rows of the next arc to its owners."""
+        """Propose the next page of purgeable rows to the partition's replicas."""
         if not self._ready:
             return
         arc, proof = next(iter(self._ready.items()))
@@ -413,7 +413,7 @@ class TombstoneGC:
         self._at = b""
 
     def _go_on(self, page: _Page, now_ms: int) -> None:
-        """Ask those who have not answered, again if it is time; take the next step if all have."""
+        """Resend a page's request when due, or advance the page once all replicas respond."""
         register, sweep, mark = page.proof
         if not page.waiting and not page.erase and page.rows:
             if not self._stands(page.arc, *register.epoch):
@@ -423,8 +423,8 @@ class TombstoneGC:
             page.tries = 0
             page.due_ms = 0
             page.waiting = dict.fromkeys(x for x in register.cur if x != self._cluster.name)
-            # Only what is still the same: a key that was deleted once more while the others were
-            # asked has a new tombstone, which none of them has vouched for.
+            # Purge only unchanged rows. A key deleted again in the meantime has a new tombstone,
+            # which no replica has confirmed.
             self._erase(page.arc, self._still(self._cluster.name, sweep, page.rows.items()), mark)
         if not page.waiting or page.tries >= TRIES:
             self._page = None
@@ -443,7 +443,7 @@ class TombstoneGC:
         if page is None or page.req != message.req or sender not in page.waiting:
             return
         if page.erase != bool(message.mark):
-            return  # late, to the question before
+            return  # a late response to the previous phase
         if not all(type(skey) is bytes for skey in message.gone):
             raise Malformed("BURIED is a list of storage keys")
         del page.waiting[sender]
@@ -470,7 +470,7 @@ class TombstoneGC:
         self._outbox.append((sender, m.Buried(message.req, message.mark, list(gone))))
 
     def _stands(self, arc: int, ver: int, phase: int) -> bool:
-        """Whether this node is an owner under this register, sure of its rows, and hears all."""
+        """Return whether this node is a synced replica at this epoch and all members are up."""
         register = self._cluster.table.registers[arc]
         return (
             register.epoch == (ver, phase)
@@ -482,11 +482,11 @@ class TombstoneGC:
         )
 
     def _still(self, asker: str, number: int, rows: Iterable[Any]) -> dict[bytes, bytes]:
-        """Those of the rows that may go, as things stand here now."""
+        """Return the rows that can be purged, given this node's current state."""
         return {skey: check for skey, check in rows if self._may_go(asker, number, skey, check)}
 
     def _may_go(self, asker: str, number: int, skey: bytes, check: bytes) -> bool:
-        """Whether exactly this is held, is over, and has been so for long enough (Y2)."""
+        """Return whether the row matches `check`, is dead, and was unchanged long enough (Y2)."""
         answered_ms = self._answered.get(asker, {}).get(number)
         line = self._expiry_index.line(skey)
         if answered_ms is None or line is None:
@@ -506,7 +506,7 @@ class TombstoneGC:
             self._replica.erase(skey, record)
         self.stats["rows_collected"] += len(rows)
 
-    # --- for people -----------------------------------------------------------------------------
+    # --- operator interface
 
     def view(self) -> reports.Tombstones:
         """Report the deleted and expired keys that this node collects, and what blocks them."""
@@ -531,13 +531,13 @@ class TombstoneGC:
         return {"since_wall_ms": line.since_wall_ms, "clears": self._leads(arc), "why": why}
 
     def _leads(self, arc: int) -> bool:
-        """Whether this node is the first owner that the ring still has."""
+        """Return whether this node is the partition's first replica that is still a member."""
         gone = self._cluster.gone
         owners = self._cluster.table.registers[arc].cur
         return next((name for name in owners if not gone(name)), "") == self._cluster.name
 
     def _kept_by(self) -> dict[str, str]:
-        """Node -> why it keeps something from being collected."""
+        """Map each node that blocks collection to the reason."""
         found = {name: WHY[why].format(name) for name, why in self.kept.values() if why in WHY}
         if self._sweep is not None:
             for name in self._sweep.waiting:

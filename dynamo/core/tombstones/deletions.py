@@ -34,14 +34,13 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
 
-# name/ -> nothing, and name/arc -> up to which mark that had been collected, see `_Watch`
+# "NAME/" -> empty, and "NAME/PARTITION" -> the collection mark at the removal (see `_Watch`)
 WATCH, WATCH_END = b"removed/", b"removed0"
-KEYS = b"erased/"  # arc -> how many, and arc, hash of a key -> what its clock knew
-KEYS_MAX, ARC_KEYS_MIN = 4_000_000, 100  # of all arcs together, and of one at least
-ACTORS_MAX = 64  # of a key that is deleted and written again and again; beyond, none are known
-REPORT_MS = 5_000  # how often a removed node says how much it has set aside
-# What became of a key since a removal. NOT_TOLD: it was deleted, and not all that its clocks knew
-# was written down.
+KEYS = b"erased/"  # partition -> key count; partition + key hash -> the key's version vector
+KEYS_MAX, ARC_KEYS_MIN = 4_000_000, 100  # total limit; minimum limit per partition
+ACTORS_MAX = 64  # per key; if repeated deletes exceed it, the version vector is discarded
+REPORT_MS = 5_000  # interval at which a removed node reports its quarantined key count
+# A key's status since a removal. NOT_TOLD: it was deleted, but its version vector was not recorded.
 NOT_DELETED, DELETED, NOT_TOLD = range(3)
 
 
@@ -52,8 +51,10 @@ def collected(cluster: ClusterState, arc: int) -> int:
 
 
 class _Watch:
-    """A removed node: the arcs of which this owner can tell, as bits, and up to which mark those
-    had been collected when it heard of the removal."""
+    """The partitions whose deletes this replica records for one removed node.
+
+    `arcs` is a bit mask. `marks` has each partition's collection mark at the time of the removal.
+    """
 
     __slots__ = ("arcs", "marks")
 
@@ -67,7 +68,7 @@ class _Watch:
 
 
 class Deletions:
-    """Remembers deleted keys for removed nodes, and answers them."""
+    """Records deleted keys for removed nodes and responds to their queries."""
 
     __slots__ = (
         "_arcs",
@@ -100,12 +101,12 @@ class Deletions:
             watch = self._watches.setdefault(name.decode(), _Watch())
             if arc:
                 watch.add(int.from_bytes(arc, "big"), int.from_bytes(mark, "big"))
-        self._arcs = 0  # of which any watch can tell
+        self._arcs = 0  # bit mask: the union of all watches' partitions
         self._seen: tuple[int, bytes] = (-1, b"")
-        # Who was in the ring when this node last looked. Of whoever was out by then it cannot tell
-        # what has been deleted since.
+        # The members at the last check. For a node that had already been removed by then, the
+        # deletion history is incomplete.
         self._members = self._inside()
-        self._kept: dict[str, tuple[int, int]] = {}  # removed node -> keys set aside, said when
+        self._kept: dict[str, tuple[int, int]] = {}  # removed node -> (quarantined keys, when)
         self._count()
 
     def _inside(self) -> frozenset[str]:
@@ -117,7 +118,7 @@ class Deletions:
         for watch in self._watches.values():
             self._arcs |= watch.arcs
 
-    # --- who was removed, and of which arcs this node can tell ------------------------------------
+    # --- removed nodes and watched partitions
 
     def follow(self) -> None:
         """Track newly removed nodes and partitions that this node has stopped owning."""
@@ -145,7 +146,7 @@ class Deletions:
         self._let_go()
 
     def _held(self) -> int:
-        """The arcs that this node owns and is sure of, as bits."""
+        """Return a bit mask of the partitions that this node owns and has synced."""
         me, synced = self._cluster.name, self._replica.identity.synced
         bits = bytearray(len(self._replica.identity.synced_arcs))
         for arc, register in enumerate(self._cluster.table.registers):
@@ -154,7 +155,7 @@ class Deletions:
         return int.from_bytes(bits, "little")
 
     def _begin(self, name: str, arcs: int) -> None:
-        """A node was removed; of these arcs this one is going to remember what is deleted."""
+        """Start recording deletes in these partitions for a removed node."""
         watch = self._watches[name] = _Watch()
         self._store.put(ERASED, _watch_key(name), b"")
         for arc in _numbers(arcs):
@@ -169,7 +170,7 @@ class Deletions:
             self._store.delete(ERASED, _watch_key(name, arc))
 
     def _let_go(self) -> None:
-        """Forget the keys of arcs of which this node can tell nobody anything any more."""
+        """Discard the recorded keys of partitions that are no longer watched."""
         before = self._arcs
         self._count()
         for arc in _numbers(before & ~self._arcs):
@@ -189,7 +190,7 @@ class Deletions:
                 self._lose(name, watch, 1 << arc)
             self._let_go()
 
-    # --- what is deleted --------------------------------------------------------------------------
+    # --- deleted keys
 
     def note(self, skey: bytes, obj: bytes) -> None:
         """Record a row that is being purged."""
@@ -231,7 +232,8 @@ class Deletions:
             self._outbox.append((sender, refusal))
         elif cluster.name in register.cur:
             watch = self._watches.get(sender)
-            # A mark below: the asker has an old disk, and has missed more than since its removal.
+            # A lower mark means that the sender's disk is outdated and also missed collections from
+            # before its removal.
             knows = (
                 watch is not None
                 and bool(watch.arcs >> arc & 1)
@@ -244,8 +246,7 @@ class Deletions:
             )
 
     def _known(self, keys: list[bytes]) -> Iterator[list[Any]]:
-        """[storage key, what became of it, what is known of it, what of that has gone], where
-        anything is known."""
+        """Yield [storage key, status, known clock, deleted part of it] for each known key."""
         for skey in keys:
             row = dvv.decode(self._replica.obj(skey))
             erased = self._store.get(ERASED, _key(skey))
@@ -269,7 +270,7 @@ class Deletions:
 
 
 def _numbers(arcs: int) -> Iterator[int]:
-    """The arcs whose bits are set."""
+    """Yield the partition numbers in a bit mask."""
     for at, bits in enumerate(arcs.to_bytes((arcs.bit_length() + 7) // 8, "little")):
         if bits:
             yield from (at << 3 | bit for bit in range(8) if bits >> bit & 1)
@@ -280,7 +281,7 @@ def _watch_key(name: str, arc: int = -1) -> bytes:
 
 
 def _bare(clock: dvv.Clock) -> dvv.Clock:
-    """What a clock knows, without any value."""
+    """Return the clock without its values."""
     return [(actor, n, []) for actor, n, _ in clock]
 
 

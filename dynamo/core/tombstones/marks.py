@@ -85,21 +85,21 @@ class Marks:
         self._asked: dict[int, int] = {}
         for key, mark in store.scan(META, KEY, KEY + b"\xff" * 3):
             self._asked[int.from_bytes(key[len(KEY) :], "big")] = int.from_bytes(mark, "big")
-        self._above: dict[int, int] = {}  # marks that others have given, or may have under way
+        self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
         self._base = int.from_bytes(store.get(META, b"swept") or b"", "big")
         before = store.get(META, BEFORE)
         self._before: dict[int, int] | None = None if before is None else dict(_decode(before))
-        self._new = not self._base  # the disk began empty, in this life
+        self._new = not self._base  # the disk was empty when this process started
         if store.undeleted:
             self._forget_all()
-        self._settled = False  # what was collected before this life has been looked at
+        self._settled = False  # collections from before this boot have been checked
         self._gone = False
-        self.stirred = False  # something was set aside
-        # As a removed node: arcs of which something was collected without it -> up to which mark.
-        # Nothing of them is offered before `returning` has looked through them.
+        self.stirred = False  # rows were quarantined or discarded
+        # On a removed node: partition -> mark of the latest collection that it missed. These
+        # partitions are not offered until `returning` has checked them.
         self.missed: dict[int, int] = {}
-        # A store that knows of no sweep is asked to wait only where it says that it may be old, as
-        # a backup from before all deletes does: it costs whoever starts the first hints.
+        # A store that has seen no sweep waits for its peers only if it may be outdated, like a
+        # backup from before any delete. Waiting makes the node miss writes, which then need hints.
         replica.trust.cautious = bool(self._asked or (self._base and replica.trust.renewed))
 
     def asked(self, arc: int) -> int:
@@ -120,9 +120,9 @@ class Marks:
         self._store.put(META, KEY + arc.to_bytes(2, "big"), mark.to_bytes(8, "big"))
 
     def _forget_all(self) -> None:
-        """Rows of before a sweep may be here again: for this disk it is as if there had been none.
+        """Forget all sweeps, because rows from before them may have reappeared on this disk.
 
-        By arc, since a store with marks asks the others first at each start.
+        A zero mark is stored per partition, so that the node checks with its peers at every start.
         """
         self._base, self._new, self._before = 1, False, {}
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
@@ -141,7 +141,8 @@ class Marks:
             self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
             self._note_before()
         elif self._before is None and cluster.confirmed and cluster.belongs(cluster.name):
-            # A store of a version that did not note it. It has missed none of what it knows now.
+            # An older version wrote this store without BEFORE. Treat the known collections as not
+            # missed.
             self._note_before()
         if cluster.gone(cluster.name) and not self._gone:
             self._gone = True
@@ -164,24 +165,24 @@ class Marks:
         self._store.put(META, BEFORE, _encode(sorted(self._before.items())))
 
     def _meet(self, arc: int, mark: int) -> None:
-        """Something of an arc was collected, and this disk has not been asked about it."""
+        """Handle a collection whose sweep this disk did not take part in."""
         self._deletions.forget(arc)
         if self._gone:
             self.missed[arc] = mark
             return
         if self._new and arc not in self._asked:
-            # All that is here has come since the disk was empty: a disk that was lost may take its
-            # first rows before it hears of a collection.
+            # All rows arrived after the disk was empty, so none is outdated. A replaced disk may
+            # receive rows before it learns of a collection.
             self.lift(arc, mark + AHEAD)
         elif not self._settled and self._has_others(arc):
             self._set_aside(arc)
         elif self._settled and not self._replica.trust.alone:
-            return  # who has been here all the time was asked: this is to be looked at next time
+            return  # a running member took part in the sweep; check again next time
         self.answer(arc, mark)
         self._cluster.turn.sync = True
 
     def _has_others(self, arc: int) -> bool:
-        """Whether anybody else may have what this node would set aside."""
+        """Return whether another replica could refill the partition after a quarantine."""
         cluster = self._cluster
         writers = cluster.table.writers(arc)
         others = [name for name in writers if name != cluster.name and not cluster.gone(name)]

@@ -43,25 +43,25 @@ from dynamo.core.values.records import CHECK_BYTES
 PAGE_BYTES = 1 << 20
 RESEND_MS = 2_000
 WAIT_MS = 200
-ROWS_A_STEP = 2_000  # that are looked at for the next question
-# Each key costs an owner some 20 µs, while its clients wait: 10,000 a second take a fifth of it.
+ROWS_A_STEP = 2_000  # maximum rows scanned per step to build the next request
+# A key costs a replica about 20 µs, which delays its clients. 10,000 keys/s take 20% of its time.
 PAGE_ROWS = 200
 PAUSE_MS = 20
 
 
 class _Told(NamedTuple):
-    """What owners say of a key."""
+    """The replicas' merged report on a key."""
 
     deleted: int
     known: dvv.Clock
-    gone: dvv.Clock  # what of it is deleted, or was replaced
+    gone: dvv.Clock  # the deleted or superseded part of `known`
 
 
 UNKNOWN = _Told(NOT_DELETED, [], [])
 
 
 class _Page:
-    """Keys of one arc, and what its owners have said of them."""
+    """A page of one partition's keys, and the replicas' reports on them."""
 
     __slots__ = ("arc", "due_ms", "found", "keys", "knows", "mark", "register", "req", "waiting")
 
@@ -75,7 +75,7 @@ class _Page:
         self.keys = keys
         self.waiting = dict.fromkeys(register.cur)
         self.due_ms = 0
-        self.knows = False  # one of the owners has been there ever since
+        self.knows = False  # some replica has the full history since the removal
         self.found: dict[bytes, _Told] = {}
 
 
@@ -124,9 +124,9 @@ class Returning:
         self.stats = replica.stats
         self._due_ms = 0
         self._report_ms = 0
-        self._reported = 0  # keys set aside, as the members were told
-        # The arc that is looked through, for which mark, and how far. A later mark begins it anew:
-        # what was deleted up to that may have been in the pages before.
+        self._reported = 0  # quarantined key count last reported to the members
+        # (partition, mark, cursor) of the current check. A later mark restarts it, because the
+        # newly collected keys may be in pages already checked.
         self._at = (-1, 0, b"")
         self._page: _Page | None = None
 
@@ -159,11 +159,11 @@ class Returning:
             self._due_ms = min(self._due_ms, page.due_ms)
 
     def next_due_ms(self) -> int | None:
-        """When `run` has something to do, apart from messages; None for a member."""
+        """Return when `run` next has work, or None on a member."""
         return self._due_ms if self._cluster.gone(self._cluster.name) else None
 
     def _report(self, now_ms: int) -> int:
-        """Tell the members how much is set aside here, so that people hear of it; when next."""
+        """Report the quarantined key count to the members, for operators. Return when next due."""
         if now_ms < self._report_ms and self._aside.kept == self._reported:
             return self._report_ms
         if self._aside.kept or self._reported:
@@ -182,7 +182,7 @@ class Returning:
     # --- one page ---------------------------------------------------------------------------------
 
     def _stands(self, page: _Page) -> bool:
-        """Whether neither the owners have changed since it was asked, nor what they collected."""
+        """Return whether the page's ownership record and collection mark are still current."""
         register = self._cluster.table.registers[page.arc]
         return register is page.register and self._marks.missed.get(page.arc) == page.mark
 
@@ -191,12 +191,12 @@ class Returning:
         return (
             bool(register.cur)
             and not register.next
-            and not self._hints.owes(arc)  # they become rows first
+            and not self._hints.owes(arc)  # hints are converted to rows first
             and all(self._detector.state(name) == UP for name in register.cur)
         )
 
     def _next_page(self) -> _Page | None:
-        """The next keys with values; arcs without any are done with at once."""
+        """Return the next page of keys with live values, completing partitions that have none."""
         missed, left, most = self._marks.missed, ROWS_A_STEP, self._config.exchange_rows
         begun, mark, upto = self._at
         arcs = [begun] if missed.get(begun) == mark else []
@@ -259,7 +259,7 @@ class Returning:
         del page.waiting[sender]
 
     def _sort(self, page: _Page) -> None:
-        """Leave the rows that may go home, and take the others out of the way."""
+        """Keep the rows that can be handed over, and quarantine or drop the others."""
         for skey in page.keys:
             record = self._replica.record(skey)
             if not record:
@@ -271,7 +271,8 @@ class Returning:
                 continue
             left = beyond(mine, known)
             if lives(left):
-                # Not without what the owners may still hold: it would pass for superseded there.
+                # Unless the key was deleted, keep the whole row. If values that the replicas still
+                # hold were removed, a restore would supersede them.
                 self._aside.put(skey, record, left if deleted else mine)
                 self._leave_tombstones(skey, mine)
                 self.stats["rows_set_aside"] += 1
@@ -280,12 +281,12 @@ class Returning:
                 self.stats["rows_deleted_elsewhere"] += 1
 
     def _leave_tombstones(self, skey: bytes, clock: dvv.Clock) -> None:
-        """What was deleted here is to be deleted everywhere, whatever was written beside it."""
+        """Keep a quarantined row's tombstones in service, so that its deletes still replicate."""
         rest = beneath(clock)
         if dvv.values_of(rest) and not lives(rest):
             self._replica.merge(skey_arc(skey), skey, dvv.encode(rest))
 
 
 def _has(mine: dvv.Clock, known: dvv.Clock) -> bool:
-    """Whether a row has seen all that is known elsewhere."""
+    """Return whether the clock `mine` covers every write in `known`."""
     return all(dvv.counter(mine, actor) >= n for actor, n, _ in known)
