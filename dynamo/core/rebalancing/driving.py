@@ -40,8 +40,8 @@ AGAIN_MS = 3 * BACKOFF_MS_MAX
 RESEND_MS, RESEND_MS_MAX = 300, 5_000
 
 
-# The stages of a move, and which may follow each. OVER means that a register has come of it, and
-# WAIT that it has not begun yet, or has failed and is tried again.
+# The stages of a move and their allowed successors. OVER: it produced an ownership record. WAIT: it
+# has not started, or has failed and will be retried.
 WAIT, PROMISE, VOTE = "wait", "promise", "vote"
 CONFIRM, COPY, AGREE, OVER = "confirm", "copy", "agree", "over"
 NEXT = {
@@ -92,8 +92,8 @@ class Move:
         self.task = task
         self.stage = WAIT
         self.tries = 0
-        self.rows = self.bytes = 0  # that the copy brought
-        self.round = 0  # the highest that others were seen to use
+        self.rows = self.bytes = 0  # received by the transfer
+        self.round = 0  # highest round seen from any proposer
         self.began_ms = self.due_ms = self.progress_ms = now_ms
         self.clear(0, now_ms)
 
@@ -108,9 +108,9 @@ class Move:
         self.taken_ms = now_ms
         self.attempt: Attempt | None = None
         self.confirmed: dict[str, None] = {}
-        self.refusals: dict[str, int] = {}  # name -> why it does not count
+        self.refusals: dict[str, int] = {}  # name -> refusal code
         self.taught: dict[str, None] = {}
-        self.heard: dict[str, None] = {}  # who has answered, whatever
+        self.heard: dict[str, None] = {}  # nodes that responded, including with a refusal
         self.gap_ms = RESEND_MS
 
 
@@ -162,8 +162,8 @@ class Driver:
         self._seq = life | 1 << 38
         self.stats = cluster.stats
         self.now_ms = now_ms
-        self.stirred = True  # something changed that `moves` looks at
-        # Arc -> the owners that this node has proposed for it last, how often in a row, and when.
+        self.stirred = True  # `moves` must look for work again
+        # partition -> (replicas last proposed, consecutive proposals of them, time)
         self._begun: dict[int, tuple[tuple[str, ...], int, int]] = {}
         self.active: dict[int, Move] = {}
         self.waiting: dict[int, Move] = {}
@@ -183,12 +183,12 @@ class Driver:
             move.due_ms = self.now_ms + self._pause_ms(again - 1)
 
     def _begun_before(self, arc: int, wanted: tuple[str, ...]) -> int:
-        """How often in a row this node has proposed these owners, lately."""
+        """Return how many consecutive times this node has recently proposed these replicas."""
         before, count, at_ms = self._begun.get(arc, ((), 0, 0))
         return count if wanted and before == wanted and self.now_ms - at_ms < AGAIN_MS else 0
 
     def start(self, move: Move) -> None:
-        """Begin a task, or begin it again."""
+        """Start or restart a task."""
         del self.waiting[move.arc]
         self.active[move.arc] = move
         move.progress_ms = self.now_ms
@@ -202,9 +202,8 @@ class Driver:
         if move.stage in (PROMISE, VOTE, OVER):
             self._fail(move)
         elif NO in move.refusals.values() and not self._is_copying(move):
-            # It stands still, and an owner has promised a higher version: that one may never
-            # confirm or vote for this one (V6), but for a new one. The owners that are left may not
-            # be enough without it.
+            # The move has stalled, and a replica that promised a higher version can never confirm
+            # or vote for this one (V6). The others may not form a quorum, so propose a new version.
             self._propose(move, move.task.register.next)
         elif move.stage == AGREE:
             self._fail(move)
@@ -226,7 +225,7 @@ class Driver:
             self._agree(move)
 
     def _fail(self, move: Move) -> None:
-        """Try again, later and later: whoever else is at it shall get through."""
+        """Retry with growing backoff, so that a competing proposer can finish."""
         if self.active.pop(move.arc, None) is None:
             return
         move.enter(WAIT)
@@ -240,7 +239,7 @@ class Driver:
         pause_ms = min(BACKOFF_MS << min(tries, 10), BACKOFF_MS_MAX)
         return round(pause_ms * (0.5 + self._rng.random()))
 
-    # --- asking -------------------------------------------------------------------------------
+    # --- requests
 
     def _electors(self, register: Register) -> list[str]:
         return rules.electors(register.cur, self._cluster.forced)
@@ -256,10 +255,10 @@ class Driver:
         self.stirred = self._cluster.turn.awake = True
 
     def _teach(self, name: str, arc: int, register: Register, req: int = 0) -> None:
-        """Send a register, and before it what it is for.
+        """Send an ownership record, preceded by its goal.
 
-        Otherwise an owner that does not know its goal yet takes the move for a mistake, and undoes
-        it.
+        Otherwise a replica that does not know the goal yet would consider the move obsolete and
+        undo it.
         """
         if name == self._me:
             return
@@ -273,7 +272,7 @@ class Driver:
         self._cluster.take(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
     def _ask_electors(self, move: Move, register: Register, question: m.Promise | m.Vote) -> None:
-        """Ask all that decide; this node, if it is one of them, last, as its answer comes first."""
+        """Send a request to all voters. This node goes last, because it responds synchronously."""
         names = self._electors(register)
         for name in names:
             if name != self._me:
@@ -285,7 +284,7 @@ class Driver:
                 self.on_voted(self._me, self._elector.vote(question), self.now_ms)
 
     def _create(self, move: Move, register: Register) -> None:
-        """A register that exists from now on: write it down, and tell all it is about."""
+        """Persist a newly decided ownership record and send it to the nodes involved."""
         arc = move.arc
         move.clear(0, self.now_ms)
         move.enter(OVER)
@@ -294,10 +293,10 @@ class Driver:
             return
         self._cluster.turn.sync = True
         if register.phase in (COPYING, SWITCHED) and rules.gaining(register) == self._me:
-            return  # it will be asked to be confirmed, in this step
+            return  # the confirm stage sends it later in this step
         names = dict.fromkeys((*before.cur, *before.next, *register.cur, *register.next))
         goal = self._cluster.goals[arc]
-        if goal.ver and register.phase == DONE:  # whoever proposes the next step
+        if goal.ver and register.phase == DONE:  # also notify the next step's proposer
             names.update(dict.fromkeys(rules.step(register.cur, goal.owners, self._cluster.gone)))
         for name in names:
             self._teach(name, arc, register)
@@ -305,7 +304,7 @@ class Driver:
     # --- propose ------------------------------------------------------------------------------
 
     def _propose(self, move: Move, wanted: tuple[str, ...] | None = None) -> None:
-        """Ask for promises. `wanted`: other owners than the task says."""
+        """Request promises. `wanted` overrides the task's target replicas."""
         base = move.task.register
         coming = move.task.wanted if wanted is None else wanted
         seen = max(
@@ -315,7 +314,7 @@ class Driver:
             target = ring.proposal(seen + 1, STABLE, coming, ())
         else:
             target = ring.proposal(seen + 1, COPYING if coming else STABLE, base.cur, coming)
-        move.round = target.round  # which is used up: two attempts never share a ballot
+        move.round = target.round  # two attempts must never share a ballot
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(base, target)
         self.stats["moves_proposed"] += 1
@@ -324,7 +323,7 @@ class Driver:
         self._decide(move)
 
     def _decide(self, move: Move) -> None:
-        """Go on with an attempt as far as its answers allow."""
+        """Advance an attempt as far as its responses allow."""
         attempt = move.attempt
         if attempt is None or self.active.get(move.arc) is not move:
             return
@@ -355,7 +354,7 @@ class Driver:
         self._decide(move)
 
     def _refused(self, move: Move, name: str, code: int, ballot: int, again: Message) -> None:
-        """Whoever does not agree: teach it once if it is behind, else note why."""
+        """Record a refusal. A node that is behind is first sent the record and asked once more."""
         move.round = max(move.round, min(ballot >> ring.BALLOT_BITS, move.round + JUMP_MAX))
         if code == BEHIND and name not in move.taught:
             move.taught[name] = None
@@ -386,7 +385,7 @@ class Driver:
     # --- copy and switch ----------------------------------------------------------------------
 
     def _confirm(self, move: Move) -> None:
-        """Have the owners write the register down, until a quorum has."""
+        """Send the ownership record to the replicas until a quorum has stored it."""
         self._begin(move, CONFIRM, self.now_ms + RESEND_MS)
         register = move.task.register
         for name in self._table.writers(move.arc):
@@ -397,9 +396,9 @@ class Driver:
             self._confirmed(move, "", 0)
 
     def _confirmed(self, move: Move, name: str, promised: int) -> None:
-        """Count an owner that knows the register, if any; go on once a quorum does.
+        """Count a confirmation from `name`, if given, and continue once there is a quorum.
 
-        How many that are may change: people give up an owner that is gone, and nobody else answers.
+        The quorum can shrink without any response, when an operator forcibly removes a replica.
         """
         register = move.task.register
         barred = register.phase == COPYING and not 0 <= promised <= register.ver  # V6, V7
@@ -424,7 +423,7 @@ class Driver:
         return rules.need(self._config, register.cur, self._cluster.forced, self._me)
 
     def _known(self, move: Move) -> None:
-        """A quorum knows the register."""
+        """Continue after a quorum has confirmed the ownership record."""
         register = move.task.register
         if register.phase == SWITCHED:
             self.stats["moves_done"] += 1
@@ -432,7 +431,7 @@ class Driver:
             return
         synced = self._replica.identity.synced(move.arc)
         if rules.gaining(register) == self._me:
-            if synced:  # it was whole before this node was stopped
+            if synced:  # the transfer completed before a restart
                 self._agree(move)
                 return
         elif not synced:
@@ -445,7 +444,7 @@ class Driver:
                 self._exchange.allow(move.arc, name, self._need(register))
 
     def _agree(self, move: Move) -> None:
-        """The copy is whole, and on disk with this step: have the owners vote for it."""
+        """Sync the completed transfer to disk and ask the replicas to vote for the switch."""
         register = move.task.register
         self._cluster.turn.sync = True
         self._begin(move, AGREE, self.now_ms + ATTEMPT_MS)
@@ -456,7 +455,7 @@ class Driver:
         self._count(move)
 
     def _count(self, move: Move) -> None:
-        """See whether this node's own version may switch."""
+        """Count the votes for this node's version, and switch if there is a quorum."""
         attempt, register = move.attempt, move.task.register
         if attempt is None or self.active.get(move.arc) is not move or move.stage != AGREE:
             return
@@ -465,7 +464,7 @@ class Driver:
                 self._fail(move)  # V7
                 return
             if rules.gaining(register) == self._me and not self._replica.identity.synced(move.arc):
-                self._fail(move)  # rows were found rotten meanwhile
+                self._fail(move)  # corrupt rows were found in the meantime
                 return
             self.stats["moves_switched"] += 1
             self._create(move, attempt.result())
@@ -500,7 +499,7 @@ class Driver:
             self._decide(move)
 
     def _resend(self, move: Move) -> None:
-        """Tell those that have not confirmed yet once more, at growing intervals."""
+        """Resend the ownership record to replicas that have not confirmed it, with backoff."""
         move.gap_ms = min(2 * move.gap_ms, RESEND_MS_MAX)
         move.due_ms = self.now_ms + round(move.gap_ms * (0.5 + self._rng.random()))
         for name in self._table.writers(move.arc):

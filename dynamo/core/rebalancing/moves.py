@@ -40,9 +40,9 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import NO, UNSYNCED, Elector
 
-# What people are told of as standing still: after so many tries, or so long in one of them.
+# A move is reported as stalled after this many attempts, or this long without progress in one.
 STALLED_TRIES, STALLED_TRY_MS = 6, 60_000
-STALLED_MS = 2_000  # without progress for so long, an arc does not count among those under way
+STALLED_MS = 2_000  # a move without progress for this long does not count toward `transfer_arcs`
 WATCH_MS = 500
 VIEW_MAX = 256
 
@@ -87,8 +87,8 @@ class Moves:
         self._exchange = exchange
         self.driver = Driver(config, cluster, replica, exchange, elector, outbox, rng, life, now_ms)
         self.now_ms = now_ms
-        # Arcs that may come to be this node's work by time or silence alone -> their register, and
-        # since when it is known.
+        # Partitions that this node may have to take over after a timeout or a peer's failure ->
+        # (ownership record, time first seen).
         self._watched: dict[int, tuple[Register, int]] = {}
         self._watch_ms = now_ms
         self._due_ms = 0
@@ -98,7 +98,7 @@ class Moves:
     def begin_step(self, now_ms: int) -> None:
         self.now_ms = self.driver.now_ms = now_ms
 
-    # --- what is to be done -----------------------------------------------------------------------
+    # --- choosing tasks
 
     def _usable(self, name: str) -> bool:
         return name == self._me or (
@@ -109,7 +109,7 @@ class Moves:
         return next((name for name in names if self._usable(name)), "")
 
     def _task(self, arc: int) -> Task | None:
-        """What is this node's to do about an arc, now."""
+        """Return this node's current task for a partition, if any."""
         register, goal = self._table.registers[arc], self._cluster.goals[arc]
         if not register.ver or not self._cluster.belongs(self._me) or not self._cluster.confirmed:
             return None
@@ -131,7 +131,7 @@ class Moves:
         return Task("propose", register, wanted)
 
     def _finishes(self, arc: int, register: Register) -> bool:
-        """Whether this node ends phase 2: as its driver, or because that one is silent."""
+        """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
         driver = rules.gaining(register) or self._leader(register.next)
         if driver == self._me or self._me not in register.next:
             return driver == self._me
@@ -162,7 +162,7 @@ class Moves:
         elif self._watched.get(arc, ((),))[0] != register:
             self._watched[arc] = (register, self.now_ms)
 
-    # --- turns ------------------------------------------------------------------------------------
+    # --- scheduling
 
     def hurry(self) -> None:
         """Retry waiting work now that a peer is reachable again."""
@@ -201,9 +201,9 @@ class Moves:
         self._due_ms = self._next_due_ms(now_ms)
 
     def _follow_people(self) -> None:
-        """The members of the ring decide which node drives: look at all arcs if they have changed.
+        """Review all partitions after a membership change, since members determine the driver.
 
-        Goals may reach a joiner before the wish that makes it a member.
+        A joining node may receive its goals before the desired status that makes it a member.
         """
         self._people = self._cluster.people
         wishes = self._cluster.wishes
@@ -218,7 +218,7 @@ class Moves:
             self._cluster.moved.update(dict.fromkeys(range(self._config.partitions)))
 
     def _start(self, now_ms: int) -> None:
-        """Begin what may begin: what is under way already always may."""
+        """Start the due tasks. Only new proposals are limited by `transfer_arcs`."""
         under_way = [move for move in self.driver.active.values() if move.task.what != "switch"]
         busy = sum(now_ms - move.progress_ms < STALLED_MS for move in under_way)
         busy += sum(move.task.what == "copy" for move in self.driver.waiting.values())
@@ -241,7 +241,7 @@ class Moves:
         return due
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do next, apart from messages."""
+        """Return when `run` next has work, unless a message arrives first."""
         if (
             self._cluster.moved
             or self._exchange.copies.done
@@ -250,7 +250,7 @@ class Moves:
             return self.now_ms
         return self._due_ms
 
-    # --- for people ---------------------------------------------------------------------------
+    # --- operator interface
 
     def view(self) -> list[reports.Transfer]:
         """Report this node's moves, their progress and the reasons for any waiting."""
@@ -282,10 +282,10 @@ class Moves:
         }
 
     def _is_stalled(self, move: Move, copy: Copy | None) -> bool:
-        """Whether people should look at it: not while it waits for its turn, or copies.
+        """Return whether a move needs an operator's attention.
 
-        What a healthy move is doing is no reason to take it back; and one that is stuck has to look
-        so in the first moment of a new try, too.
+        A queued or copying move is not reported, so that operators do not cancel healthy moves. A
+        stuck move stays reported even at the start of a retry.
         """
         if move.stage == "copy" and copy is not None and copy.walk is not None:
             return self._detector.state(copy.walk.peer) != UP
@@ -294,7 +294,7 @@ class Moves:
         )
 
     def _why(self, move: Move, copy: Copy | None, others: int) -> str:
-        """What the arc waits for, as a sentence; "" where it goes on as it should."""
+        """Describe what a move is waiting for, or return "" if it is progressing normally."""
         if move.stage == "wait" and not move.tries:
             return f"queued behind {others} {'partition' if others == 1 else 'partitions'}"
         if move.stage == "copy" and copy is not None:
@@ -330,7 +330,7 @@ class Moves:
 
 
 def _listed(names: list[str]) -> str:
-    """ "n2 is", "n2 and n3 are": how a sentence about them begins."""
+    """Format node names as a sentence's subject and verb, as in "n2 and n3 are" or "n2 is"."""
     if len(names) == 1:
         return f"{names[0]} is"
     return f"{', '.join(names[:-1])} and {names[-1]} are"

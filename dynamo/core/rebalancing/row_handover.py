@@ -57,19 +57,19 @@ from dynamo.core.tombstones.deletions import collected
 from dynamo.core.tombstones.marks import Marks
 from dynamo.core.values.records import CHECK_BYTES, intact
 
-PAGE_BYTES = 1 << 20  # of rows read for a page of digests, and of objects in a message
+PAGE_BYTES = 1 << 20  # limit on the rows read per checksum page, and on objects per message
 RESEND_MS = 2_000
 FRESH_MS = 2_000
-WAIT_MS = 200  # after which something is looked at again that no message tells of
-# How often rows of arcs not owned are looked for, apart from ring changes. And how long the ring
-# has to be still before people are told what was dropped: once, not arc by arc.
+WAIT_MS = 200  # polling interval for conditions that no message signals
+# Interval between scans for rows of unowned partitions; ring changes also trigger one. Drops are
+# logged together, once the ring has been stable for this long.
 LOOK_MS = 5_000
 SHOWN_MAX = 64
-STALLED_MS = 60_000  # after which people are told that owners do not take what they should
+STALLED_MS = 60_000  # a handover that a replica blocks for this long is reported as stalled
 
 
 class _Walk:
-    """One owner, and how far it has confirmed the rows of an arc."""
+    """The progress of handing one partition to one replica."""
 
     __slots__ = (
         "at",
@@ -91,22 +91,22 @@ class _Walk:
         self.why = ""
 
     def begin(self, arc: int) -> None:
-        self.at = ring.arc_range(arc)[0]  # pages below it are confirmed, but for `todo`
-        # Under way: a page, as its end and its keys, and so many objects, the first of `todo`.
+        self.at = ring.arc_range(arc)[0]  # cursor; earlier pages are confirmed except for `todo`
+        # In flight: a page as (end, keys), and the first `objs` objects of `todo`.
         self.page: tuple[bytes, dict[bytes, None]] | None = None
         self.objs = 0
-        self.todo: list[bytes] = []  # wanted, and not confirmed
-        self.rows = 0  # in the pages below `at`
-        self.bytes = 0  # of objects sent
-        self.store = 0  # which store confirmed them
-        self.told = False  # whether it knows the ids of dead puts, or is being told (O6)
-        self.req = 0  # under way, 0 for nothing
-        self.due_ms = 0  # when that counts as lost, or when to ask next
-        self.done_ms = -1  # when the last of it was confirmed
+        self.todo: list[bytes] = []  # keys that the replica wants and has not confirmed
+        self.rows = 0  # rows in the pages before `at`
+        self.bytes = 0  # object bytes sent
+        self.store = 0  # id of the store that confirmed the pages
+        self.told = False  # the superseded put ids have been sent (O6)
+        self.req = 0  # the request in flight, or 0
+        self.due_ms = 0  # its deadline, or when to send the next one
+        self.done_ms = -1  # when everything was confirmed, or -1
 
 
 class _Orphan:
-    """An arc to be handed over: to whom, under which register, and what it held at the start."""
+    """A partition to hand over, with its ownership record and its Merkle root at the start."""
 
     __slots__ = ("arc", "register", "root", "since_ms", "walks", "why")
 
@@ -172,14 +172,14 @@ class RowHandover:
         self.stats = replica.stats
         self._now_ms = 0
         self._arcs: dict[int, _Orphan] = {}
-        self._sent: dict[int, tuple[int, str]] = {}  # request -> arc and owner
-        self._dropped = [0, 0]  # arcs and rows of which people have not been told yet
-        self._free_ms = 0  # before it, no objects are sent: the rate
+        self._sent: dict[int, tuple[int, str]] = {}  # request -> (partition, replica)
+        self._dropped = [0, 0]  # dropped partitions and rows, not yet logged
+        self._free_ms = 0  # the rate limit delays objects until this time
         self._seen = -1
         self._look_due_ms = 0
         self._due_ms = 0
 
-    # --- which arcs ---------------------------------------------------------------------------
+    # --- finding partitions to hand over
 
     def run(self, now_ms: int) -> None:
         """Find rows that this node does not own and offer them to their replicas."""
@@ -207,7 +207,7 @@ class RowHandover:
         wish = cluster.wishes.get(cluster.name)
         if wish is not None and wish.status == REMOVED and wish.flags & DISCARD:
             self._discard()
-        # An arc that is being added up keeps its place.
+        # A partition whose tree is being rebuilt keeps its handover progress.
         found = {arc: known for arc, known in self._arcs.items() if arc in self._trees.unknown}
         for arc, root in self._trees.roots().items():
             register = cluster.table.registers[arc]
@@ -230,16 +230,16 @@ class RowHandover:
             self._marks.stirred = True
 
     def _walk(self, req: int) -> _Walk | None:
-        """The walk that a request under way belongs to, unless it began anew since."""
+        """Return the walk that a request belongs to, or None if the walk has restarted since."""
         arc, name = self._sent.get(req, (-1, ""))
         orphan = self._arcs.get(arc)
         walk = orphan.walks.get(name) if orphan is not None else None
         return walk if walk is not None and walk.req == req else None
 
-    # --- one arc ------------------------------------------------------------------------------
+    # --- one partition
 
     def _work(self, orphan: _Orphan, now_ms: int, may_send: bool) -> bool:
-        """Do what can be done for an arc; whether anything of it is under way now."""
+        """Advance a partition's handover, and return whether it has a request in flight."""
         arc = orphan.arc
         if not self._trees.known(arc):
             orphan.why = "its Merkle tree is being rebuilt"
@@ -287,7 +287,7 @@ class RowHandover:
             walk.begin(orphan.arc)
 
     def _finish(self, orphan: _Orphan, now_ms: int) -> None:
-        """All owners have confirmed all rows: drop them, if that still holds."""
+        """Drop a partition that all replicas have confirmed, unless it is still in use."""
         arc = orphan.arc
         if any(op.arc == arc for op in self._operations.pending.values()):  # O3
             orphan.why = "an operation on the partition is in flight"
@@ -300,11 +300,11 @@ class RowHandover:
     def _drop(self, orphan: _Orphan, now_ms: int) -> None:
         walks = list(orphan.walks.values())
         stale = [walk for walk in walks if now_ms - walk.done_ms > FRESH_MS]
-        for walk in stale:  # O4: asked again, with nothing but the question
+        for walk in stale:  # O4: renew the confirmation with an empty offer
             walk.done_ms = -1
             self._due_ms = now_ms
         if not stale:
-            # Each page was read while the root was what it is now, so it is the number of rows.
+            # The root did not change while the pages were read, so this count is exact.
             rows = walks[0].rows
             self._replica.drop(orphan.arc)
             self.stats["arcs_dropped"] += 1
@@ -331,7 +331,7 @@ class RowHandover:
         if len(objs) == len(walk.todo):
             page = self._page(orphan.arc, walk)
         if self._trees.root(orphan.arc) != orphan.root:
-            return  # a row was found corrupt just now, and set aside
+            return  # a corrupt row was just found and quarantined
         self._seq += 1
         walk.req = self._seq
         walk.objs = len(objs)
@@ -351,7 +351,7 @@ class RowHandover:
         return self._replica.ids.ids_of([arc]).get(arc, [])
 
     def _page(self, arc: int, walk: _Walk) -> list[list[bytes]]:
-        """The next digests, bounded in number and in bytes read."""
+        """Return the next page of checksums, limited by row count and bytes read."""
         end = ring.arc_range(arc)[1]
         page: list[list[bytes]] = []
         size, upto = 0, end
@@ -360,14 +360,14 @@ class RowHandover:
                 upto = skey
                 break
             if not intact(skey, record):
-                self._replica.record(skey)  # sets it aside, and the walk begins anew
+                self._replica.record(skey)  # quarantines it, which restarts the walk
                 break
             page.append([skey, record[:CHECK_BYTES]])
             size += len(record)
         walk.page = (upto, dict.fromkeys(skey for skey, _ in page))
         return page
 
-    # --- answers ------------------------------------------------------------------------------
+    # --- responses
 
     def on_offered(self, sender: str, message: m.Offered, born_ms: int) -> None:
         """Handle a replica's durable acknowledgement and its list of wanted keys."""
@@ -409,7 +409,7 @@ class RowHandover:
         if whole and (walk.told or not self._dead(orphan.arc)):
             walk.done_ms = self._now_ms
 
-    # --- what others offer ----------------------------------------------------------------------
+    # --- offers from other nodes
 
     def on_offer(self, sender: str, message: m.Offer, born_ms: int) -> None:
         """Store the offered objects and respond with the keys still wanted."""
@@ -471,7 +471,7 @@ class RowHandover:
         """Retry waiting work now that a peer is reachable again."""
         self._due_ms = 0
 
-    # --- for people -----------------------------------------------------------------------------
+    # --- operator interface
 
     def view(self) -> list[reports.Transfer]:
         """Report each pending handover and the state of its slowest replica.
@@ -499,5 +499,5 @@ class RowHandover:
         return found
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do next, apart from messages."""
+        """Return when `run` next has work, unless a message arrives first."""
         return self._due_ms
