@@ -43,15 +43,15 @@ from dynamo.core.hints.hints import Hints, with_home
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import HintRow
 
-# A delivery not acknowledged by then is sent again: a cut shorter than a probe leaves no other
-# trace.
+# An unacknowledged delivery is resent after this long, because the failure detector does not notice
+# an outage shorter than a probe.
 RESEND_MS = 2_000
-# Hints that one step re-routes at most, in number and in bytes.
+# Maximum hints and bytes rerouted per step.
 REROUTE_ROWS = 64
 REROUTE_BYTES = 1 << 20
-SLOW_BYTES_PER_MS = 500  # of a link on which a hint still arrives in time
-# A bit of the request numbers of deliveries: by it their acknowledgements are told from those of
-# requests.
+SLOW_BYTES_PER_MS = 500  # the slowest link on which a hint arrives before its timeout
+# Set in the request ids of hint deliveries, to distinguish their acknowledgements from those of
+# client writes.
 OF_HINTS = 1 << 39
 
 
@@ -61,7 +61,7 @@ class Sent(NamedTuple):
     home: str
     skey: bytes
     obj: bytes
-    due_ms: int  # when it counts as lost
+    due_ms: int  # when the delivery times out
 
 
 class HintDelivery:
@@ -102,10 +102,10 @@ class HintDelivery:
         self._seq = life | OF_HINTS
         self._now_ms = 0
         self.stats = replica.stats
-        self._seen = (-1, -1)  # the state of the ring that `astray` follows from
-        self._sent: dict[int, Sent] = {}  # by request
+        self._seen = (-1, -1)  # the ring state that `astray` was computed from
+        self._sent: dict[int, Sent] = {}  # request -> delivery
 
-    # --- homes that own nothing of it any more (H5) ----------------------------------------------
+    # --- rerouting hints whose target is no longer a replica (H5)
 
     def _find_astray(self) -> None:
         hints = self._hints
@@ -120,13 +120,13 @@ class HintDelivery:
             }
 
     def _reroute(self) -> None:
-        """Owe the next hints to those who own their arcs now, a bounded number."""
+        """Reassign a bounded batch of hints to their partitions' current replicas."""
         hints = self._hints
         rows_left, bytes_left = REROUTE_ROWS, REROUTE_BYTES
         for arc, at in list(hints.astray.items()):
             low, high = ring.arc_range(arc)
             if self._targets(arc) is None:
-                del hints.astray[arc]  # until the ring changes there is nobody to owe it to
+                del hints.astray[arc]  # no target exists until the ring changes
                 continue
             for skey, record in hints.page(at or low, high, rows_left, bytes_left):
                 rows_left -= 1
@@ -140,7 +140,7 @@ class HintDelivery:
             del hints.astray[arc]
 
     def _targets(self, arc: int) -> list[str] | None:
-        """Who else owns the arc and is in the ring; None if nobody at all owns it."""
+        """Return the partition's other replicas that are members, or None if it has no replica."""
         found = [name for name in self._table.writers(arc) if not self._cluster.gone(name)]
         return [name for name in found if name != self._cluster.name] if found else None
 
@@ -157,7 +157,7 @@ class HintDelivery:
         self.stats["hints_rerouted"] += len(wrong)
 
     def _absorb(self) -> None:
-        """Make hints rows of this node, which is not in the ring and may only offer rows."""
+        """Convert hints to local rows, because a node outside the ring may only offer rows."""
         hints = self._hints
         for skey, record in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
             row = hints.read(skey, record)
@@ -195,13 +195,13 @@ class HintDelivery:
         flying = {skey: len(obj) for to, skey, obj, _ in self._sent.values() if to == home}
         room, size = window - len(flying), sum(flying.values())
         if size >= self._config.hint_batch_bytes:
-            return  # an answer, or none, lets it go on
+            return  # resumes after a response or a timeout
         for skey in list(islice(owed, self._config.hint_batch * 2)) if room > 0 else ():
             if skey in flying or self._hints.is_wrong(home, skey_arc(skey)):
                 continue
             sent = self._deliver(home, skey, now_ms)
             if not sent:
-                # No answer will come by which the next hints would have their turn.
+                # Nothing was sent, so no response will trigger the next delivery.
                 self._hints.stirred = self._replica.turn.awake = True
                 continue
             size += sent
@@ -211,22 +211,22 @@ class HintDelivery:
 
     def _deliver(self, home: str, skey: bytes, now_ms: int) -> int:
         row = self._hints.row(skey)
-        if row is None:  # found corrupt just now
+        if row is None:  # just found to be corrupt
             return 0
         obj, gone = row.obj, row.gone
         if not obj:
-            # An own row that was lost and came back has not superseded what the lost one had.
+            # If the local row was lost and restored, it may no longer supersede these puts.
             obj = self._replica.obj(skey)
             gone = tuple(put_id for put_id in gone if put_id in self._replica.dead)
         if not obj:
-            # The own row that was owed is set aside as corrupt. If "nothing" were sent, the home
-            # would acknowledge it, and the mark be erased with nothing repaired.
+            # The local row that the hint refers to was quarantined as corrupt. The target would
+            # acknowledge an empty object, and the hint would be deleted without any repair.
             self._hints.give_up(skey)
             return 0
         self._seq += 1
         req = self._seq
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
-        wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` rests on that
+        wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
         register = self._table.registers[skey_arc(skey)]
         self._sent[req] = Sent(home, skey, obj, now_ms + wait_ms)
         self._outbox.append(
@@ -250,14 +250,14 @@ class HintDelivery:
         return len(obj)
 
     def _give_up_lost(self, now_ms: int) -> None:
-        # In the order of sending; behind a large one some wait a little longer.
+        # Deliveries expire in sending order, so those behind a large one wait slightly longer.
         while self._sent:
             req, (home, skey, _, due_ms) = next(iter(self._sent.items()))
             if due_ms > now_ms:
                 return
             del self._sent[req]
             owed = self._hints.owed.get(home, {})
-            if skey in owed:  # the others first: this one may never get through
+            if skey in owed:  # move it to the back, since it may never succeed
                 owed[skey] = owed.pop(skey)
             self._hints.stirred = self._replica.turn.awake = True
             self.stats["hints_unanswered"] += 1
@@ -269,8 +269,8 @@ class HintDelivery:
         if sent is None or sent.home != sender:
             return
         if message.status != STORED:
-            # It stays on the list of what is on its way until it would count as lost. Otherwise a
-            # home with a full disk would be sent the same hint again at once, without end.
+            # Leave it in flight until it times out. Otherwise a target with a full disk would be
+            # sent the same hint in a tight loop.
             self.stats["hints_put_off"] += 1
             return
         del self._sent[message.req]
@@ -291,7 +291,7 @@ class HintDelivery:
             del self._sent[req]
 
     def next_due_ms(self) -> int | None:
-        """When a delivery counts as lost, or now; None if there is nothing to wait for."""
+        """Return when rerouting or a delivery timeout is next due, or None if there is neither."""
         hints, cluster = self._hints, self._cluster
         if hints.astray or (hints.owed and not cluster.belongs(cluster.name)):
             return self._now_ms

@@ -38,8 +38,8 @@ from dynamo.core.values.records import CHECK_BYTES, HintRow, decode_hint, intact
 _encode = msgspec.msgpack.Encoder().encode
 
 ROW_OVERHEAD_BYTES = 64
-# Superseded put ids that a hint carries at most, the latest ones. They matter for twice the longest
-# deadline: a key with more writes than this in that time, and its home away, may forget the first.
+# A hint carries at most this many superseded put ids, the latest. They matter for twice the longest
+# deadline; if a key gets more writes in that time while the target is down, the oldest are lost.
 GONE_MAX = 64
 NOTHING = dvv.encode([])
 
@@ -70,15 +70,15 @@ class Hints:
         self._replica = replica
         self.events = replica.events
         self.stats = replica.stats
-        self.needs_repair: dict[str, None] = {}  # homes that lack something that nobody owes them
-        self.owed: dict[str, dict[bytes, int]] = {}  # home -> storage key -> bytes
-        self.arcs: dict[str, dict[int, int]] = {}  # home -> arc -> how many hints
+        self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
+        self.owed: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
+        self.arcs: dict[str, dict[int, int]] = {}  # target -> partition -> number of hints
         self._bytes: dict[str, int] = {}
-        self._oldest: dict[str, int] = {}  # home -> since_wall_ms of its oldest hint, at least
-        # Arcs with hints for homes that do not own them -> where to go on re-routing (H5).
+        self._oldest: dict[str, int] = {}  # target -> lower bound of its hints' since_wall_ms
+        # Partition with hints for a former replica -> the rerouting cursor (H5).
         self.astray: dict[int, bytes] = {}
-        # Most steps have nothing to send: whatever makes something to send, or room, says so. So
-        # does what needs repair.
+        # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
+        # none of these and skip delivery.
         self.stirred = self._replica.turn.awake = True
         for skey, record in list(store.scan(HINTS)):
             row = self.read(skey, record)
@@ -86,7 +86,7 @@ class Hints:
                 for home in row.homes:
                     self._index(home, skey, row)
 
-    # --- keeping ------------------------------------------------------------------------------
+    # --- storing
 
     def take(
         self,
@@ -126,9 +126,9 @@ class Hints:
             return
         homes, since, held, gone = self.row(skey) or HintRow([], wall_ms, b"")
         if held:
-            # It was a stand-in before it became an owner. The object of that time must not go home
-            # alone, with ids of what only the own row has superseded: the home would hide that, and
-            # have nothing in its place.
+            # This node stored the hint as a fallback, before it became a replica. Merge in the
+            # local row: the old object alone, sent with put ids that only the local row superseded,
+            # would make the target hide those values without having their replacement.
             held = dvv.encode(dvv.merge(dvv.decode(held), dvv.decode(self._replica.obj(skey))))
         self.stats["hints_own"] += 1
         self.write(skey, HintRow(with_home(homes, home), since, held, _latest(gone, dead)))
@@ -160,7 +160,7 @@ class Hints:
         return row.obj if row is not None and row.obj != NOTHING else b""
 
     def _standing_for(self, skey: bytes, wall_ms: int) -> HintRow:
-        """The row of a key, with the object it is about: a mark stands for this node's own row."""
+        """Return a key's hint, resolving a reference to the local row into its object."""
         row = self.row(skey) or HintRow([], wall_ms, b"")
         if row.homes and not row.obj:
             return HintRow(row.homes, row.since_ms, self._replica.obj(skey), row.gone)
@@ -173,7 +173,7 @@ class Hints:
 
     def _closed(self, home: str, skey: bytes, wall_ms: int) -> bool:
         if skey in self.owed.get(home, ()):
-            return False  # merging into a kept row adds no row
+            return False  # merging into an existing hint adds no row
         if self._bytes.get(home, 0) >= self._config.hint_bytes_max:
             return True
         return wall_ms - self._oldest.get(home, wall_ms) > self._config.hint_window_ms
@@ -188,7 +188,7 @@ class Hints:
     def read(self, skey: bytes, record: bytes) -> HintRow | None:
         if intact(skey, record):
             return decode_hint(record[CHECK_BYTES:])
-        # One bad row must not stop the others (a corrupt hint file once killed a dispatcher).
+        # Quarantine a corrupt hint, so that it cannot block the delivery of the others.
         self._store.put(QUARANTINE, skey, record)
         self.give_up(skey)
         return None
@@ -213,7 +213,7 @@ class Hints:
                 if row is None or home not in row.homes:
                     self.stats["hints_lost"] += 1
                     self.leave(home)
-                    if skey in self.owed.get(home, ()):  # it may have been found corrupt just now
+                    if skey in self.owed.get(home, ()):  # `row` drops a hint that it finds corrupt
                         self.drop(home, skey)
 
     def write(self, skey: bytes, row: HintRow) -> None:
@@ -259,7 +259,7 @@ class Hints:
             del self.owed[home], self._bytes[home], self._oldest[home], self.arcs[home]
 
     def is_wrong(self, home: str, arc: int) -> bool:
-        """Whether a hint's target has stopped owning the partition (H5).
+        """Return whether a hint's target has stopped owning the partition (H5).
 
         A removed node remains the target while the ownership record lists it. Its hints count
         toward W and wait for its replacement.
@@ -287,7 +287,7 @@ class Hints:
                 self.drop(home, skey)
 
     def owes(self, arc: int) -> bool:
-        """Whether any hints are pending for a partition."""
+        """Return whether any hints are pending for a partition."""
         return any(arc in arcs for arcs in self.arcs.values())
 
     def set_aside(self, arc: int) -> int:
@@ -297,7 +297,7 @@ class Hints:
             row = self.read(skey, record)
             if row is None:
                 continue
-            if row.obj:  # else it is about the own row, which is kept as well
+            if row.obj:  # otherwise it refers to the local row, which is also kept
                 keep(self._store, skey, seal_record(skey, row.obj))
             self._store.delete(HINTS, skey)
             for home in [home for home, owed in self.owed.items() if skey in owed]:
@@ -325,7 +325,7 @@ class Hints:
         return {home: self._oldest[home] for home in sorted(self.owed)}
 
     def check(self) -> None:
-        """Assert that what is indexed is what is stored (H4). Reads every hint row."""
+        """Assert that the index matches the stored hints (H4). Reads every hint row."""
         stored: dict[str, list[bytes]] = {}
         for skey, record in self._store.scan(HINTS):
             assert intact(skey, record), "hint record"
