@@ -50,17 +50,17 @@ from dynamo.core.cluster.items import COUNTER_MAX, EPOCH_BITS, JUMP_MAX, KINDS, 
 ALONE = COUNTER_MAX
 ASKING, REFUSED, YIELDED, HEARSAY = (2 * COUNTER_MAX + step for step in range(4))
 
-PEERS_MAX = 16  # whom a process tells of itself at once
+PEERS_MAX = 16  # maximum peers that one claim is sent to
 ASK_EVERY_MS = 100
-REMIND_ROUNDS = 2  # of gossip, after which one speaks up again that has given up, or is not heard
-FRESH_MS = 10_000  # a claim is news for so long
-PLACES_MAX = 8  # of one name
+REMIND_ROUNDS = 2  # gossip rounds between claims to silent peers, or after yielding
+FRESH_MS = 10_000  # how long a claim is reported as a duplicate
+PLACES_MAX = 8  # maximum addresses remembered per name
 NAMES_MAX = 256
-GONE_MS = 300_000  # after so long without a word the other process is taken to be gone
+GONE_MS = 300_000  # the other process is considered gone after this long without a response
 
 
 def _check(claim: m.Claim) -> None:
-    """Raise Malformed for a claim that cannot be."""
+    """Raise Malformed if a claim is invalid."""
     numbers = (claim.rank, claim.ident, claim.answers, claim.number)
     ports = (claim.client_port, claim.peer_port)
     try:
@@ -110,7 +110,7 @@ class Duplicates:
         ident: int,
         now_ms: int,
     ) -> None:
-        """`ident`: the random part of this life's number."""
+        """`ident` is the random part of this process's boot id."""
         self._cluster = cluster
         self._detector = detector
         self._remind_ms = REMIND_ROUNDS * config.gossip_ms
@@ -123,23 +123,24 @@ class Duplicates:
         # A node with an empty or old disk may know the ring only through its seed addresses.
         self.seeds: Callable[[], list[str]] = list
         self.yielded_to: m.Claim | None = None
-        # Another process that had served under this name and has given up: for `rollback` to take.
+        # The claim of a process that served under this name and yielded. `rollback` consumes it.
         self.news: m.Claim | None = None
         self._beaten: dict[int, None] = {}
-        # place -> who is there, and until when it is not told again
+        # peer address -> (ident of the process there, earliest time to respond to it again)
         self._answered: dict[str, tuple[int, int]] = {}
         self._gave_up_ms = 0
-        self._heard_ms = 0  # when the process for which this one gave up last answered it
-        # Others believe that the node is elsewhere, and until when whoever is there may say so.
+        self._heard_ms = 0  # last response from the process that this one yielded to
+        # A report that peers know this node at another address, and the deadline for a process at
+        # that address to respond.
         self._rumour: tuple[m.Claim, int] | None = None
-        # name -> address of clients -> the claim, and when it was heard
+        # name -> client address -> (claim, time received)
         self._heard: dict[str, dict[str, tuple[m.Claim, int]]] = {}
-        self._known: dict[str, str] = {}  # where each node is, as of the last look
+        self._known: dict[str, str] = {}  # name -> peer address at the last `follow`
         own = f"@{me.host}:{me.peer_port}"
         before = store.get(META, b"place")
         last = before.decode() if before is not None else cluster.last_place
         self._places = [last] if last not in ("", own) else []
-        # It says nothing but that it is there, as long as this is true.
+        # While this is true, the process sends only claims to other nodes.
         self.silent = bool(self._places)
         self._until_ms = now_ms + config.probe_timeout_ms
         self._due_ms = now_ms
@@ -153,7 +154,7 @@ class Duplicates:
 
     @property
     def given_up(self) -> bool:
-        """Whether this process has yielded its name to another."""
+        """Return whether this process has yielded its name to another."""
         return self.yielded_to is not None
 
     def _own(self, answers: int) -> m.Claim:
@@ -177,7 +178,7 @@ class Duplicates:
             self.silent = False
 
     def _unheard(self) -> list[str]:
-        """Who does not answer: they may look for this node elsewhere."""
+        """Return the unresponsive peers, which may be using another address for this node."""
         return [name for name, state in self._detector.states().items() if state is not UP]
 
     def next_due_ms(self) -> int:
@@ -204,7 +205,7 @@ class Duplicates:
         for receiver in dict.fromkeys([*peers[:PEERS_MAX], *places]):
             self._outbox.append((receiver, message))
 
-    # --- what others say --------------------------------------------------------------------------
+    # --- incoming claims
 
     def on_claim(self, sender: str, claim: m.Claim, born_ms: int) -> None:
         """Handle a direct or relayed claim to a node name."""
@@ -228,7 +229,7 @@ class Duplicates:
             self._face(claim, born_ms)
 
     def _note(self, claim: m.Claim, now_ms: int) -> bool:
-        """Remember a claim; whether its address is new under that name."""
+        """Record a claim, and return whether its address is new for that name."""
         if claim.name not in self._heard and len(self._heard) >= NAMES_MAX:
             del self._heard[next(iter(self._heard))]
         places = self._heard.setdefault(claim.name, {})
@@ -239,7 +240,7 @@ class Duplicates:
         return not known
 
     def _pass_on(self, claim: m.Claim) -> None:
-        """Tell whoever else is known under this name, and the sender of where the ring has it."""
+        """Relay a claim to the name's other addresses, and tell the sender the registered one."""
         places = [other.place for other, _ in self._heard[claim.name].values()]
         if known := self._place_of(claim.name):
             places.append(known)
@@ -250,7 +251,7 @@ class Duplicates:
             self._spread_rumour(claim.name, claim.place)
 
     def _spread_rumour(self, name: str, receiver: str) -> None:
-        """Tell a process where the ring takes the node of its name to be."""
+        """Tell a process the address that the cluster state has for its name."""
         record = self._cluster.records.get(name)
         if record is not None:
             life = self._cluster.lives.get(name)
@@ -260,14 +261,14 @@ class Duplicates:
             self._outbox.append((receiver, rumour))
 
     def _face(self, claim: m.Claim, now_ms: int) -> None:
-        """Another process has this node's name."""
+        """Handle another process's claim to this node's name."""
         if claim.rank != HEARSAY and self._note(claim, now_ms) and not self.given_up:
             self._cluster.events.append(("runs twice", self._own(0).client, claim.client))
         if self.given_up:
             if claim.answers == self._ident:
                 self._heard_ms = now_ms
                 if now_ms - self._gave_up_ms > self._remind_ms:
-                    self.rank = REFUSED  # the other one has heard that it may lack something
+                    self.rank = REFUSED  # the other process now knows that it may lack writes
         elif claim.answers == self._ident and self._is_below(claim):
             self._give_up(claim, now_ms)
         else:
@@ -286,14 +287,16 @@ class Duplicates:
         return (claim.rank, claim.ident) < (self.rank, self._ident)
 
     def _is_behind(self, claim: m.Claim) -> bool:
-        """Whether the ring would take the other process for the node. Who was away while this one
-        moved tells of its old address, and learns of the new one."""
+        """Return whether the ring would prefer the other process to this one.
+
+        If not, the claim is just an old address from a peer that missed this node's move.
+        """
         own = self._own(0)
         newer = claim.number > own.number or claim.incarnation >= own.incarnation
         return newer and not self.silent
 
     def _answer(self, claim: m.Claim, now_ms: int) -> None:
-        """Tell another process of this one: not each time, as it answers in turn."""
+        """Respond to another process's claim. Rate-limited, because it responds in turn."""
         known = self._answered.get(claim.place)
         if known is None or known[0] != claim.ident or now_ms >= known[1]:
             if len(self._answered) >= PLACES_MAX:
@@ -316,10 +319,11 @@ class Duplicates:
         self._tell(self._cluster.peers(), [claim.place], claim.ident)
 
     def is_over(self, now_ms: int) -> bool:
-        """Whether this process has yielded and should now restart because the other is gone."""
+        """Return whether this process has yielded and should now restart because the other is
+        gone."""
         return self.given_up and now_ms - self._heard_ms > GONE_MS
 
-    # --- what is known of others ------------------------------------------------------------------
+    # --- other nodes
 
     def _place_of(self, name: str) -> str:
         record = self._cluster.records.get(name)
@@ -330,7 +334,7 @@ class Duplicates:
         known, self._known = self._known, {x: self._place_of(x) for x in self._cluster.records}
         for name, place in self._known.items():
             if name != self._me.name and known.get(name, place) != place:
-                self._heard.pop(name, None)  # who was there before it moved may be gone
+                self._heard.pop(name, None)  # processes seen before the move may be gone
                 self._spread_rumour(name, known[name])
 
     def report(self, now_ms: int) -> dict[str, list[str]]:

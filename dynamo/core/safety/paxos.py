@@ -74,15 +74,15 @@ from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Register
 from dynamo.core.quorum.levels import to_copy, to_decide
 from dynamo.core.rows.replica import Replica
 
-ATTEMPT_MS = 1_000  # after this, what was promised to an attempt is not used any more
+ATTEMPT_MS = 1_000  # an attempt's promises are not used after this long
 ABSTAIN_MS = 2 * ATTEMPT_MS
 
-# What an owner answers, PROMISED.ok and VOTED.ok
+# A replica's response codes in PROMISED and VOTED.
 NO, YES, BEHIND, AHEAD, UNSYNCED = range(5)
 
 Test = Callable[[str], bool]
 
-# --- how many, and who ----------------------------------------------------------------------------
+# --- voters and quorum sizes
 
 
 def electors(cur: Sequence[str], forced: Test) -> list[str]:
@@ -98,7 +98,7 @@ def move_quorum(config: Config, cur: Sequence[str], forced: Test) -> int:
 def need(config: Config, cur: Sequence[str], forced: Test, me: str) -> int:
     """How many other replicas a transfer must sync with to overlap every write quorum."""
     others = [name for name in electors(cur, forced) if name != me]
-    # An owner is evidence itself.
+    # A node that is already a replica counts as one of them.
     return min(len(others), to_copy(config, len(cur)) - (me in cur))
 
 
@@ -132,7 +132,7 @@ def gaining(register: Register) -> str:
     return next((name for name in register.next if name not in register.cur), "")
 
 
-# --- what an owner answers ------------------------------------------------------------------------
+# --- acceptor rules
 
 
 class Held(NamedTuple):
@@ -163,7 +163,7 @@ def on_vote(held: Held, register: Register, ver: int, ballot: int, kill: int) ->
     if register.ver != ver:
         return (BEHIND if register.ver < ver else AHEAD), held
     if register.phase != COPYING:
-        # It has switched: a vote that it does says nothing new.
+        # The version has already switched, so a vote to switch changes nothing.
         return (AHEAD if kill or register.phase == STABLE else YES), held
     other = (held.about, held.ballot) == (ver, ballot) and held.kill != kill
     if ballot < held.promised or other:
@@ -177,7 +177,7 @@ def merged(mine: Held, theirs: Held) -> Held:
     return Held(max(mine.promised, theirs.promised), *vote)
 
 
-# --- what a proposer does -------------------------------------------------------------------------
+# --- proposer rules
 
 
 class Attempt:
@@ -190,7 +190,7 @@ class Attempt:
         self.target = target
         self.promises: dict[str, tuple[int, int]] = {}  # name -> (ballot, kill) of its vote
         self.votes: dict[str, None] = {}
-        self.refused: dict[str, int] = {}  # name -> the ballot that it prefers
+        self.refused: dict[str, int] = {}  # name -> the higher ballot that it promised
         self.voting = False
         self.kill = 1
 
@@ -202,7 +202,7 @@ class Attempt:
         return len(self.votes if self.voting else self.promises) >= quorum
 
     def decide(self) -> bool:
-        """A quorum has promised: say whether votes are needed. If so, `kill` says for what."""
+        """After a quorum of promises, return whether votes are needed, and if so set `kill`."""
         if self.base.phase != COPYING or self.voting:
             return False
         ballot, kill = max(self.promises.values(), default=(0, 1))
@@ -217,7 +217,7 @@ class Attempt:
         return self.target
 
 
-# --- on disk --------------------------------------------------------------------------------------
+# --- persistence
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -236,7 +236,7 @@ class Ballots:
         self._store = store
         self._new_ms = self.now_ms = now_ms
         partitions = cluster.table.partitions
-        # Arcs of which this store may have forgotten what it promised (V7).
+        # Partitions for which this store may have lost its promises (V7).
         self._unsure = bytes(0 if replica.identity.synced(arc) else 1 for arc in range(partitions))
         self._held: dict[int, Held] = {}
         for key, value in list(store.scan(RING, b"b/", b"b0")):
@@ -256,7 +256,7 @@ class Ballots:
             self._store.put(RING, b"b/%d" % arc, _encode(held))
 
     def given_up(self, name: str) -> bool:
-        """Whether an operator has written off a node's replicas."""
+        """Return whether an operator has written off a node's replicas."""
         return self._cluster.forced(name)
 
     def confirmed_under(self, arc: int) -> int:
@@ -268,7 +268,7 @@ class Ballots:
         self._hold(arc, merged(self.held(arc), held))
 
     def abstains(self, arc: int) -> bool:
-        """Whether this node must currently abstain for the partition (V7)."""
+        """Return whether this node must currently abstain for the partition (V7)."""
         if self._me not in self._cluster.table.registers[
             arc
         ].cur or not self._replica.identity.counts(arc):
@@ -306,7 +306,7 @@ class Ballots:
             raise Malformed("the ballot is too far ahead")
 
 
-# --- on the wire ----------------------------------------------------------------------------------
+# --- message handling
 
 
 class Elector:

@@ -47,7 +47,7 @@ from dynamo.core.safety.paxos import Ballots
 WAIT_MS = 1_000
 BEAT_ROUNDS = 10
 TOLD_MS = 3_600_000
-VOUCHERS = 3  # this many are enough in any ring: each knows what gossip has brought it
+VOUCHERS = 3  # enough for any ring size, because each peer also has what others gossiped
 
 
 class Rollback:
@@ -85,7 +85,7 @@ class Rollback:
         ident: int,
         now_ms: int,
     ) -> None:
-        """`ident`: LIFE_BITS random bits."""
+        """`ident` consists of LIFE_BITS random bits."""
         self._duplicates = duplicates
         self._cluster = cluster
         self._replica = replica
@@ -93,9 +93,9 @@ class Rollback:
         self._ballots = ballots
         self._gossip = gossip
         self._ident = ident
-        self.remembered: Life | None = None  # what others knew of the life that this disk forgot
-        self._empty_since_ms = -1  # since when it is known that this disk should not be empty
-        self._empty_pending = False  # that has not been logged yet
+        self.remembered: Life | None = None  # the peers' record of a boot that this disk lost
+        self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
+        self._empty_pending = False  # the empty disk has not been logged yet
         known = cluster.lives.get(cluster.name)
         self._begin(max(replica.identity.boot, known.number + 1 if known is not None else 1))
         self._beat_ms = BEAT_ROUNDS * config.gossip_ms
@@ -104,7 +104,7 @@ class Rollback:
         self._due_ms = now_ms + self._wait_ms
         self._met = (replica.trust.renewed and not replica.trust.cautious) or not self._others()
         gossip.asking = not self._met
-        # Until it is clear that no other process is this node, there is nothing else to ask.
+        # The rollback check waits until the check for a duplicate process has finished.
         self._held_back = duplicates.silent
         if self._held_back:
             if not replica.trust.renewed:
@@ -136,14 +136,14 @@ class Rollback:
         self._cluster.vouch(True)
 
     def _meet_others(self) -> None:
-        """Enough of them have told all that they know."""
+        """Start serving, now that enough peers have sent their state."""
         self._met = True
         self._gossip.asking = False
         self._count(self._next_epoch())
         self._begin_to_serve()
 
     def _is_heard(self) -> bool:
-        """Whether anybody would remember a beat; alone there is nothing to be gained by one."""
+        """Return whether any peer would record a boot number increment. If not, it is useless."""
         return self._met or bool(self._gossip.told)
 
     def _next_epoch(self) -> int:
@@ -167,7 +167,7 @@ class Rollback:
             self._beat_due_ms = now_ms + self._beat_ms
             self._count(self._next_epoch() if self._met else self._item.number + 1)
         if self._cluster.gone(self._cluster.name):
-            self._gossip.asking = False  # members tell one that is gone nothing but that
+            self._gossip.asking = False  # members tell a removed node only of its removal
         if not self._met:
             others = self._others()
             told = sum(name in self._gossip.told for name in others)
@@ -185,7 +185,7 @@ class Rollback:
             self._duplicates.admit(self._item.number, not self._met)
 
     def _overtake(self, claim: m.Claim, now_ms: int) -> None:
-        """Another process had this node's name, and has given it up: the ring may still take it."""
+        """Supersede a duplicate process that has yielded but that the ring may still prefer."""
         if claim.number:
             self._note_if_empty(now_ms)
         # Writes sent to the other process are missing here.
@@ -196,7 +196,7 @@ class Rollback:
         self._gossip.introduce()
 
     def _meet(self, held: Life, now_ms: int) -> None:
-        """Another life under this name, of the same number or a later one."""
+        """Handle a record of another boot under this name with an equal or higher number."""
         self._note_if_empty(now_ms)
         if not self._trust.renewed:
             self.remembered = held
@@ -222,7 +222,7 @@ class Rollback:
             self._replica.events.append(("began empty", cluster.name))
 
     def began_empty(self, now_ms: int) -> bool:
-        """Whether an existing node restarted with an empty disk.
+        """Return whether an existing node restarted with an empty disk.
 
         This is reported for an hour, which allows time for a refill or an investigation.
         """

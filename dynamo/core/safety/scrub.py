@@ -28,7 +28,7 @@ from dynamo.core.values.records import intact
 SLICE_ROWS = 128
 SLICE_BYTES = 1 << 20
 SLICE_MS = 20
-SLICES_MIN = 100  # in a pass: so often the pace is set anew
+SLICES_MIN = 100  # minimum slices per pass; the pace is recomputed after each
 
 _PLACE = b"scrub"
 _SPACES = (OBJECTS, HINTS)
@@ -65,20 +65,20 @@ class Scrub:
         self._space, self._at = place[0], place[1:]
         self._now_ms = now_ms
         self._due_ms = now_ms + SLICE_MS
-        self._passed_ms = -1  # when the last pass of this life of the node ended
-        self._hurried = 0  # ends of a pass until which there are no pauses
-        self.rows = 0  # read in this pass, as far as this life of the node has read them
+        self._passed_ms = -1  # when the last pass since startup ended, or -1
+        self._hurried = 0  # passes still to finish at full speed
+        self.rows = 0  # rows read in this pass since startup
         self.paused = False
 
     def hurry(self) -> None:
         """Scrub all rows as fast as possible."""
-        # The present pass has gone by some of them.
+        # A pass in progress has already gone past some rows, so a second one is needed.
         self._hurried = 2 if self._at or self._space != OBJECTS else 1
         self._due_ms = min(self._due_ms, self._now_ms + SLICE_MS)
 
     @property
     def hurried(self) -> bool:
-        """Whether rows that were there at `hurry` are still to be read."""
+        """Whether the scrub requested by `hurry` is still in progress."""
         return self._hurried > 0
 
     def read_all(self) -> None:
@@ -88,7 +88,7 @@ class Scrub:
             self._slice(SLICE_ROWS)
 
     def run(self, now_ms: int) -> None:
-        """Read the next slice, if it is time."""
+        """Read the next slice if it is due."""
         self._now_ms = now_ms
         if now_ms < self._due_ms or self.paused:
             return
@@ -102,7 +102,7 @@ class Scrub:
         self._due_ms = now_ms + max(SLICE_MS, pause_ms)
 
     def _slice(self, rows_max: int) -> int:
-        """Read so many rows of one space, and set aside what has rotted; how many there were."""
+        """Read up to `rows_max` rows, quarantine the corrupt ones and return the number read."""
         rows = size = 0
         rotten: list[bytes] = []
         arc = skey_prefix(self._at)
@@ -149,7 +149,7 @@ class Scrub:
             self.rows = 0
 
     def next_due_ms(self) -> int | None:
-        """When `run` has something to do next."""
+        """Return when `run` is next due, or None while paused."""
         return None if self.paused else self._due_ms
 
     def report(self) -> reports.Scrub:

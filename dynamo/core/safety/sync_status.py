@@ -58,20 +58,19 @@ class SyncStatus:
         self._replica = replica
         self._ballots = ballots
         self.stats = replica.stats
-        # Arc -> the other owners it was compared with since it was last doubted, and whether
-        # those were synced.
+        # Unsynced partition -> the replicas it has synced with so far -> whether each was synced.
         self.open: dict[int, dict[str, bool]] = {}
-        # Of each of these the peers that have said since what they had promised (V7).
+        # Unsynced partition -> the peers that have since sent their promises (V7).
         self._taught: dict[int, dict[str, None]] = {}
-        # (arc, peer) -> ids of its dead puts
+        # (partition, peer) -> the peer's superseded put ids
         self._heard: dict[tuple[int, str], dict[bytes, None]] = {}
 
     def counts(self, arc: int) -> bool:
-        """Whether this replica's responses for the partition count toward R."""
+        """Return whether this replica's responses for the partition count toward R."""
         return self._replica.identity.counts(arc) and arc not in self.open
 
     def lacks(self, arc: int, name: str) -> bool:
-        """Whether an unsynced partition still needs to sync with this replica."""
+        """Return whether an unsynced partition still needs to sync with this replica."""
         return name not in self.open.get(arc, (name,)) and name in self._table.owners(arc)
 
     def awaited(self, arcs: Iterable[int]) -> Counter[str]:
@@ -111,8 +110,8 @@ class SyncStatus:
 
     def _judge(self, arc: int) -> None:
         met, owners = self.open[arc], self._table.owners(arc)
-        # An owner that was given up is not waited for. Otherwise this one would never have a say
-        # again, and the arc could not get another owner.
+        # Do not wait for a forcibly removed replica. Otherwise this node could never vote again,
+        # and the partition could not get a replacement replica.
         others = [x for x in owners if x != self._me and not self._ballots.given_up(x)]
         found = [met[name] for name in others if name in met]
         if sum(found) >= levels.to_copy(self._config, len(owners)) or len(found) == len(others):
@@ -129,7 +128,7 @@ class SyncStatus:
             elif not synced:
                 self.doubt(arc)
             return
-        # The loser of a switched arc stays evidence for the owners that it has, until it is let go.
+        # After a switch, the outgoing replica stays synced for the others until the move ends.
         gains = self._me in register.next and register.ver != before.ver
         if synced and (gains or self._me not in self._table.writers(arc)):
             self._replica.identity.set_synced(arc, False)
@@ -139,7 +138,7 @@ class SyncStatus:
     # --- ids of superseded puts ---------------------------------------------------------------
 
     def unheard(self, arc: int, name: str) -> bool:
-        """Whether this peer's superseded put ids are still needed.
+        """Return whether this peer's superseded put ids are still needed.
 
         They are fetched once, since later ones arrive with writes. Scanning 50,000 ids per request
         would take a seventh of the peer's time.
