@@ -125,8 +125,8 @@ def complain(error: Exception, as_json: bool) -> None:
         message += f"\nHelp: {ctx.command_path} --help"
     if then := getattr(error, "then", ""):
         message += f"\nNext: {then}"
-    key = getattr(error, "key", "")
-    if key and getattr(error, "maybe_applied", False):
+    key = getattr(error, "key", None)
+    if key not in (None, "", b"") and getattr(error, "maybe_applied", False):
         message += f"\nCheck the replicas: {suggest.command('explain', suggest.key(key))}"
     if trace := getattr(error, "trace", None):  # of --explain
         message += f"\n{trace}"

@@ -195,6 +195,22 @@ class TestCommand:
         run_json(capsys, "rollback", "f", "--prefix", "a", "--yes", "--delete-new")
         assert (kv["ab"], kv.get("deleted"), kv["new"]) == ("good", None, "bad")
 
+    @pytest.mark.parametrize("save", ["export", "backup"])
+    def test_a_group_or_one_of_its_keys_can_be_selected(self, kv, capsys, save):
+        group, undo = kv.group("a"), ("rollback", "saved", "--yes", "--delete-new", "-g", "a")
+        group.put_many(dict.fromkeys([0, "0", "x"], "good")).check()
+        run_json(capsys, save, "saved")
+        group.put_many(dict.fromkeys([0, 1, "0", "x"], "bad")).check()
+        kv["a"] = kv.group("ab")[0] = "later"
+        for options, values in [
+            (["--key", "int:0"], ["good", "bad", "bad", "bad"]),
+            (["--prefix", "x"], ["good", "bad", "bad", "good"]),
+            ([], ["good", "good", "good"]),
+        ]:
+            run_json(capsys, *undo, *options)
+            assert [entry.value for entry in group.range()] == values
+        assert kv["a"] == kv.group("ab")[0] == "later"
+
     def test_a_doubtful_source_changes_nothing(self, kv, capsys):
         text, before = Path("f").read_text(), state(kv)
         files = {"cut": text[:-9], "twice": text * 2, "empty": "", "f.partial": text}

@@ -7,11 +7,12 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.changing import YES, change, confirm, contact
-from dynamo.cli.common.shared import DURATION, UNITS_S, Level, Shell, command, group
+from dynamo.cli.common.shared import DURATION, GROUP, UNITS_S, Level, Shell, command, group
 from dynamo.cli.common.usage import bucket_usage
 from dynamo.client.calls.clearing import RATE
+from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
 
 Properties = Mapping[str, Any]
@@ -234,6 +235,7 @@ def words(held: Properties) -> str:
     """
 )
 @click.argument("name", metavar="NAME")
+@GROUP
 @click.option(
     "--prefix", type=show.KeyText(), metavar="TEXT", help="Delete only keys that start with TEXT."
 )
@@ -247,7 +249,7 @@ def words(held: Properties) -> str:
 )
 @YES
 def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: bool) -> None:
-    """Delete every key in the bucket NAME.
+    """Delete every key in the bucket NAME, or in one of its groups.
 
     This cannot be undone. The bucket keeps its properties, and a write made after its key was
     scanned survives. If the command is interrupted, run it again to delete the rest.
@@ -257,15 +259,24 @@ def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: b
     target = shell.bucket(name)
     target.ping()
     which = f"every key starting with {show.key_text(prefix)}" if prefix else "every key"
-    confirm(shell, name, yes, f"This permanently deletes {which} in bucket {show.key_text(name)}")
-    with shell.progress(None, "Deleting keys") as bar:
-        count = target.delete_all(
-            prefix or "", rate=rate, progress=lambda done: bar.advance(done - bar.done)
-        )
+    where = show.escaped(name)
+    if shell.group is not None:
+        where += f", group {show.key_text(shell.group)}"
+    confirm(shell, name, yes, f"This permanently deletes {which} in bucket {where}")
+    bar = shell.progress(None, "Deleting keys")
+    try:
+        with bar:
+            count = target.delete_all(
+                prefix or "", rate=rate, progress=lambda done: bar.advance(done - bar.done)
+            )
+    except (KeyboardInterrupt, DynamoError):
+        deleted = show.plural(bar.done, "key")
+        shell.say(f"Stopped after deleting at least {deleted}. To finish:\n  {suggest.again()}")
+        raise
     if shell.json:
         shell.emit({"bucket": name, "deleted": count})
     else:
-        shell.print(f"Deleted {show.plural(count, 'key')} from {show.key_text(name)}.")
+        shell.print(f"Deleted {show.plural(count, 'key')} from {where}.")
 
 
 for verb in (set_, show_, list_, clear):

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.common import exits, show, suggest
-from dynamo.cli.common.shared import BUCKET, Level, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 
 if TYPE_CHECKING:
     from dynamo.client.api.scan_iterators import Scan
-    from dynamo.client.calls.results import Entry
     from dynamo.client.calls.scan import Walk
 
 STDIO = "-"
@@ -40,6 +40,7 @@ R = click.option(
 )
 @click.argument("prefix", type=show.KeyText(), default="", metavar="[PREFIX]")
 @BUCKET
+@GROUP
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after N keys.")
 @click.option("--after", metavar="CURSOR", help="Resume from the cursor of an earlier scan.")
 @click.option("--values", is_flag=True, help="Print the values, too.")
@@ -58,12 +59,15 @@ def scan(
     Keys are listed in hash order, not alphabetically. Every key that exists throughout the scan is
     listed; keys written or deleted during it may or may not be. If too few replicas respond, the
     scan fails and prints a cursor. With --r 1, it continues and reports the missing nodes.
+
+    The keys of groups whose names begin with PREFIX are included. To list one group in order, use
+    `dynamo range`.
     """
     from dynamo.client.api.raw import lenient
     from dynamo.client.errors import DynamoError, ScanUnavailable
 
     kv = lenient(shell.bucket(bucket))
-    listing = _Listing(shell, values)
+    listing = Listing(shell, values)
     level = _level(shell, r)
     walk = kv.scan(prefix, after=after, r=level, partial=level in (1, "one"))
     try:
@@ -99,43 +103,9 @@ def _without(missing: Iterable[str], lost: int = 0) -> str:
     return f"{text}is missing{nobody}."
 
 
-class _Listing:
-    """What `scan` prints or collects."""
-
-    def __init__(self, shell: Shell, values: bool) -> None:
-        self._shell = shell
-        self.values = values
-        self.count = 0
-        self.keys: list[Any] = []
-        self.entries: list[dict[str, Any]] = []
-
-    def add(self, entry: Entry[Any]) -> None:
-        self.count += 1
-        if not self._shell.json:
-            self._shell.print(self._line(entry))
-            return
-        key = show.key_json(entry.key)
-        self.keys.append(key)
-        if self.values:
-            siblings = [show.value_json(value) for value in entry.siblings]
-            self.entries.append({"key": key, "siblings": siblings})
-
-    def _line(self, entry: Entry[Any]) -> str:
-        key = show.key_text(entry.key)
-        if not self.values:
-            return key
-        if entry.conflict:
-            found = " | ".join(show.value_text(value) for value in entry.siblings)
-            return f"{key}  {len(entry.siblings)} values: {found}"
-        return f"{key}  {show.value_text(entry.siblings[0])}"
-
-    def as_json(self) -> dict[str, Any]:
-        return {"keys": self.keys, **({"entries": self.entries} if self.values else {})}
-
-
 def _end_scan(
     shell: Shell,
-    listing: _Listing,
+    listing: Listing,
     walk: Scan[Any],
     prefix: str | bytes,
     name: str,

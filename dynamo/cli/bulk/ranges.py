@@ -9,6 +9,7 @@ import click
 from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.common import show, suggest
 from dynamo.cli.common.shared import BUCKET, Level, Shell, command
+from dynamo.client.api.raw import lenient
 from dynamo.core.base.sort_keys import SortKey
 
 SORT_KEY = show.KeyText(grouped=True)
@@ -56,7 +57,7 @@ def range_(
     datetimes, and those before text. To add a key, use `dynamo put KEY VALUE --group GROUP`.
     """
     shell.group = name
-    group, listing = shell.bucket(bucket), Listing(shell, values)
+    group, listing = lenient(shell.bucket(bucket)), Listing(shell, values)
     entries = group.range(
         start, stop, prefix=prefix, after=after, reverse=reverse, limit=limit and limit + 1, r=r
     )

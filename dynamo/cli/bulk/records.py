@@ -111,9 +111,7 @@ def key_field(full: bytes) -> object:
 def key_label(full: bytes) -> str:
     """Format a full key for a message, without its bucket."""
     _, group, key = groups.split(full)
-    if not group:
-        return show.key_text(key)
-    return f"{show.value_text(sort_keys.decode(key))} in group {show.key_text(group)}"
+    return show.entry_text(group, sort_keys.decode(key)) if group else show.key_text(key)
 
 
 def _wrapped(what: str, raw: bytes) -> bytes:

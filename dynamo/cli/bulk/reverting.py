@@ -25,7 +25,7 @@ from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied, DynamoError, WrongType
 from dynamo.client.options import Level
-from dynamo.core.base import groups
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 
@@ -38,21 +38,25 @@ Advance = Callable[[int], None]
 
 
 class Selection(NamedTuple):
-    """A bucket, narrowed to a prefix or to single keys. A prefix also selects groups by name."""
+    """A bucket or one of its groups, narrowed to a prefix or to single full keys.
+
+    In a bucket, a prefix also selects groups by name.
+    """
 
     bucket: bytes
     prefix: bytes = b""
     keys: frozenset[bytes] = frozenset()
+    group: bytes = b""
 
     @property
     def match(self) -> bytes:
-        return full_key(self.bucket, self.prefix)
+        if not self.group:
+            return full_key(self.bucket, self.prefix)
+        prefix = sort_keys.encode(self.prefix) if self.prefix else b""
+        return groups.prefix(self.bucket, self.group) + prefix
 
     def includes(self, full: bytes) -> bool:
-        if not self.keys:
-            return groups.matches(full, self.match)
-        bucket, group, key = groups.split(full)
-        return bucket == self.bucket and not group and key in self.keys
+        return full in self.keys if self.keys else groups.matches(full, self.match)
 
 
 class Saved(NamedTuple):
@@ -154,7 +158,7 @@ class Rollback:
     def _live(self) -> Iterator[tuple[bytes, Held]]:
         """Yield the selected keys that have a value."""
         raw, selection = self._raw, self._selection
-        keys = [full_key(selection.bucket, key) for key in sorted(selection.keys, reverse=True)]
+        keys = sorted(selection.keys, reverse=True)
         walk = raw.walk(selection.match, None, self._r)
         while keys if selection.keys else not walk.complete:
             try:

@@ -99,7 +99,7 @@ def _key_cells(full: bytes) -> tuple[str, str]:
     bucket, group, key = groups.split(full)
     if group:
         where = f"{show.key_text(bucket)} (group {show.key_text(group)})"
-        return where, show.key_text(sort_keys.decode(key))
+        return where, show.key_text(sort_keys.decode(key), grouped=True)
     return show.key_text(bucket), show.key_text(key)
 
 

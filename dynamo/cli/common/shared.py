@@ -367,7 +367,7 @@ class Verbs(HelpFirst, click.Group):
 def _unknown(ctx: click.Context, word: str, known: list[str]) -> str:
     if word.startswith("-"):
         return f"options must follow the command: {ctx.command_path} COMMAND {word}"
-    close = get_close_matches(word, known, 2, 0.5)
+    close = get_close_matches(word, known, 2, 0.65) or get_close_matches(word, known, 2, 0.5)
     guess = f"did you mean {' or '.join(close)}?" if close else f"available: {', '.join(known)}"
     return f"there is no command '{ctx.command_path} {word}'; {guess}"
 

@@ -3,8 +3,8 @@
     suggest.command("resolve", suggest.key(key), pick=1)
     dynamo resolve 'cart 7' --pick 1 -b shop --url 'dynamo://db1:7001?key=admin.key'
 
-A suggestion keeps the ring, bucket and access key file of the running command. Settings from the
-environment are included, because they may have been set for that one command only.
+A suggestion keeps the ring, bucket, group and access key file of the running command. Settings from
+the environment are included, because they may have been set for that one command only.
 """
 
 from __future__ import annotations
@@ -13,20 +13,25 @@ import base64
 import os
 import re
 from contextvars import ContextVar
-from typing import Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
 from urllib.parse import quote
 
 import click
 
 from dynamo.cli.common import show
 
+if TYPE_CHECKING:
+    from dynamo.core.base.sort_keys import SortKey
+
 # Commands that do not use --url.
 OFFLINE = ("completion", "config", "demo", "node start", "node stop", "restore", "salvage", "sim")
-# Commands that inherit --bucket.
-IN_BUCKET = frozenset({
-    "add", "delete", "explain", "export", "get", "import", "put", "resolve", "rollback", "scan",
-    "siblings", "touch", "ttl",
+# Commands that inherit --group, and those that inherit --bucket.
+IN_GROUP = frozenset({
+    "add", "delete", "explain", "get", "put", "resolve", "rollback", "scan", "siblings", "touch",
+    "ttl", "watch",
 })  # fmt: skip
+IN_BUCKET = IN_GROUP | {"export", "import", "range"}
 _EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
 
 
@@ -35,6 +40,7 @@ class Invocation(Protocol):
 
     url: str | None
     bucket_name: str | None
+    group: str | bytes | None
 
 
 running: ContextVar[Invocation | None] = ContextVar("running", default=None)
@@ -44,12 +50,14 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
     """Return the command line `dynamo NAME ARGUMENTS --OPTIONS`, quoted for a POSIX shell.
 
     An option is omitted if it is None or False, is a flag if it is True, and is repeated if it is a
-    tuple. `bucket` and `url` default to those of the running command. Pass keys through `key`.
+    tuple. `bucket`, `group` and `url` default to the running command's. Pass keys through `key`.
     """
     current = running.get()
     if current is not None:
         if name in IN_BUCKET:
             options.setdefault("bucket", current.bucket_name)
+        if name in IN_GROUP and current.group is not None:
+            options.setdefault("group", _argument(current.group, grouped=False))
         if not name.startswith(OFFLINE):
             options["url"] = _url(current, options.pop("url", None))
     flags: list[str] = []
@@ -74,7 +82,9 @@ def again(**changes: object) -> str:
     for parameter in context.command.params:
         given = context.params.get(parameter.name or "")
         if isinstance(parameter.type, show.KeyText) and given is not None:
-            given = tuple(map(key, given)) if isinstance(given, tuple) else key(given)
+            # The name of a group is not a sort key.
+            text = partial(_argument, grouped=False) if parameter.name == "key_group" else key
+            given = tuple(map(text, given)) if isinstance(given, tuple) else text(given)
         if isinstance(parameter, click.Argument):
             arguments.append(given)
         elif parameter.name != "url":
@@ -82,10 +92,15 @@ def again(**changes: object) -> str:
     return command(context.command_path.partition(" ")[2], *arguments, **options)
 
 
-def key(name: str | bytes) -> str:
+def key(name: SortKey) -> str:
     """Return a key or prefix as an argument, in base64 if it contains control characters."""
-    text = show.key_arg(name)
-    if show.escaped(text) == text:
+    current = running.get()
+    return _argument(name, grouped=current is not None and current.group is not None)
+
+
+def _argument(name: SortKey, grouped: bool) -> str:
+    text = show.key_arg(name, grouped)
+    if not isinstance(name, str | bytes) or show.escaped(text) == text:
         return text
     return show.BASE64 + base64.b64encode(os.fsencode(name)).decode()
 

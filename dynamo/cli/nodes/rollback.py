@@ -25,11 +25,11 @@ from dynamo.cli.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.file_options import MAX_RECORD_MB
-from dynamo.cli.common.shared import BUCKET, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.nodes.rollback_source import Source
 from dynamo.client.api.raw import Raw
 from dynamo.client.errors import DynamoError
-from dynamo.client.options import bucket_name
+from dynamo.core.base.sort_keys import SortKey
 from dynamo.datafiles.rows import RECORD_SIZE_MAX
 
 KEYS_LISTED = 1_000
@@ -50,6 +50,7 @@ _DIFFERS = {
 )
 @click.argument("source", metavar="SOURCE")
 @BUCKET
+@GROUP
 @click.option(
     "--prefix", type=show.KeyText(), metavar="KEY", help="Restore only keys with this prefix."
 )
@@ -70,13 +71,13 @@ def rollback(
     source: str,
     bucket: str | None,
     prefix: str | bytes | None,
-    keys: tuple[str | bytes, ...],
+    keys: tuple[SortKey, ...],
     delete_new: bool,
     dry_run: bool,
     yes: bool,
     max_record_mb: int | None,
 ) -> int:
-    """Restore a bucket, prefix or key to its state in a backup or export.
+    """Restore a bucket, group, prefix or key to its state in a backup or export.
 
     SOURCE is a directory from `dynamo backup`, a file from `dynamo export`, or - for stdin. Shows
     how many keys will change, then asks for confirmation. Later writes to those keys are lost. The
@@ -87,13 +88,16 @@ def rollback(
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")
-    if not all(keys) or prefix in ("", b""):
+    if {prefix, *keys} & {"", b""}:
         raise click.UsageError("--key and --prefix must not be empty")
     if source == "-" and sys.stdin.isatty():
         raise exits.Refused("stdin is a terminal: specify a SOURCE, or pipe an export into it")
-    name = shell.options().bucket if bucket is None else bucket_name("--bucket", bucket)
+    if not isinstance(prefix, str | bytes | None):
+        raise click.UsageError("--prefix must be text")
+    place = shell.bucket(bucket)
+    name, fulls = place.name, frozenset(map(place._full, keys))
     selection = Selection(
-        name.encode(), os.fsencode(prefix or ""), frozenset(map(os.fsencode, keys))
+        name.encode(), os.fsencode(prefix or ""), fulls, os.fsencode(shell.group or "")
     )
     saved = Source(source, selection, max_record_mb << 20 if max_record_mb else RECORD_SIZE_MAX)
     all_up = _all_up(shell)
@@ -173,7 +177,8 @@ def _preview(
     if not shell.json:
         taken = f" to the backup of {show.clock(source.taken_ms / 1000)}" if source.taken_ms else ""
         shown = [(what, f"{n:,}", why) for at, (what, n, why) in enumerate(rows) if n or at < 3]
-        shell.print(f"Rollback of bucket {show.escaped(bucket)}{taken}:\n")
+        group = "" if shell.group is None else f", group {show.key_text(shell.group)}"
+        shell.print(f"Rollback of bucket {show.escaped(bucket)}{group}{taken}:\n")
         shell.print(show.table(("ACTION", ">KEYS", "REASON"), shown))
         shell.print()
     return {what: count for what, count, _ in rows}

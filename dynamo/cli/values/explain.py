@@ -9,12 +9,11 @@ import time
 from typing import Any
 
 from dynamo.cli.bulk import buckets
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
 from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.values import keyview
 from dynamo.cli.values.keyview import Hint, Holding, KeyView, Tombstone, Value
-from dynamo.cli.values.reading import words
 from dynamo.cli.watch.ring import full_key, place
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
@@ -154,7 +153,7 @@ def draw(
         shell.print()
     for paragraph in paragraphs:
         shell.print(show.text(paragraph))
-    shell.say(f"\nNext: {next_command(view, words(key, bucket))}")
+    shell.say(f"\nNext: {next_step(view, suggest.key(key), bucket=bucket)}")
 
 
 def _copies(view: KeyView) -> Any:
@@ -305,13 +304,22 @@ def _hint_text(hint: Hint) -> str:
     return f"{hint.held_by} {what} {hint.home}, {since} old ({then})."
 
 
-def next_command(view: KeyView, key: str) -> str:
+def next_step(view: KeyView, key: str, **where: object) -> str:
+    """Suggest a command for a key argument. An explanation follows on a line of its own."""
     if len(view.shown) > 1:
-        return f"dynamo resolve {key} --pick 1, or --value VALUE"
+        resolve = suggest.command("resolve", key, pick=1, **where)
+        return f"{resolve}\nTo write another value instead, replace --pick 1 with --value VALUE."
     if any(not holding.answered for holding in view.holdings if holding.is_owner):
-        return "dynamo status"
+        return suggest.command("status")
     if not view.values and any(holding.corrupt for holding in view.holdings):
-        return "dynamo repair --read, to search for an intact replica"
+        return f"{suggest.command('repair', read=True)}\nThis searches for an intact replica."
     if not all(holding.current for holding in view.holdings if holding.is_owner):
-        return f"dynamo get {key} --r all, to trigger read repair"
-    return f"dynamo get {key}" if view.shown else f"dynamo put {key} VALUE"
+        return f"{suggest.command('get', key, r='all', **where)}\nThis triggers read repair."
+    if view.shown:
+        return suggest.command("get", key, **where)
+    return suggest.command("put", key, "VALUE", **where)
+
+
+def next_command(view: KeyView, arguments: str) -> str:
+    """Return the command of `next_step` for arguments that are already quoted."""
+    return next_step(view, "KEY").splitlines()[0].replace("KEY", arguments, 1)

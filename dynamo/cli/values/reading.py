@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.cli.common import exits, show, suggest
-from dynamo.cli.common.shared import BUCKET, KEY, Level, Shell, command
+from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Level, Shell, command
+from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
     from dynamo.client.calls.results import Entry
@@ -38,11 +39,12 @@ EXPLAIN = click.option("--explain", is_flag=True, help="Print a trace of the req
 )
 @KEY
 @BUCKET
+@GROUP
 @R
 @SLOPPY
 @EXPLAIN
 @click.option("--raw", is_flag=True, help="Print text or bytes exactly as stored.")
-def get(shell: Shell, key: str | bytes, bucket: str | None, raw: bool, **levels: Any) -> int:
+def get(shell: Shell, key: SortKey, bucket: str | None, raw: bool, **levels: Any) -> int:
     """Print the value of KEY.
 
     Exits with 4 if the key has no value. If it has siblings (concurrent values), lists them and
@@ -71,9 +73,10 @@ def get(shell: Shell, key: str | bytes, bucket: str | None, raw: bool, **levels:
 )
 @KEY
 @BUCKET
+@GROUP
 @R
 @SLOPPY
-def siblings(shell: Shell, key: str | bytes, bucket: str | None, **levels: Any) -> int:
+def siblings(shell: Shell, key: SortKey, bucket: str | None, **levels: Any) -> int:
     """List the concurrent values of KEY, newest first, and the context that replaces them.
 
     Exits with 4 if the key has no value.
@@ -90,7 +93,7 @@ def siblings(shell: Shell, key: str | bytes, bucket: str | None, **levels: Any) 
     return exits.OK if entry.exists else exits.ABSENT
 
 
-def _found(key: str | bytes, entry: Entry[Any]) -> dict[str, Any]:
+def _found(key: SortKey, entry: Entry[Any]) -> dict[str, Any]:
     return {
         "key": show.key_json(key),
         "exists": entry.exists,
@@ -113,7 +116,7 @@ def say_steps(shell: Shell, trace: Trace | None) -> None:
         shell.say(show.escaped_lines(str(trace)))
 
 
-def _print_value(shell: Shell, key: str | bytes, value: Any, raw: bool) -> None:
+def _print_value(shell: Shell, key: SortKey, value: Any, raw: bool) -> None:
     if not raw:
         shell.print(show.value_text(value, limit=sys.maxsize))
         return
@@ -131,14 +134,14 @@ def _print_value(shell: Shell, key: str | bytes, value: Any, raw: bool) -> None:
     sys.stdout.buffer.write(value.encode() if isinstance(value, str) else value)
 
 
-def say_absent(shell: Shell, key: str | bytes, bucket: str | None) -> None:
+def say_absent(shell: Shell, key: SortKey, bucket: str | None) -> None:
     """Report a missing key on stderr, leaving stdout empty."""
     where = f" in bucket {show.escaped(bucket)}" if bucket else ""
-    shell.say(f"{show.key_text(key)} has no value{where}.")
+    shell.say(f"{show.entry_text(shell.group, key)} has no value{where}.")
 
 
-def _list_siblings(shell: Shell, key: str | bytes, bucket: str | None, entry: Entry[Any]) -> None:
-    name = show.key_text(key)
+def _list_siblings(shell: Shell, key: SortKey, bucket: str | None, entry: Entry[Any]) -> None:
+    name = show.entry_text(shell.group, key)
     if not entry.conflict:
         shell.print(show.text(("1 value", "bold"), f" of {name}, no conflict"))
     else:
@@ -166,7 +169,7 @@ def sibling_table(values: list[Any], stamps: list[float]) -> Any:
     return show.table(columns, rows)
 
 
-def ways_out(key: str | bytes, bucket: str | None) -> str:
+def ways_out(key: SortKey, bucket: str | None) -> str:
     """Suggest commands that resolve a conflict."""
     word = suggest.key(key)
     return (

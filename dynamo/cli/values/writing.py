@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.cli.common import exits, show, suggest
-from dynamo.cli.common.shared import BUCKET, DURATION, KEY, Level, Shell, command
+from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Level, Shell, command
 from dynamo.cli.values.reading import (
     EXPLAIN,
     SLOPPY,
@@ -26,6 +26,7 @@ from dynamo.cli.values.reading import (
     traced,
     ways_out,
 )
+from dynamo.core.base.sort_keys import SortKey as Key
 from dynamo.storage.textfile import EncodingError, decode_text
 
 if TYPE_CHECKING:
@@ -64,7 +65,6 @@ DURABLE = click.option(
     default=None,
     help="Wait for fsync, overriding the nodes' durability setting.",
 )
-Key = str | bytes
 
 
 @command(
@@ -79,6 +79,7 @@ Key = str | bytes
 @click.argument("value", metavar="VALUE|-")
 @AS
 @BUCKET
+@GROUP
 @CONTEXT
 @IF_MATCH
 @click.option(
@@ -93,7 +94,7 @@ Key = str | bytes
 )
 def put(
     shell: Shell,
-    key: str | bytes,
+    key: Key,
     value: str,
     kind: str,
     bucket: str | None,
@@ -124,15 +125,14 @@ def put(
 )
 @KEY
 @BUCKET
+@GROUP
 @CONTEXT
 @IF_MATCH
 @W
 @SLOPPY
 @DURABLE
 @EXPLAIN
-def delete(
-    shell: Shell, key: str | bytes, bucket: str | None, token: str | None, **levels: Any
-) -> int:
+def delete(shell: Shell, key: Key, bucket: str | None, token: str | None, **levels: Any) -> int:
     """Delete KEY. Deleting a missing key is not an error.
 
     If the key has siblings, lists them, deletes nothing and exits with 6. With --context, deletes
@@ -150,6 +150,7 @@ def delete(
 @click.argument("value", metavar="VALUE|-")
 @AS
 @BUCKET
+@GROUP
 @W
 @click.option("--ttl", type=DURATION, metavar="TIME", help="Expire after TIME: 30s, 10m, 24h.")
 def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **options: Any) -> int:
@@ -173,7 +174,8 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
     from dynamo.client import merge
 
     place = shell.bucket(bucket)
-    return place.bucket(place.name, merge=merge.raise_)
+    strict = place.bucket(place.name, merge=merge.raise_)
+    return strict if shell.group is None else strict.group(shell.group)
 
 
 @command(
@@ -192,12 +194,13 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
 @click.option("--value", metavar="VALUE|-", help="Replace all siblings with VALUE.")
 @AS
 @BUCKET
+@GROUP
 @CONTEXT
 @W
 @DURABLE
 def resolve(
     shell: Shell,
-    key: str | bytes,
+    key: Key,
     pick: int | None,
     value: str | None,
     kind: str,
@@ -244,9 +247,7 @@ def _check_pick(key: Key, bucket: str | None, entry: Entry[Any], pick: int, cont
         raise click.BadParameter(f"{name} has only {held}", param_hint="'--pick'")
 
 
-def _nothing_to_resolve(
-    shell: Shell, key: str | bytes, bucket: str | None, entry: Entry[Any]
-) -> int:
+def _nothing_to_resolve(shell: Shell, key: Key, bucket: str | None, entry: Entry[Any]) -> int:
     if shell.json:
         shell.emit(_result(key, entry.context.to_token(), [], {}))
     elif entry.exists:
