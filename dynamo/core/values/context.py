@@ -22,14 +22,14 @@ from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Clock, Context
 VERSION = 1
 TAG_BYTES = 10
 _START = 1 + TAG_BYTES
-ONE_ACTOR = b"\x92"  # how a body with one pair begins
+ONE_ACTOR = b"\x92"  # first byte of a body with one (actor, counter) pair
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes | int]).decode
 
 
 def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
-    """The context of everything `clock` knows, for clients."""
+    """Return the client context that covers every write in `clock`."""
     flat: list[bytes | int] = []
     for actor, n, _ in clock:
         flat += (actor, n)
@@ -43,7 +43,7 @@ def seal_context(secret: bytes, key: bytes, context: Context) -> bytes:
 
 
 def unseal(secret: bytes, key: bytes, token: bytes) -> Context:
-    """What a context covers. Raises `Malformed` unless this cluster made it for this key."""
+    """Verify and decode a context. Raises `Malformed` if it is for another key or cluster."""
     if len(token) >= _START and token[0] == VERSION:
         body = token[_START:]
         if not compare_digest(token[1:_START], _tag(secret, key, body)):
@@ -80,7 +80,7 @@ def peek(token: bytes) -> Context:
 
 @lru_cache(maxsize=4)
 def _keyed(secret: bytes) -> blake2b:
-    """A hash that has taken in the secret: to copy it is half the work."""
+    """Return a cached keyed hash. Copying it costs half as much as keying a new one."""
     return blake2b(digest_size=TAG_BYTES, key=secret)
 
 

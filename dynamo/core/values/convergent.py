@@ -46,13 +46,13 @@ from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Context
 
 COUNTER, SET, REGISTER, FLAG, MAP = 1, 2, 3, 4, 5
 NAMES = {COUNTER: "counter", SET: "set", REGISTER: "register", FLAG: "flag", MAP: "map"}
-# The tag of a stored value that is a state. `client.codec` has the other ones.
+# The codec tag of a stored CRDT state. The client's codec defines the other tags.
 CONVERGENT = b"\x05"
 DEPTH_MAX = 16
 SUM_MAX = (1 << 62) - 1
-TIME_MAX = (1 << 64) - 1  # of a register, in ms: what the encoding can say
+TIME_MAX = (1 << 64) - 1  # the largest register timestamp that can be encoded, in ms
 
-# What an operation does: [path, verb, argument, ...], see `apply`.
+# Operation verbs. An operation is [path, verb, argument, ...]; see `apply`.
 INCREMENT, ADD, REMOVE, WRITE, ENABLE = 1, 2, 3, 4, 5
 VERBS = {
     COUNTER: (INCREMENT,),
@@ -62,8 +62,8 @@ VERBS = {
     MAP: (),
 }
 
-# Of these a second one, applied at another node, does what the first did. A sum would grow again,
-# and a register go back to what has been replaced since.
+# These verbs are safe to apply again at another node. A repeated increment would count twice, and a
+# repeated register write could overwrite a later value.
 _REPEATABLE = (ADD, REMOVE, ENABLE)
 
 Dot = tuple[bytes, int, int]
@@ -113,7 +113,7 @@ class State:
         self.store = store or {}
 
     def knows(self, dot: Dot) -> bool:
-        """Whether this state has seen a change."""
+        """Return whether this state has seen a change."""
         return dot[1] <= self.known.get(dot[0], 0) or dot in self.removed
 
 
@@ -196,7 +196,7 @@ def apply(state: State, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Cont
             else:
                 put_into(below, verb, (actor, n, i), wall_ms, *rest)
     except (TypeError, ValueError, KeyError, RecursionError) as error:
-        # The last one: what could just be decoded is too deep to be named in a sentence.
+        # RecursionError: a value that only just decoded can be too deeply nested to format.
         raise Malformed(f"not an operation: {type(error).__name__}") from None
     check_seen(unseen, state.known, seen)
     removed = unknown([*state.removed, *unseen], known)
@@ -216,7 +216,7 @@ def check_depth(path: Any) -> None:
 
 
 def repeatable(ops: Any) -> bool:
-    """Whether it is safe for two nodes to apply these operations independently."""
+    """Return whether it is safe for two nodes to apply these operations independently."""
     return all(op[1] in _REPEATABLE for op in ops)
 
 
@@ -251,14 +251,14 @@ def put_into(store: Store, verb: int, dot: Dot, wall_ms: int, argument: Any = b"
     if not fits:
         raise Malformed("an argument of the wrong type")
     if verb == INCREMENT:
-        # The own sum goes on; those of others stand beside it.
+        # Add to this actor's running sum. Other actors' sums are separate entries.
         total = argument + sum(store.pop(d)[0] for d in list(store) if d[0] == dot[0])
         if abs(total) > SUM_MAX:
             raise OutOfBounds(f"a counter cannot go beyond {SUM_MAX:,}")
         store[dot] = (total,)
     elif verb == WRITE:
-        # Later than all that it replaces, whatever the clocks say: else a third value, written at
-        # the same time as both, could win over this one and have lost to the one before.
+        # The timestamp must exceed all that it replaces, even with clock skew. Otherwise a third,
+        # concurrent value could beat this one after losing to its predecessor.
         stamp_ms = max([wall_ms, *(fields[0] + 1 for fields in store.values())])
         if stamp_ms > TIME_MAX:
             raise OutOfBounds("the register's timestamp is at its maximum: delete it first")
@@ -291,7 +291,7 @@ def _dot(actor: Any, n: Any, i: Any) -> Dot:
 
 
 def value(state: State, decode: Callable[[bytes], Any]) -> Any:
-    """The state as an int, set, bool, dict, or what the register holds; `decode` knows elements."""
+    """Return the state as an int, set, bool, dict or register value, decoding with `decode`."""
     return _value(state.kind, state.store, decode)
 
 
@@ -307,7 +307,7 @@ def _value(kind: int, store: Store, decode: Callable[[bytes], Any]) -> Any:
     return {name: _value(below, store[below, name], decode) for below, name in sorted(store)}
 
 
-# --- bytes ----------------------------------------------------------------------------------------
+# --- serialization
 
 
 def encode(state: State) -> bytes:

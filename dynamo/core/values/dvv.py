@@ -70,8 +70,8 @@ class Mintable(Protocol):
 
 
 TOMBSTONE = 1
-MERGES = 2  # a state of `convergent`
-UNREAD = 4  # put beside siblings by somebody who had not read them
+MERGES = 2  # the payload is a CRDT state (see `convergent`)
+UNREAD = 4  # written as a sibling by a client that had not read the existing siblings
 PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
@@ -81,10 +81,9 @@ _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, list[Value]]]).decode
 
 
 def decode(obj: bytes) -> Clock:
-    """The clock in `obj`, b"" for an absent one. Raises `Malformed` if it is not canonical.
+    """Decode a clock, or b"" as an empty one. Raises `Malformed` if it is not canonical.
 
-    Canonical is checked and not assumed: two byte forms of one clock would repair each other
-    for ever (riak_core#828).
+    Two encodings of one clock would make replicas repair each other forever (riak_core#828).
     """
     if not obj:
         return []
@@ -131,7 +130,7 @@ def merge(mine: Clock, theirs: Clock) -> Clock:
 
 
 def _sync(newer: Entry, older: Entry) -> Entry:
-    # `older` lists what it still holds of dots up to its n; anything below has been superseded.
+    # Of the dots up to `older`'s counter, those whose values it no longer holds are superseded.
     actor, n, values = newer
     keep = n - older[COUNTER] + len(older[VALUES])
     return newer if keep >= len(values) else (actor, n, values[:keep])
@@ -145,11 +144,10 @@ def discard(clock: Clock, context: Context) -> Clock:
 
 
 def put(clock: Clock, context: Context, actor: bytes, value: Value) -> tuple[Clock, int]:
-    """Write `value` under a fresh dot of `actor`; return the new clock and the dot's counter.
+    """Write `value` under a new dot of `actor`, and return the new clock and the dot's counter.
 
-    The value supersedes what `context` covers and nothing else. The whole clock must be
-    replicated, never the value alone: the list arithmetic needs contiguous knowledge, and
-    loses writes without it.
+    The value supersedes exactly what `context` covers. Always replicate the whole clock, not just
+    the value: dots are implied by list positions, so a gap would lose writes.
     """
     if not clock and not context:
         return [(actor, 1, [value])], 1
@@ -190,12 +188,12 @@ def with_flags(value: Value, added: int) -> Value:
 
 
 def context_of(clock: Clock) -> Context:
-    """The version vector: everything that this clock knows to have happened."""
+    """Return the clock's version vector."""
     return {actor: n for actor, n, _ in clock}
 
 
 def is_covered(clock: Clock, context: Context) -> bool:
-    """Whether a put with this context replaces every value of the clock."""
+    """Return whether a put with this context replaces every value of the clock."""
     for actor, n, values in clock:  # noqa: SIM110 - a generator takes three times as long
         if values and context.get(actor, 0) < n:
             return False
@@ -233,7 +231,7 @@ def dot_of(clock: Clock, put_id: bytes) -> Context:
 
 
 def counter(clock: Clock, actor: bytes) -> int:
-    """How many events of `actor` the clock knows."""
+    """Return the clock's counter for `actor`, or 0."""
     for known, n, _ in clock:
         if known == actor:
             return n
@@ -254,7 +252,7 @@ def ids_of(clock: Clock) -> list[bytes]:
 
 
 def has_id(clock: Clock, put_id: bytes) -> bool:
-    """Whether one of the values is that of this put."""
+    """Return whether the clock holds a value with this put id."""
     for _, _, values in clock:
         for value in values:
             if value[PUT_ID] == put_id:
@@ -263,7 +261,7 @@ def has_id(clock: Clock, put_id: bytes) -> bool:
 
 
 def has_merges(clock: Clock) -> bool:
-    """Whether any value is a CRDT state."""
+    """Return whether any value is a CRDT state."""
     for _, _, values in clock:
         for value in values:
             if value[FLAGS] & MERGES:
@@ -288,7 +286,7 @@ def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
     Values whose put id is in `dead` are hidden (D5), but only if another value can replace them.
     """
     values = values_of(clock)
-    if len(values) == 1:  # as nearly always
+    if len(values) == 1:  # the common case
         _, flags, _, expires_ms, _ = values[0]
         return [] if flags & TOMBSTONE or (expires_ms and expires_ms <= wall_ms) else values
     shown: dict[bytes | Value, Value] = {}
@@ -303,7 +301,8 @@ def live(clock: Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[Value]:
 
 
 def are_identical(values: list[Value]) -> bool:
-    """Whether these siblings are all plain puts of the same bytes, and so are not a conflict.
+    """Return whether these siblings are all plain puts of the same bytes, and so are not a
+    conflict.
 
     Equal values without the flag may be two updates, such as two increments from 5 to 6.
     """
@@ -345,7 +344,7 @@ def fading(clock: Clock, dead: Iterable[bytes] = ()) -> tuple[int, int] | None:
 
 
 def check(clock: Clock) -> None:
-    """Assert the shape that all functions here keep."""
+    """Assert the structural invariants of a clock."""
     assert all(a[ACTOR] < b[ACTOR] for a, b in pairwise(clock)), "D2: sorted"
     for _, n, values in clock:
         assert len(values) <= n, "D2: more values than events"

@@ -27,7 +27,7 @@ from dynamo.core.values.convergent import both
 
 
 def shown(clock: dvv.Clock, wall_ms: int, dead: Iterable[bytes] = ()) -> list[dvv.Value]:
-    """What a reader may see of a clock; arguments as for `dvv.live`."""
+    """Return the values visible to a reader. The arguments are as for `dvv.live`."""
     found = dvv.live(clock, wall_ms, dead)
     standing = dvv.standing(dvv.values_of(clock), dead)
     if not found or len(standing) < 2:
@@ -44,7 +44,7 @@ class Latest:
     __slots__ = ("_after_ms", "_context", "_first")
 
     def __init__(self, context: dvv.Context, first: bool) -> None:
-        """`context`: what its client has seen; `first`: there was no attempt before."""
+        """`context` is the client's context. `first` is false for a retry."""
         self._context = context
         self._first = first
         self._after_ms = 0
@@ -55,6 +55,6 @@ class Latest:
         return both(self._context, dvv.context_of(clock)) if self._first else self._context
 
     def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
-        """The value with its stamp."""
+        """Return the value with a timestamp above all others in the row."""
         put_id, flags, stamp_ms, expires_ms, payload = value
         return put_id, flags, max(stamp_ms, self._after_ms), expires_ms, payload

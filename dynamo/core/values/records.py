@@ -25,7 +25,7 @@ def seal_record(skey: bytes, body: bytes) -> bytes:
 
 
 def intact(skey: bytes, record: bytes) -> bool:
-    """Whether a record's checksum matches its body and key."""
+    """Return whether a record's checksum matches its body and key."""
     return digest(record[CHECK_BYTES:], seed(skey))[:CHECK_BYTES] == record[:CHECK_BYTES]
 
 
@@ -43,7 +43,7 @@ class HintRow(NamedTuple):
     """A hint's targets, creation time, object and superseded put ids."""
 
     homes: list[str]
-    since_ms: int  # by the wall clock
+    since_ms: int  # wall-clock time
     obj: bytes
     gone: tuple[bytes, ...] = ()
 
