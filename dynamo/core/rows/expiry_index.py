@@ -26,7 +26,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
 
 NEVER_MS = 1 << 62
-NOTED = b"fading"  # in META: every row that should have a line has one
+NOTED = b"fading"  # META key, present while the index is complete
 
 _LINE = Struct(">4q")
 
@@ -78,7 +78,7 @@ class ExpiryIndex:
         self._boot = boot
         self._began_ms = 0
         self.arcs: dict[int, Arc] = {}
-        self.blank: dict[int, None] = {}  # arcs that may lack lines, until their rows are read
+        self.blank: dict[int, None] = {}  # partitions that may lack entries until rescanned
         for skey, line in store.scan(FADING):
             self._count(skey, self._read(line))
 
@@ -95,7 +95,7 @@ class ExpiryIndex:
         arc.rows += 1
         arc.see(line)
 
-    # --- with each change of a row ----------------------------------------------------------------
+    # --- updates on each row change
 
     def note(self, skey: bytes, clock: dvv.Clock, dead: Any, now_ms: int) -> None:
         """Update the index for a row that now holds `clock`."""
@@ -105,7 +105,7 @@ class ExpiryIndex:
                 self.drop(skey)
             return
         known = self.arcs and self._store.get(FADING, skey)
-        # A client may ask for any time to live; beyond NEVER_MS it would not fit into `_LINE`.
+        # A client may request any TTL, so cap the times to fit into `_LINE`.
         line = Line(now_ms, *[min(at_ms, NEVER_MS) for at_ms in found])
         self._store.put(FADING, skey, _LINE.pack(self._boot, *line))
         if known:
@@ -134,7 +134,7 @@ class ExpiryIndex:
         self._store.delete_range(FADING, b"", None)
         self.arcs.clear()
 
-    # --- lines that a damaged disk has lost -------------------------------------------------------
+    # --- rebuilding entries lost to corruption
 
     def lose(self, arcs: Iterable[int]) -> None:
         """Recount partitions that lost entries and mark them for rebuilding."""
@@ -158,7 +158,7 @@ class ExpiryIndex:
             if not self.blank:
                 self._store.put(META, NOTED, b"")
 
-    # --- looking ----------------------------------------------------------------------------------
+    # --- queries
 
     def line(self, skey: bytes) -> Line | None:
         """A row's entry, or None if it is neither deleted nor expiring."""

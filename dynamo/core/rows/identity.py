@@ -36,10 +36,10 @@ from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.rows.trust import Trust
 
-PREFIX_BYTES = 6  # of an actor: whose it is
+PREFIX_BYTES = 6  # the part of an actor that identifies its store and partition
 FORMER_MAX = 8
 
-Name = tuple[bytes, dict[int, int]]  # an incarnation, and how often its actors of an arc retired
+Name = tuple[bytes, dict[int, int]]  # an incarnation, and its actor generation per partition
 
 
 def _prefix(incarnation: bytes, arc: int, generation: int) -> bytes:
@@ -90,10 +90,10 @@ class Identity:
         self.turn = turn
         self._rng = rng
         self._prefixes: dict[int, bytes] = {}
-        self._doubted: dict[int, None] = {}  # arcs that stopped being synced in this step
-        self.stirred = False  # there are such arcs, or `trust.grown` has just become true
+        self._doubted: dict[int, None] = {}  # partitions that became unsynced in this step
+        self.stirred = False  # `_doubted` has entries, or `trust.grown` has just become true
         self.trust = Trust()
-        self.lapsed: dict[bytes, None] = {}  # prefixes of actors whose rows the disk has lost
+        self.lapsed: dict[bytes, None] = {}  # prefixes of actors whose rows were lost from disk
         self.retired_actors = RetiredActors(store)
         self._open()
 
@@ -108,7 +108,7 @@ class Identity:
             get(META, b"retired") or b"\x80", type=dict[int, int]
         )
         self._former = msgspec.msgpack.decode(get(META, b"former") or b"\x90", type=list[Name])
-        # It began with nothing, where it should keep what it gets.
+        # A persistent store that started empty.
         self.is_new = not self._incarnation and self._store.durability != "memory"
         if not self._incarnation or self._store.unclean:
             self.renew()
@@ -171,7 +171,7 @@ class Identity:
         return known
 
     def is_own(self, arc: int, actor: bytes) -> bool:
-        """Whether an actor, current or retired, belongs to this store for the partition."""
+        """Return whether an actor, current or retired, belongs to this store for the partition."""
         return any(
             actor.startswith(_prefix(incarnation, arc, generation))
             for incarnation, retired in [(self._incarnation, self._retired), *self._former]
@@ -192,11 +192,11 @@ class Identity:
         self._prefixes.pop(arc, None)
 
     def synced(self, arc: int) -> bool:
-        """Whether the partition has synced since it last could have missed data."""
+        """Return whether the partition has synced since it last could have missed data."""
         return bool(self._synced[arc >> 3] & 1 << (arc & 7))
 
     def counts(self, arc: int) -> bool:
-        """Whether this replica's responses for the partition count toward R."""
+        """Return whether this replica's responses for the partition count toward R."""
         return self.trust.vouched and bool(self._synced[arc >> 3] & 1 << (arc & 7))
 
     def doubt(self, arc: int) -> None:
@@ -211,7 +211,7 @@ class Identity:
         return bytes(self._synced)
 
     def set_synced(self, arc: int, synced: bool) -> None:
-        if synced and arc not in self._doubted:  # else what was compared is of before the doubt
+        if synced and arc not in self._doubted:  # a sync from before `doubt` does not count
             self._synced[arc >> 3] |= 1 << (arc & 7)
         else:
             self._synced[arc >> 3] &= ~(1 << (arc & 7))

@@ -49,7 +49,7 @@ def beyond(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:
 
 
 def lives(clock: dvv.Clock) -> bool:
-    """Whether any value is not a tombstone."""
+    """Return whether any value is not a tombstone."""
     return any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(clock))
 
 

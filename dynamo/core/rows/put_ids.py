@@ -16,23 +16,23 @@ from dynamo.core.base.storage_keys import skey_arc, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 
-FORGET_LATE_MS = 250  # so that a node that does nothing else wakes for many ids at once
+FORGET_LATE_MS = 250  # delay that lets an idle node expire many ids in one wakeup
 ARC_BITS = 16
 ARC_MASK = (1 << ARC_BITS) - 1
-LOST = b"ids lost"  # in META: some were, be it in an earlier life
-GHOST = b"ghost/"  # in META, before a put id: the row that still holds a dot of it
+LOST = b"ids lost"  # META key, present if ids were lost recently, even before a restart
+GHOST = b"ghost/"  # META key prefix: put id -> key of the row that still holds one of its dots
 ALL_ARCS = -1
-# How often ids are forgotten, and how many at least. No more than keeps up with what comes: of all
-# ids the share that this is of their term. A node that hears of 40,000 ids at once has them due at
-# once as well; to forget them in one step took 167 ms, in which clients waited. Each time is a
-# commit, so a shorter pause costs processor time long after the last client has gone.
+# The interval between expiry batches, and their minimum size. A batch is just large enough to keep
+# up: the interval's fraction of the retention period, times all ids. Ids that arrive together
+# expire together, and dropping 40,000 in one step blocked clients for 167 ms. Each batch is a
+# commit, so a shorter interval would use CPU long after the last client request.
 FORGET_EVERY_MS = 100
 FORGOTTEN_MIN = 32
-TOLD_MAX = 50_000  # ids that one answer tells a new owner: the latest of each arc
+TOLD_MAX = 50_000  # maximum ids per response to a new replica; each partition's latest are sent
 
 
 class PutIds:
-    """The put ids that one store remembers; `dead` holds them."""
+    """A store's superseded put ids, which are kept in `dead`."""
 
     __slots__ = (
         "_by_arc",
@@ -65,27 +65,27 @@ class PutIds:
         self._read_object = read_object  # storage key -> the stored object, or b""
         self.stats = stats
         self._now = 0
-        # put id -> when it may be forgotten, above ARC_BITS bits of its arc
+        # put id -> expiry time << ARC_BITS | partition
         self.dead: dict[bytes, int] = {}
-        # The same by time, oldest first, and perhaps some that are not remembered any more.
+        # The same ids grouped by expiry time, oldest first. May include ids already dropped.
         self._terms: deque[tuple[int, list[bytes]]] = deque()
-        # Arc -> its ids, oldest first, and perhaps some that are forgotten; None until asked for.
+        # Partition -> its ids, oldest first, possibly including dropped ones. Built on demand.
         self._by_arc: dict[int, list[bytes]] | None = None
-        self._by_arc_ms = 0  # when it was made
-        self._hold_ids_ms = 0  # until then no id is forgotten for its age
-        self.forget_due_ms = 0  # before it, none is old enough
-        # Arc, or ALL_ARCS -> when ids of it were lost last: with the disk, with a row, for their
-        # number, or because a put went elsewhere. As long as there are any, LOST is on disk.
+        self._by_arc_ms = 0  # when `_by_arc` was built
+        self._hold_ids_ms = 0  # no id expires before this time
+        self.forget_due_ms = 0  # when `forget_ids` is next due
+        # Partition or ALL_ARCS -> when its ids were last lost: with the disk, with a row, to
+        # `ids_max`, or because a put went to another node. LOST is on disk while this is not empty.
         self._lost: dict[int, int] = {}
-        self._ghosts: dict[bytes, bytes] = {}  # dead ids that some row still holds -> its key
-        # Dead ids that the disk has lost -> arc. Which row superseded them is not known any more.
+        self._ghosts: dict[bytes, bytes] = {}  # superseded id still in a row -> storage key
+        # Superseded id lost from disk -> partition. The row that superseded it is unknown.
         self._loose: dict[bytes, int] = {}
 
     def load_ids(self, now_ms: int) -> None:
         """Load the stored put ids and restart their retention period."""
         due = now_ms + self._memory_ms
-        # Found out before anybody said what time it is, or in an earlier life, at a time unknown.
-        # A store that is wrongly sure to have forgotten no id applies an increment twice (T4).
+        # The loss happened during startup or in an earlier run, so assume that it is recent. A
+        # store that wrongly considers its ids complete could apply an increment twice (T4).
         if self._store.get(META, LOST) is not None:
             self._lost = {ALL_ARCS: now_ms}
         for put_id, value in list(self._store.scan(IDS)):
@@ -94,8 +94,8 @@ class PutIds:
                 self.stats["ids_without_a_row"] += 1
                 continue
             self._note(put_id, int.from_bytes(value[:2], "big"), due)
-        # Without them the ids of what rows still hold would be forgotten after a restart, and what
-        # was replaced or deleted be shown again.
+        # Without these, ids that rows still hold would expire after a restart, and replaced or
+        # deleted values would reappear.
         ghosts = self._store.scan(META, GHOST, GHOST + b"\xff" * 17)
         self._ghosts = {key[len(GHOST) :]: skey for key, skey in ghosts}
 
@@ -130,7 +130,7 @@ class PutIds:
         self._store.put(META, LOST, b"")
 
     def knows_ids(self, arc: int, since_ms: int) -> bool:
-        """Whether the partition's put id history is complete since `since_ms`."""
+        """Return whether the partition's put id history is complete since `since_ms`."""
         lost = self._lost
         return not lost or since_ms > max(lost.get(ALL_ARCS, -1), lost.get(arc, -1))
 
@@ -221,7 +221,7 @@ class PutIds:
         left = max(FORGOTTEN_MIN, len(dead) * FORGET_EVERY_MS // self._memory_ms, surplus)
         self.forget_due_ms = now + self._memory_ms
         if self._lost and max(self._lost.values()) <= now - self._memory_ms:
-            self._lost.clear()  # whoever would ask has given up
+            self._lost.clear()  # any retry from that time has timed out
             self._store.delete(META, LOST)
         if self._by_arc is not None and now - self._by_arc_ms >= self._memory_ms:
             self._by_arc = None
@@ -242,7 +242,7 @@ class PutIds:
             for put_id in ids[:share]:
                 due = dead.get(put_id, 0)
                 if due >> ARC_BITS != due_ms:
-                    continue  # revived, and perhaps remembered anew
+                    continue  # revived, and possibly superseded again since
                 left -= 1
                 surplus -= 1
                 if now < due_ms:
@@ -256,7 +256,7 @@ class PutIds:
                 else:
                     delete(IDS, put_id)
         if len(dead) > self._config.ids_max:
-            self.forget_due_ms = 0  # the rest of them are those that rows still hold
+            self.forget_due_ms = 0  # the excess consists of ids that rows still hold
 
     def haunt(self, put_id: bytes, skey: bytes) -> None:
         """Retain a superseded put id for as long as a row contains it, to keep it hidden."""
@@ -273,7 +273,7 @@ class PutIds:
         return False
 
     def next_due_ms(self) -> int | None:
-        """When to forget the oldest remembered id, and with it those that are due by then."""
+        """Return when the next batch of ids expires, or None if there are none."""
         if not self.dead:
             return None
         due_ms = max(self._terms[0][0], self._hold_ids_ms)

@@ -24,17 +24,17 @@ from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
 
-# So many rows are read at a time, and so often, where repair goes at its usual rate: people slow
-# both down at once. Less often while clients ask, and up to SLOWEST times less often still while
-# they have to wait. Five nodes that share two cores and all do this serve 5 to 7 % less meanwhile
-# (`python -m bench reunion`).
+# Rows per rebuild slice, and the pause between slices at the default repair rate. Lowering that
+# rate slows rebuilds too. The pause is longer while there are client requests, and up to SLOWEST
+# times longer again while they are queuing. Five nodes that share two cores and all rebuild lose 5
+# to 7% of their throughput (`python -m bench reunion`).
 SLICE_ROWS = 350
 SLICE_MS = 10
 BUSY_SLICE_MS = 40
 SLOWEST = 4.0
-ARC_ROWS = 16  # what it costs to begin with an arc, in rows
+ARC_ROWS = 16  # the fixed cost of starting a partition, in rows
 
-LIFE = b"\xff\xff\xff"  # of which life they are; its name lies beyond the name of every arc
+LIFE = b"\xff\xff\xff"  # key of the boot number that saved the trees; sorts after all partitions
 LIFE_BYTES = 8
 
 
@@ -70,7 +70,7 @@ class Recount:
             self.run(0, lambda: False)
 
     def _load(self) -> bool:
-        """Take up what the life before this one wrote down at its end, if it did."""
+        """Load the trees saved by the previous run, and return whether they are usable."""
         before = (self._replica.identity.boot - 1).to_bytes(LIFE_BYTES, "big")
         if self._store.unclean or self._store.get(TREES, LIFE) != before:
             return False
@@ -92,7 +92,7 @@ class Recount:
         self._store.put(TREES, LIFE, self._replica.identity.boot.to_bytes(LIFE_BYTES, "big"))
 
     def _populated(self) -> list[int]:
-        """The arcs that have rows, found by one seek each."""
+        """Return the partitions that have rows, using one seek for each."""
         found: list[int] = []
         start = b""
         while row := next(iter(self._store.scan(OBJECTS, start, None, 1)), None):
@@ -122,7 +122,7 @@ class Recount:
         growth, end = self._trees.growing[arc], ring.arc_range(arc)[1]
         rows = list(self._store.scan(OBJECTS, growth.at, end, rows_max))
         if self._trees.growing.get(arc) is not growth:
-            return len(rows)  # reading them showed that some are lost, and it begins anew
+            return len(rows)  # the scan found lost rows, which restarted the rebuild
         if arc in self._expiry_index.blank:
             self._expiry_index.renew(rows, self._replica.dead, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
@@ -131,7 +131,7 @@ class Recount:
         return len(rows)
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do next."""
+        """Return when `run` is next due."""
         if not self._trees.growing:
             return NEVER_MS
         pace = self._pace

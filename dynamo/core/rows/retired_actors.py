@@ -18,8 +18,8 @@ from collections.abc import Iterable
 from dynamo.core.base.spaces import META
 from dynamo.core.base.store import Store
 
-BURIED_MAX = 50_000  # not met since; about 150 bytes each
-MET_MAX = 50_000  # in a row again, and not to be continued there
+BURIED_MAX = 50_000  # actors not seen since their purge; about 150 bytes each
+MET_MAX = 50_000  # actors that have reappeared in a row and must not be continued
 KEY = b"buried/"
 
 
@@ -45,7 +45,7 @@ class RetiredActors:
             self._store.delete(META, KEY + self._asleep.popitem(last=False)[0])
 
     def meet(self, actor: bytes) -> bool:
-        """Whether a local actor that is missing from its row was retired by a purge."""
+        """Return whether a local actor that is missing from its row was retired by a purge."""
         if actor in self.met:
             return True
         if actor not in self._asleep or len(self.met) >= MET_MAX:

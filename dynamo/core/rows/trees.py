@@ -38,7 +38,7 @@ from collections.abc import Iterable
 
 from dynamo.core.base import groups
 
-FAN = 64  # parents of a root, and leaves of a parent
+FAN = 64  # parents per root, and leaves per parent
 GROUP_BYTES = 8 * FAN
 
 _NOTHING = bytes(GROUP_BYTES)
@@ -49,7 +49,7 @@ _FOLDS = [32 * FAN >> i for i in range(FAN.bit_length() - 1)]  # in bits: a half
 
 
 def _sum(group: array[int]) -> int:
-    """All leaves of a group XORed: as one long number, folded (2.5 us; one by one it took 6)."""
+    """XOR a group's leaves by folding one large integer: 2.5 us, compared with 6 in a loop."""
     total = int.from_bytes(group, sys.byteorder)
     for bits in _FOLDS:
         total ^= total >> bits
@@ -57,7 +57,7 @@ def _sum(group: array[int]) -> int:
 
 
 def unequal(mine: bytes, theirs: bytes) -> list[int]:
-    """Which of the 64 parents, or of the 64 leaves of one, are not the same."""
+    """Return the positions at which two groups of 64 hashes differ."""
     if mine == theirs:
         return []
     pairs = zip(_GROUP.unpack(mine), _GROUP.unpack(theirs), strict=True)
@@ -72,14 +72,14 @@ class Tree:
     def __init__(self) -> None:
         self.root = 0
         self.rows = 0
-        # Of each parent its leaves; None as long as it never had a row.
+        # Each parent's leaves, or None if it has never had a row.
         self.groups: list[array[int] | None] = [None] * FAN
         # For `large_groups`: per parent, each leaf's number of rows that belong to key groups, and
         # the leaves that have more than a group should.
         self.grouped_rows: dict[int, array[int]] = {}
         self.large: dict[int, int] = {}
-        # None until they are needed, and kept: added up for each question, they were a third of all
-        # the work that owners had with an arc that differed.
+        # Computed on first use and then maintained. Recomputing them for each request was a third
+        # of the cost of syncing a partition.
         self._parents: array[int] | None = None
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
@@ -122,7 +122,7 @@ class Tree:
         found = [
             b"%c%b" % (number, _GROUP.pack(*group))
             for number, group in enumerate(self.groups)
-            if group is not None and any(group)  # M1: one that was emptied is as one never used
+            if group is not None and any(group)  # M1: an emptied group equals an unused one
         ]
         found += [
             b"%c%b" % (FAN + number, _GROUP.pack(*counts))
@@ -167,18 +167,18 @@ class Trees:
 
     def __init__(self) -> None:
         self._trees: dict[int, Tree] = {}
-        self.loaded = False  # they began as an earlier life of the store had left them
+        self.loaded = False  # the trees were loaded from the previous run
         self.growing: dict[int, Growth] = {}
-        # Arcs of which nothing can be said (M3) -> how many rows there should be, which follows
-        # each change; None where nobody knows.
+        # Partition with an unknown tree (M3) -> its expected row count, kept up to date with each
+        # change, or None if that is unknown too.
         self.unknown: dict[int, int | None] = {}
-        # Arcs that turned out to have fewer rows than they should, and how many fewer.
+        # Partition -> the number of rows that a rebuild found missing.
         self.short: dict[int, int] = {}
 
-    # --- what is known ------------------------------------------------------------------------
+    # --- queries
 
     def known(self, arc: int) -> bool:
-        """Whether a partition's tree is complete and can be compared."""
+        """Return whether a partition's tree is complete and can be compared."""
         return arc not in self.unknown
 
     def root(self, arc: int) -> int:
@@ -212,7 +212,7 @@ class Trees:
         unknown = (growth.tree for arc, growth in self.growing.items() if arc in self.unknown)
         return sum(tree.rows for tree in (*self._trees.values(), *unknown))
 
-    # --- what changes -------------------------------------------------------------------------
+    # --- updates
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
@@ -280,7 +280,7 @@ class Trees:
             self._trees[arc] = growth.tree
         return before.pack() == growth.tree.pack() if known else None
 
-    # --- what a clean end leaves --------------------------------------------------------------
+    # --- saving and loading
 
     def pack(self) -> dict[int, bytes]:
         """Serialize all trees for the next startup."""

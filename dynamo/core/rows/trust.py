@@ -16,11 +16,11 @@ class Trust:
     __slots__ = ("alone", "cautious", "grown", "renewed", "vouched")
 
     def __init__(self) -> None:
-        self.vouched = True  # what is held here counts
-        self.alone = False  # this life began to serve though too few others had answered
-        self.renewed = False  # its actors are new: no dot of an old copy can be minted again
-        self.cautious = False  # rows of this disk may have been collected before this life
-        self.grown = False  # something was stored since others heard of this life last
+        self.vouched = True  # this node may serve and count in quorums
+        self.alone = False  # it started serving although too few peers had responded
+        self.renewed = False  # its actors are new, so no dot from an old disk can be reused
+        self.cautious = False  # its rows may have been garbage-collected while it was down
+        self.grown = False  # data was stored since the boot number last increased
 
     def ask(self) -> None:
         """Start waiting for peers to confirm this node's boot number."""
@@ -36,5 +36,5 @@ class Trust:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether it is still unknown if this disk missed a garbage collection (Y5)."""
+        """Return whether it is still unknown if this disk missed a garbage collection (Y5)."""
         return self.cautious and not self.vouched
