@@ -142,9 +142,9 @@ class Changes:
         self._hints = hints
         self._store = store
         self._due_ms = 0
-        self._seen = -1  # the cluster state's hash at the last look
-        self._decided = b""  # digest of everything decided
-        self._steady = 0  # looks since that changed
+        self._seen = -1  # the cluster state's hash at the last check
+        self._decided = b""  # digest of all ring decisions
+        self._steady = 0  # checks since that digest changed
         self._settled = False  # no replanning is needed
         self.verbs: Verbs = {
             "stage": self._stage,
@@ -416,7 +416,7 @@ class Changes:
         self._cluster.turn.sync = True
 
     def _is_empty(self) -> bool:
-        """Whether this node knows the ring and has no remaining data or responsibilities."""
+        """Return whether this node knows the ring and has no remaining data or responsibilities."""
         cluster, me = self._cluster, self._cluster.name
         registers = cluster.table.registers
         if not cluster.confirmed or not all(register.ver for register in registers):
@@ -426,7 +426,7 @@ class Changes:
         return not any(me in goal.owners for goal in cluster.goals)
 
     def _may_mend(self) -> bool:
-        """Whether there are tasks and this node is responsible for replanning them."""
+        """Return whether there are tasks and this node is responsible for replanning them."""
         cluster = self._cluster
         if not cluster.confirmed or not cluster.tasks or not cluster.table.registers[0].ver:
             return False
@@ -434,7 +434,7 @@ class Changes:
         return next((n for n in cluster.table.names if up(n) == UP), "") == cluster.name
 
     def _is_steady(self) -> bool:
-        """Whether the decisions have been stable for long enough and still need checking."""
+        """Return whether the decisions have been stable for long enough and still need checking."""
         cluster = self._cluster
         if cluster.hash != self._seen:
             self._seen = cluster.hash

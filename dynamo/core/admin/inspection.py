@@ -74,9 +74,9 @@ class Views(NamedTuple):
     gaps: Callable[[], reports.Losses]
     deleted: Callable[[], reports.Tombstones]
     deleted_key: Callable[[bytes], reports.KeyTombstone | None]
-    aside: Callable[[str], reports.AsidePage | reports.Error]  # from some key on
+    aside: Callable[[str], reports.AsidePage | reports.Error]  # takes a page cursor
     movers: tuple[Callable[[], list[reports.Transfer]], ...]  # components that transfer rows
-    rate: Callable[[], int]  # bytes that were moved in the last second
+    rate: Callable[[], int]  # bytes transferred in the last second
 
 
 class Inspection:
@@ -144,7 +144,7 @@ class Inspection:
             self._packed = (table.changes, *table.packed_owners())
         _, names, owners = self._packed
         found = [self._cluster.member(name) for name in names]
-        # A name that owns arcs, and of which nothing is known, still has its place in the list.
+        # A replica whose address is unknown still needs its index in the list.
         members = [
             [name, m.host if m else "", m.client_port if m else 0]
             for name, m in zip(names, found, strict=True)

@@ -56,7 +56,7 @@ class Preview:
         self._decision = decision
         self._verbs = verbs
         self._ask = state
-        self._states: dict[str, str] = {}  # each asked once: they are looked up arc by arc
+        self._states: dict[str, str] = {}  # cached, because they are looked up per partition
         self._sample = sample
 
     def told(self, notes: Iterable[str] = ()) -> reports.Plan:
@@ -120,7 +120,7 @@ class Preview:
             )
         return told
 
-    # --- what may go wrong ------------------------------------------------------------------------
+    # --- risks and warnings
 
     def needed(self, owners: Owners) -> int:
         """Return the larger of the read and write quorums."""
@@ -131,7 +131,8 @@ class Preview:
         return [n for n in owners if not self._is_gone(n) and self._state(n) != DOWN]
 
     def _is_gone(self, name: str) -> bool:
-        """Whether the node is permanently out after this commit, even if only SUSPECT now."""
+        """Return whether the node is permanently out after this commit, even if only SUSPECT
+        now."""
         wish = self._decision.wishes.get(name)
         return self._cluster.gone(name) or (wish is not None and wish.status == REMOVED)
 

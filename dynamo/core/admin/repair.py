@@ -69,7 +69,7 @@ class Repair:
     def _lost(self) -> list[str]:
         """Return the hex full keys that are quarantined here and have no intact replica."""
         registers, me = self._table.registers, self._me
-        open_ = self._exchange.sync_status.open  # may yet be healed
+        open_ = self._exchange.sync_status.open  # these may still be repaired
         missing = [(skey, skey_arc(skey)) for skey in self._replica.missing]
         lost = [
             skey_key(skey).hex()

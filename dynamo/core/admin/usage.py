@@ -37,7 +37,7 @@ class LiveKey(NamedTuple):
 
 
 def matches(full: bytes, match: bytes) -> bool:
-    """Whether a full key is valid and selected by a full-key prefix."""
+    """Return whether a full key is valid and selected by a full-key prefix."""
     try:
         ring.split_key(full)
     except ValueError:
