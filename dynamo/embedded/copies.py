@@ -22,7 +22,7 @@ from dynamo.storage.birth import birth_of, is_same
 
 PLACE = "ring.place"
 SECRET = "cluster.secret"
-# Of the processes of the original: which they are, and how others find them.
+# Files that identify the original's processes or let other users find them.
 LEFT_OUT = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*", "ring.run/sole")
 
 
@@ -37,7 +37,7 @@ def note(path: Path) -> None:
 
 
 def is_copy(path: Path) -> bool:
-    """Whether the ring was last opened in another directory. False if there is no record."""
+    """Return whether the ring was last opened in another directory. False if there is no record."""
     try:
         noted = json.loads((path / PLACE).read_text("utf-8"))
         return noted["path"] != str(path) and not is_same(noted["born"], birth_of(path))
@@ -58,7 +58,7 @@ def settle(path: Path, places: Sequence[Place], partitions: int, n: int) -> None
     Safe to repeat after an interruption: the new secret is deterministic and is written last.
     Raises ConfigurationError.
     """
-    # Only a copy needs the native library in the process of its user.
+    # Imported late, so that the application loads the native storage library only for a copy.
     from dynamo.server import rehome
     from dynamo.storage import StoreDamaged, StoreError
     from dynamo.storage.secretfile import SecretFileError

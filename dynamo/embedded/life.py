@@ -53,7 +53,7 @@ NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with bloc
 
 
 class Life:
-    """Opens, shares and closes a ring, and knows its processes."""
+    """Opens, shares and closes a ring, and tracks its node processes."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class Life:
         options: dict[str, Any],
         zones: Sequence[str] = (),
     ) -> None:
-        self._is_counted = nodes is not None  # else a ring that is there may have any number
+        self._is_counted = nodes is not None  # otherwise an existing ring may have any size
         self._count = count = shape.NODES if nodes is None else nodes
         shape.check(count, durability, options)
         self._zones = list(zones)
@@ -71,12 +71,12 @@ class Life:
         self._options = shape.with_defaults(options)
         self._durability = durability
         self._given_path = None if path is None else shape.whole_path(path)
-        # Of every node that was started, members or not (any more).
+        # Every node that was started, including former members and nodes that have not joined.
         self._processes: dict[str, NodeProcess] = {}
         self._places: dict[str, Place] = {}
-        self._sides: dict[str, int] = {}  # of a partition; who is not named is on side -1
+        self._sides: dict[str, int] = {}  # node -> side of the network partition; default -1
         self._cut = False
-        self._path: Path | None = None  # set while it is open, or about to be
+        self._path: Path | None = None  # set while the ring is open or opening
         self._share: Share | None = None
         self._admin: Admin | None = None
         self._leaver: weakref.finalize[..., Any] | None = None
@@ -136,7 +136,7 @@ class Life:
             if self._given_path is not None:
                 self._collect()
             self._leaver.detach()
-            _release(self._share)  # in a fork the nodes and their data stay: they are the parent's
+            _release(self._share)  # a forked child leaves the parent's nodes and data alone
         elif self._share is not None:
             self._share.abandon()
         self._processes.clear()
@@ -157,7 +157,7 @@ class Life:
         if self._is_open:
             return
         with self._opening:
-            if self._path is None:  # or else this thread is opening it
+            if self._path is None:  # otherwise this thread is already opening it
                 if self._was_closed:
                     raise RuntimeError(NOT_OPEN)
                 self.open()
@@ -178,7 +178,7 @@ class Life:
         try:
             self._join_or_found(share)
         except shape.InUse:
-            share.leave()  # and see whether it was in use by nothing but garbage
+            share.leave()  # retry, in case only unreferenced Ring objects were using it
             self._collect()
             self._join_or_found(share)
         if inherited is not None:
@@ -201,7 +201,7 @@ class Life:
         if self._durability != "memory":
             places = shape.recall(self.path, places, self._options, self._is_counted)
         if copied:
-            ports = iter(free_ports(2 * len(places)))  # those of the original are not its own
+            ports = iter(free_ports(2 * len(places)))  # the original may still use its ports
             places = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in places]
             n = self._options.get("n", shape.KNOBS["n"])
             copies.settle(self.path, places, self._options["partitions"], n)
@@ -213,13 +213,13 @@ class Life:
     def _join(self) -> None:
         self._catch_up()
         if not any(process.running for process in self._processes.values()):
-            # They have crashed, and those who use the ring are no less in need of them.
+            # All nodes have crashed. Restart them, since the other users need them too.
             self._places = {name: self._places[name] for name in self._members}
             self._launch_members()
 
     def _launch_members(self) -> None:
         if getattr(sys, "frozen", False):
-            # `sys.executable` is the program itself there, and would start itself as a node.
+            # In a frozen program, `sys.executable` would start the application instead of a node.
             raise ConfigurationError(
                 "a frozen program has no Python interpreter to run nodes: start them separately "
                 "and use dynamo.connect"
@@ -237,7 +237,7 @@ class Life:
                     raise
         self._remember()
 
-    # --- what other users know --------------------------------------------------------------------
+    # --- state shared with other users
 
     def _remember(self) -> None:
         """Save the ring's layout for current and future users."""
@@ -281,7 +281,7 @@ class Life:
             self._catch_up()
             yield
 
-    # --- its processes ----------------------------------------------------------------------------
+    # --- node processes
 
     def _launch_all(self) -> None:
         self._processes.clear()
@@ -355,7 +355,7 @@ class Life:
         """A node's configuration. Initial members list each other; later ones join by seeds."""
         found: dict[str, Any] = shape.sections(self._durability, self._options)
         others = [self._processes[other] for other in self.nodes if other != name]
-        if self._places[name].founder or not others:  # one that is left alone has its ring on disk
+        if self._places[name].founder or not others:  # a sole remaining node has the ring on disk
             found["members"] = {
                 place.name: {
                     "client": f"{HOST}:{place.client_port}",
@@ -409,7 +409,7 @@ class Life:
                 if whole and len(names) == len(self.nodes):
                     raise NodeFailed(f"the ring was not ready within {READY_S:g} s")
                 return
-            # Less often the longer it takes: answers cost the nodes time that they start up with.
+            # Back off, because status requests slow down nodes that are starting.
             time.sleep(max(0.02, min(0.5, (time.monotonic() - began) / 10)))
 
     def _are_ready(self, names: list[str], others: list[str]) -> bool:
@@ -481,12 +481,12 @@ def _leave(
     try:
         with share.alone(LEAVE_S):
             if share.is_last:
-                share.leave()  # the nodes see it, also those that cannot be signalled from here
+                share.leave()  # EOF also stops nodes that cannot be signalled from here
                 share.end()
                 for process in processes.values():
                     process.await_end()
     except NodeFailed:
-        pass  # others are busy with it: the nodes see who is the last
+        pass  # another user holds the lock; the nodes stop when the last one leaves
     finally:
         for process in processes.values():
             process.leave()

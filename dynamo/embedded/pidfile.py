@@ -15,14 +15,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-LOOK_S = 0.01  # between two looks at whether it has ended
-# Whoever looks whether a file is locked locks it for an instant.
+LOOK_S = 0.01  # polling interval
+# How long to retry a lock, because a process that tests the lock holds it briefly.
 TAKE_S = 0.5
 _START_TIME = 19  # in /proc/PID/stat, counted from the field after the command name
 
 
 class PidFile:
-    """The file of one process."""
+    """The pid file of one process."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -33,7 +33,7 @@ class PidFile:
         On a file system without locks, only the parent can tell that the process is running.
         """
         if not self.runs:
-            # A fork that was made while the last process was started may hold the old file's lock.
+            # A child forked while the previous process was starting may hold the old file's lock.
             self._path.unlink(missing_ok=True)
         file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         if not until(lambda: lock(file, fcntl.LOCK_EX), TAKE_S):
@@ -48,7 +48,7 @@ class PidFile:
 
     @property
     def runs(self) -> bool:
-        """Whether the process is running."""
+        """Return whether the process is running."""
         runs, _ = self._look()
         return runs
 
@@ -59,7 +59,7 @@ class PidFile:
         return pid
 
     def _look(self) -> tuple[bool, int]:
-        """Whether there is a process, and its pid if that means the same here."""
+        """Return whether the process is running, and its pid, or 0 if that is not usable here."""
         try:
             file = os.open(self._path, os.O_RDONLY)
         except OSError:
@@ -73,11 +73,11 @@ class PidFile:
         pid, where, born = text.split(" ") if text else ("", "", "")
         if not pid or where != namespace("pid"):
             return True, 0
-        # A fork may hold the lock of a process that has ended, and another have its pid by now.
+        # A forked child may still hold an exited process's lock, and the pid may have been reused.
         return (True, int(pid)) if born == _born(int(pid)) else (False, 0)
 
     def signal(self, number: int) -> None:
-        """Send it a signal. Nothing happens if it has ended, or cannot be signalled from here."""
+        """Signal the process, unless it has exited or cannot be signalled from here."""
         if pid := self.pid:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -97,7 +97,7 @@ class PidFile:
 
 
 def lock(file: int, how: int) -> bool:
-    """Take a lock without waiting. True also where the file system has none."""
+    """Try to take a lock without waiting. Also returns True if the file system has no locks."""
     try:
         fcntl.flock(file, how | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -108,7 +108,7 @@ def lock(file: int, how: int) -> bool:
 
 
 def namespace(kind: str) -> str:
-    """Which pids ("pid") or ports ("net") this process sees; "" where all see the same."""
+    """Return this process's "pid" or "net" namespace, or "" on systems without namespaces."""
     try:
         return os.readlink(f"/proc/self/ns/{kind}")
     except OSError:
@@ -116,7 +116,7 @@ def namespace(kind: str) -> str:
 
 
 def _born(pid: int) -> str:
-    """When a process was started, in ticks of the machine; "" if there is none, or no /proc."""
+    """Return a process's start time in clock ticks, or "" if it or /proc does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[_START_TIME]
     except OSError:
@@ -124,7 +124,7 @@ def _born(pid: int) -> str:
 
 
 def is_paused(pid: int) -> bool:
-    """Whether SIGSTOP has stopped all threads of a process."""
+    """Return whether SIGSTOP has stopped all threads of a process."""
     tasks = Path(f"/proc/{pid}/task")
     try:
         if tasks.is_dir():
@@ -134,7 +134,7 @@ def is_paused(pid: int) -> bool:
         else:
             listed = ["ps", "-o", "state=", "-p", str(pid)]
             told = [subprocess.run(listed, capture_output=True, text=True, check=False).stdout]
-    except OSError:  # it, or one of its threads, ended meanwhile
+    except OSError:  # the process or one of its threads has just exited
         return False
     return all(text.strip().startswith("T") for text in told)
 

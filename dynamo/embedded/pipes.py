@@ -28,7 +28,7 @@ class OutOfReach(Exception):
 
 def writing_end(path: Path) -> int:
     """Open a write end of the pipe at `path`. Raises OSError if there is no pipe."""
-    # Without waiting it opens only while there is a reading one.
+    # A non-blocking open for writing succeeds only while the pipe has a reader.
     ear = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
         return os.open(path, os.O_WRONLY | os.O_NONBLOCK)
@@ -45,7 +45,7 @@ def hide(pipe: int, file: Path) -> int:
     """Replace the named pipe with a holder list. Return its locked descriptor, or -1 if unable."""
     try:
         if os.stat("/proc/self").st_uid != os.geteuid():
-            return -1  # a process with privileges, into which others of its user cannot look
+            return -1  # a privileged process, whose /proc entries its user cannot read
         os.close(reading_end(pipe))
     except OSError:
         return -1
@@ -94,7 +94,7 @@ def _reach(held: int, lines: list[str]) -> int:
         pid, _, descriptor = line.partition(" ")
         with suppress(OSError, ValueError):
             path = _of(int(pid), int(descriptor))
-            if _ident(path.stat()) == pipe:  # or another process has that number by now
+            if _ident(path.stat()) == pipe:  # the pid or descriptor may have been reused
                 return writing_end(path)
     return -1
 

@@ -28,12 +28,12 @@ from dynamo.server.config import Address
 
 START_S = 60.0
 STOP_S = 20.0
-PORTS_S = 1.0  # within which the kernel lets go of the ports of a process that has ended
+PORTS_S = 1.0  # time allowed for the kernel to release an exited process's ports
 TAIL_BYTES = 2_000
-# Ports that are tried: above what services use, below what the kernel hands out.
+# The lowest port to try: above common service ports, and below the ephemeral range.
 PORT_LOW = 10_000
 
-# -P: no file of the current directory takes the place of a module.
+# -P prevents files in the current directory from shadowing modules.
 _COMMAND = ("-P", "-m", "dynamo", "node", "start", "--exit-with-stdin")
 # Exists from when a node first serves until it is stopped on purpose.
 RUN_FILE = "node.run"
@@ -49,7 +49,7 @@ _NOT_INHERITED = (
 )
 
 
-# Children of this process that run on for others.
+# Pids of child nodes left running for other users, which must be reaped later.
 _left: list[int] = []
 
 
@@ -85,10 +85,10 @@ class NodeProcess:
         self._file = pidfile.PidFile(directory / "node.pid")
         self._directory = directory
         self._log = directory / "node.log"
-        self._log_began = 0  # where in it the words of this process begin
+        self._log_began = 0  # offset at which the current process's output starts
         self._popen: subprocess.Popen[bytes] | None = None
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- lifecycle
 
     def launch(self, sections: Mapping[str, Mapping[str, Any]]) -> None:
         """Write the configuration and start the process; do not wait for it."""
@@ -113,8 +113,8 @@ class NodeProcess:
                     stderr=log,
                     env=_environment() | {"DYNAMO_RUN_FILE": str(self._directory / RUN_FILE)},
                     pass_fds=[held],
-                    # Ctrl-C in a terminal goes to the foreground group: only this process gets it,
-                    # and decides what becomes of the ring.
+                    # Ctrl-C signals the foreground process group. Keep the node out of it, so that
+                    # the application decides what happens to the ring.
                     process_group=0,
                 )
             self._file.name(held, self._popen.pid)
@@ -161,7 +161,7 @@ class NodeProcess:
             self._raise_ended()
 
     def _raise_ended(self) -> None:
-        # Its own words: a port that was in use at the start before says nothing of this one.
+        # Read only this run's log, because an earlier start may also have found a port in use.
         taken = self.exit_code == 1 and re.search(r"port \S+ is in use", self.tail(self._log_began))
         kind = PortTaken if taken else NodeFailed
         raise kind(f"{self.name} stopped with exit code {self.exit_code}", self)
@@ -172,7 +172,7 @@ class NodeProcess:
 
     @property
     def paused(self) -> bool:
-        # Whoever shares the ring may have paused it, or let it go on.
+        # Ask the kernel, because another user of the ring may have paused or resumed the node.
         pid = self.pid if self.running else 0
         return pid != 0 and pidfile.is_paused(pid)
 
@@ -182,7 +182,7 @@ class NodeProcess:
 
     @property
     def _own(self) -> subprocess.Popen[bytes] | None:
-        """The process, if it runs and this object has started it."""
+        """The process, if this object started it and it is still running."""
         if self._popen is None:
             return None
         self.exit_code = self._popen.poll()
@@ -198,7 +198,7 @@ class NodeProcess:
         """Stop tracking the process as a child."""
         if self._popen is not None:
             self._close_pipes()
-            self._popen.returncode = self._popen.returncode or 0  # or it warns that it still runs
+            self._popen.returncode = self._popen.returncode or 0  # avoids a ResourceWarning
         self._popen = None
 
     # --- signals ----------------------------------------------------------------------------------
@@ -245,13 +245,13 @@ class NodeProcess:
             return
         if not self._file.pid:
             raise NodeFailed(f"{self.name} is running in another container: stop it from there")
-        self.forget()  # what this object has started is over, and its exit code of no interest
+        self.forget()  # the child that this object started has exited; discard its exit code
         self._file.signal(number)
 
     def _await_other(self) -> None:
         """Wait for a node started by another user to exit."""
         if self._popen is None:
-            # Its exit code goes to its parent.
+            # Only the parent can get the real exit code.
             self.exit_code = 0 if self._file.end(STOP_S) else -signal.SIGKILL
             pidfile.until(lambda: are_free([self.client.port, self.peer.port]), PORTS_S)
         _reap_left()
@@ -261,7 +261,7 @@ class NodeProcess:
             return
         if own := self._own:
             own.send_signal(signal.SIGSTOP)
-            # A signal is sent before it is obeyed; WNOWAIT leaves the end, if any, to Popen.
+            # Signals are asynchronous, so wait. WNOWAIT leaves any exit status for Popen.
             os.waitid(os.P_PID, own.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         else:
             self._signal_other(signal.SIGSTOP)
@@ -283,7 +283,7 @@ class NodeProcess:
         return self._file.pid or (self._popen.pid if self._popen is not None else 0)
 
     def tail(self, since: int = 0) -> str:
-        """The end of the node's log, and nothing from before byte `since`."""
+        """Return the end of the node's log, starting no earlier than byte `since`."""
         try:
             text = self._log.read_bytes()[since:][-TAIL_BYTES:]
         except OSError:
@@ -300,18 +300,18 @@ class NodeProcess:
 
 
 def _readable(stream: IO[bytes], timeout: float) -> bool:
-    poll = select.poll()  # select() refuses descriptors from 1024 on
+    poll = select.poll()  # select() rejects descriptors of 1024 and above
     poll.register(stream, select.POLLIN)
     return bool(poll.poll(timeout * 1000))
 
 
 def _pairs(values: Mapping[str, Any]) -> list[str]:
-    # JSON's texts, numbers and booleans are TOML's.
+    # JSON strings, numbers and booleans are also valid TOML.
     return [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
 
 
 def has_crashed(directory: Path) -> bool:
-    """Whether the node in `directory` has exited without being asked to."""
+    """Return whether the node in `directory` has exited without being asked to."""
     # In this order: a node that stops cleanly removes its run file before it exits.
     return not pidfile.PidFile(directory / "node.pid").runs and (directory / RUN_FILE).exists()
 
@@ -333,9 +333,9 @@ def _python() -> str:
 
 
 def _environment() -> dict[str, str]:
-    """This process's environment, less what would change the node's settings.
+    """Return this process's environment without the variables that would reconfigure a node.
 
-    The child must run the code that this process runs, also from a checkout that is not installed.
+    The child must import the same code as this process, even from an uninstalled checkout.
     """
     environ = {
         name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
@@ -357,10 +357,10 @@ def _reap_left() -> None:
     for pid in list(_left):
         try:
             ended, _ = os.waitpid(pid, os.WNOHANG)
-        except ChildProcessError:  # somebody else has, or this is a fork of their parent
+        except ChildProcessError:  # already reaped, or this process is a fork of the parent
             ended = pid
         if ended:
-            with suppress(ValueError):  # another thread was quicker
+            with suppress(ValueError):  # another thread removed it first
                 _left.remove(pid)
 
 
@@ -385,7 +385,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def are_free(ports: list[int]) -> bool:
-    """Whether all these ports are unused."""
+    """Return whether all these ports are unused."""
     return all(_is_free(port) for port in ports)
 
 

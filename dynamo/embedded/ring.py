@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from dynamo.client.drivers.thread_driver import Core
 
 CHANGE_S = 120.0
-NOTICED_S = 10.0  # within which the others notice that a process has ended
+NOTICED_S = 10.0  # time allowed for the other nodes to detect that one has exited
 
 
-# `kv = dynamo.local(path="data").client()`: nothing but the client, or its buckets, holds the ring.
+# Keeps a ring alive while its client or buckets exist, as in `dynamo.local(path="data").client()`.
 _used_by: weakref.WeakKeyDictionary[object, Ring] = weakref.WeakKeyDictionary()
 
 
@@ -107,7 +107,7 @@ class Ring(Life):
             core.discover_with(self._discover)
 
     def _client_url(self, via: str | None, options: dict[str, Any]) -> str:
-        options.setdefault("key", "")  # DYNAMO_KEY is of another ring: this one has no keys
+        options.setdefault("key", "")  # ignore DYNAMO_KEY: local rings have no authentication
         if via is None:
             return self.url
         options["via"] = str(self._process(via).client)
@@ -168,7 +168,7 @@ class Ring(Life):
             raise NodeFailed(f"{name} is not running: start it first", process)
         return process
 
-    # --- partitions -------------------------------------------------------------------------------
+    # --- network partitions
 
     def partition(self, *sets: Iterable[str]) -> None:
         """Create a network partition: no messages pass between the given sets of nodes.
@@ -194,7 +194,7 @@ class Ring(Life):
             self._remember()
         self._apply_faults(self._reachable())
 
-    # --- the ring grows and shrinks ---------------------------------------------------------------
+    # --- membership changes
 
     def add_node(self, name: str | None = None, zone: str = "") -> str:
         """Start a node that owns no partitions yet, and return its name.
@@ -202,7 +202,7 @@ class Ring(Life):
         `change([{"verb": "join", "node": name}])` then rebalances data onto it.
         """
         with self._changing():
-            # Names of nodes that have left are never used again, and their directories stay.
+            # Never reuse the name of a former member, whose directory is still there.
             kept = [] if self._durability == "memory" else [x.name for x in self.path.iterdir()]
             taken = [*self._processes, *self.nodes, *kept]
             name = name or next(x for x in map("n{}".format, range(1, 10_000)) if x not in taken)
@@ -282,7 +282,7 @@ class Ring(Life):
         largest = max(sides, key=lambda side: sides[side], default=-1)
         return [name for name in found if self._sides.get(name, -1) == largest]
 
-    # --- what is going on -------------------------------------------------------------------------
+    # --- status
 
     def wait_converged(self, timeout: Seconds = 30.0) -> None:
         """Wait until all hints are delivered and the replicas of every partition agree.

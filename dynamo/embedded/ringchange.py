@@ -15,9 +15,9 @@ from dynamo.core.base import reports
 from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
-ROUND_S = 1.0  # how long one question waits for those that do not answer
+ROUND_S = 1.0  # timeout of one round of status requests
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 0.25
-TOLD_MAX = 4  # sentences on what a task waits for
+TOLD_MAX = 4  # maximum blockers listed in a timeout error
 
 Change = Mapping[str, Any]
 
@@ -27,7 +27,7 @@ class ChangeFailed(DynamoError, RuntimeError):
 
 
 class Changing:
-    """One change of a ring whose nodes are at these client addresses."""
+    """One membership change, sent to the nodes at the given client addresses."""
 
     def __init__(self, admin: Admin, nodes: Mapping[str, Address], timeout: float) -> None:
         self._admin = admin

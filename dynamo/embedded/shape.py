@@ -52,7 +52,7 @@ class Place(NamedTuple):
     peer_port: int = 0
 
 
-NODES = 3  # of a new ring, if nothing else is asked for
+NODES = 3  # default size of a new ring
 
 
 def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
@@ -80,7 +80,7 @@ def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
 def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
     merged = LOCAL | options
     if "probe_timeout_ms" not in options and type(merged["suspicion_ms"]) is int:
-        # An option that asks for quicker suspicion alone should not be refused for our default.
+        # Lower the default, so that setting only a short `suspicion_ms` is still valid.
         merged["probe_timeout_ms"] = max(
             1, min(LOCAL["probe_timeout_ms"], merged["suspicion_ms"] // 2)
         )
@@ -88,7 +88,7 @@ def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """What the configuration files of all nodes have in common."""
+    """Return the configuration sections that all nodes share."""
     knobs = {name: options[name] for name in KNOBS if name in options}
     return {
         "node": {
@@ -145,7 +145,7 @@ def recall(path: Path, new: list[Place], options: dict[str, Any], is_counted: bo
 
 
 def check_running(path: Path, now: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-    """Raise InUse if the ring that others use at `path` is not what is wanted."""
+    """Raise InUse if the ring running at `path` is unreachable or has other settings."""
     if now["network"] != namespace("net"):
         raise InUse(
             f"{path} is in use in another container, whose ports cannot be reached from here: run "

@@ -25,10 +25,10 @@ from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
 from dynamo.embedded.shape import HOST, Place
 
-# Whoever opens a ring holds the lock until its nodes serve.
+# The process that opens a ring holds the lock until the nodes are serving.
 LOCK_S = START_S + STOP_S
 
-# The directories whose lock this thread holds, through whatever object.
+# The directories whose lock this thread holds, through any `Share`.
 _mine = threading.local()
 
 
@@ -41,10 +41,10 @@ class Share:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self._turn = threading.RLock()
         self._turns = 0
-        self._user = -1  # the writing end
-        self._seat = -1  # the file that leads others to it
-        self._ear = -1  # the reading end, where a pipe can have no name
-        self._sole = -1  # a locked file, there
+        self._user = -1  # the pipe's write end
+        self._seat = -1  # the locked holder list (see `pipes`)
+        self._ear = -1  # the read end, on a file system without named pipes
+        self._sole = -1  # the exclusive lock file, on such a file system
         self._seen: tuple[int, int] | None = None
 
     @contextmanager
@@ -64,7 +64,8 @@ class Share:
     def _locked(self, seconds: float) -> Iterator[None]:
         held: set[Path] = _mine.__dict__.setdefault("held", set())
         if self._folder in held:
-            # The garbage collector ends one use of the ring while this thread begins another.
+            # The garbage collector is closing one Ring while this thread holds the lock for
+            # another.
             raise self._busy(0)
         file = _open(self._folder / "lock")
         try:
@@ -97,8 +98,8 @@ class Share:
                 f"the ring at {self._path} is in use by processes that cannot be seen from here, "
                 "probably in another container: use dynamo.connect with the ring's URL"
             ) from None
-        # In this order: a user's lock goes before its end of the pipe does. So whoever is seen here
-        # was there when this end was opened, and the nodes have never been without a user.
+        # Check the lock after opening the pipe. A user releases its lock before its write end, so
+        # any user seen now was present at the open, and the nodes have not seen EOF.
         if lock(file, fcntl.LOCK_EX):
             for opened in (file, seat):
                 if opened >= 0:
@@ -120,7 +121,7 @@ class Share:
             fcntl.flock(self._user, fcntl.LOCK_SH)
             self._seat = pipes.hide(self._user, self._folder / "users")
         except OSError:
-            # Not every file system has named pipes: there a ring is of one user.
+            # On a file system without named pipes, the ring can have only one user.
             self._be_sole(sole)
             self._ear, self._user = os.pipe()
 
@@ -134,7 +135,7 @@ class Share:
             )
 
     def lifeline(self) -> int:
-        """A reading end, for a node."""
+        """Open a read end of the pipe, for a node's stdin."""
         if self._ear >= 0:
             return os.dup(self._ear)
         if self._seat >= 0:
@@ -143,7 +144,8 @@ class Share:
 
     @property
     def is_last(self) -> bool:
-        """Whether this is the only user. Check only when leaving: it may drop the shared lock."""
+        """Return whether this is the only user. Check only when leaving: it may drop the shared
+        lock."""
         return self._user >= 0 and lock(self._user, fcntl.LOCK_EX)
 
     def end(self) -> None:
@@ -176,7 +178,7 @@ class Share:
     def _held(self) -> list[int]:
         return [file for file in (self._user, self._seat, self._ear, self._sole) if file >= 0]
 
-    # --- what the ring is now ---------------------------------------------------------------------
+    # --- the current layout
 
     def tell(self, now: dict[str, Any]) -> None:
         """Publish the ring's layout."""

@@ -49,7 +49,7 @@ class Supervisor:
         self._path = path
         self._restart = WeakMethod(restart)
         self._backoffs: dict[str, Backoff] = {}
-        self._pid = 0  # of the process in which the thread runs
+        self._pid = 0  # the process in which the thread is running
         self._wake = threading.Event()
         self.stopped = False
 
