@@ -53,9 +53,9 @@ class Callers:
         here = _current() if FINDERS else _entered.get()
         if here is not None:
             return here.request.memory(self)
-        events = sys.modules.get("asyncio.events")  # a program without asyncio does not pay for it
+        events = sys.modules.get("asyncio.events")  # avoid importing asyncio if it is unused
         if events is not None:
-            loop = self.loop or events._get_running_loop()  # which is a system call
+            loop = self.loop or events._get_running_loop()  # a system call, so avoid it
             task = sys.modules["asyncio"].current_task(loop) if loop is not None else None
             if task is not None:
                 return self._of_task(task)
@@ -172,7 +172,7 @@ def in_request(function: Callable[P, R]) -> Callable[P, R]:
     return function if here is None else run
 
 
-# --- frameworks that tell when a request begins ---------------------------------------------------
+# --- frameworks with request signals
 
 UNHOOKED = ["flask", "django.core.signals"]  # modules not imported yet
 FINDERS: list[Callable[[], request | None]] = []  # each returns a framework's current request

@@ -49,8 +49,8 @@ class Seen(msgspec.Struct, eq=False, gc=False, array_like=True):
     is_read: bool  # False if the caller has only written the key
     by_put: bool
     at_ms: int
-    ended: int  # which `moment` it was
-    era: int = 0  # of the key, where callers are together (see `Common`)
+    ended: int  # the `moment` at which the call finished
+    era: int = 0  # the key's `Known.era` when this entry was recorded
     caller: int = SHARED  # the number of the thread or task
 
 
@@ -85,7 +85,7 @@ class Memory:
         archive: Archive | None = None,
     ) -> None:
         """Pass `lock` if threads share this cache."""
-        # Not a dict: taking the first of a dict walks over all that were taken before (6 us here).
+        # With a plain dict, finding the first item scans all deleted entries (6 us here).
         self._keys: OrderedDict[bytes, Seen] = OrderedDict()
         self._limit = limit
         self._lock = nullcontext() if lock is None else lock
@@ -104,7 +104,7 @@ class Memory:
         return seen
 
     def has_forgotten(self, key: bytes) -> bool:
-        """Whether the caller may have read the key although `get` knows of no read."""
+        """Return whether the caller may have read the key although `get` knows of no read."""
         return self._overflow is not None and self._overflow.was_evicted(self._caller, key)
 
     def read(
@@ -156,15 +156,15 @@ class Memory:
 
 
 class Known:
-    """One key, as all threads and tasks have seen it."""
+    """The state of one key that all threads and tasks share."""
 
     __slots__ = ("era", "is_read", "latest", "told")
 
     def __init__(self, archived: Seen | None = None) -> None:
         self.era = moment() if archived is None else archived.era  # other eras are obsolete
-        self.latest = archived  # of the caller that used the key last
+        self.latest = archived  # the entry of the caller that used the key last
         self.is_read = archived is not None  # by any caller
-        self.told = b""  # the last context that came with one value at most, else b""
+        self.told = b""  # the latest context if it covered at most one value, else b""
 
 
 class Common:
@@ -209,7 +209,7 @@ class Common:
             archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
             return self._keys.get(key) or (None if archived is None else Known(archived))
 
-    # --- what nodes have told -----------------------------------------------------------------
+    # --- contexts from responses
 
     def told(self, key: bytes) -> bytes:
         """Return the initial context for a put whose caller has not read the key."""
@@ -237,7 +237,7 @@ class Common:
                 self._doubts.pop(key, None)
 
     def are_own(self, key: bytes, payload: bytes, values: list[Any]) -> bool:
-        """Whether each value is `payload`, or comes from a put with an unknown outcome."""
+        """Return whether each value is `payload`, or comes from a put with an unknown outcome."""
         own = self._doubts.get(key)
         return own is not None and all(held in (payload, *own) for _, held, *_ in values)
 
@@ -274,7 +274,7 @@ class Own(Memory):
         return archive.in_use and archive.was_evicted(SHARED, key)
 
     def _own(self, key: bytes, known: Known) -> Seen | None:
-        """What this thread or task itself saw last."""
+        """Return this thread's or task's own latest entry for the key."""
         latest = known.latest
         if latest is None or latest.caller == self._caller:
             return latest

@@ -26,7 +26,7 @@ def per_request(app: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _is_asgi(app: Callable[..., Any]) -> bool:
-    call = getattr(app, "__call__", None)  # noqa: B004 - what kind it is, not whether it is there
+    call = getattr(app, "__call__", None)  # noqa: B004 - the method itself is inspected below
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(call):
         return True
     try:
@@ -122,7 +122,7 @@ def _begin(*_: Any, **__: Any) -> None:
     here = callers.entered()
     if here is not None:
         if type(here.request) is not _Signalled:
-            return  # `per_request` or a block around it
+            return  # already inside `per_request` or an explicit scope
         callers.leave()
     (_flask_request() or _Signalled()).__enter__()
 

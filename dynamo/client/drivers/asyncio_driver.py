@@ -42,7 +42,7 @@ READS_TOGETHER = 32
 
 
 class _Group:
-    """Operations of one batch that have ended, and the future that waits for the next."""
+    """A batch's finished operations, and the future that waits for more."""
 
     __slots__ = ("done", "future")
 
@@ -55,9 +55,9 @@ class AsyncCore:
     """Engine and sockets inside one event loop. Shared by all views of one client."""
 
     def __init__(self, options: Options) -> None:
-        key = read_key(options.key)  # before there is anything to close
+        key = read_key(options.key)  # may raise, so do it before opening anything
         self.callers = Callers()
-        self.ident = os.urandom(16)  # the same in all processes that this client goes to
+        self.ident = os.urandom(16)  # preserved across forks
         self.created_at = origin.creation_line()  # "": no unclosed warning
         self._options = options
         self._key = key
@@ -81,7 +81,7 @@ class AsyncCore:
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self.callers.loop = None
-        self._thread = 0  # that the loop runs in
+        self._thread = 0  # id of the thread that runs the loop
         self._wires = Wires(self.engine, loosely(self._opened), loosely(self._closing), self._key)
         self._wires.discover = self._discover
         self._flushing = False
@@ -110,14 +110,14 @@ class AsyncCore:
                 self._move_in()
 
     def forked(self) -> None:
-        """In a child: the loop and the sockets are the parent's."""
+        """In a forked child, detach from the parent's loop and sockets without closing them."""
         origin.keep(self._loop)
         self._wires.leave()
 
     # --- flows --------------------------------------------------------------------------------
 
     async def run(self, flow: Flow[R]) -> R:
-        """Carry out a flow in this task."""
+        """Run a flow in this task and return its result."""
         told = True  # whether ClientClosed may bypass the flow
         try:
             op = next(flow)
@@ -134,14 +134,14 @@ class AsyncCore:
                     if told:
                         raise
                     told = True
-                    end(op, error)  # the flow knows what it has done by now
+                    end(op, error)  # let the flow report its partial progress
                 op = flow.send(op)
         except StopIteration as stop:
             result: R = stop.value
             return result
 
     async def one(self, op: Op) -> Op:
-        """Carry out one operation; returns it finished."""
+        """Run one operation and return it once it has finished."""
         return await self.run(_alone(op))
 
     def _submit(self, op: Op) -> asyncio.Future[None]:
@@ -158,7 +158,7 @@ class AsyncCore:
         return future
 
     async def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
-        """Carry out a batch in this task."""
+        """Run a batch flow in this task and return its result."""
         group = _Group()
         under_way: dict[Op, None] = {}
         begun = False
@@ -192,13 +192,13 @@ class AsyncCore:
         except StopIteration as stop:
             return cast(R, stop.value)
         finally:
-            for op in under_way:  # it ended early, by an error or a cancellation
+            for op in under_way:  # left over after an error or a cancellation
                 self.engine.cancel(now_ms(), op)
 
     def _begin(self) -> asyncio.AbstractEventLoop:
-        """The loop of this client, after the checks that every call starts with.
+        """Run the checks that start every call, and return this client's loop.
 
-        To ask which loop runs is a system call, made once in each turn.
+        Looking up the running loop costs a system call, so it is done once per loop iteration.
         """
         if self.closed:
             raise ClientClosed("the client is closed")
@@ -209,7 +209,7 @@ class AsyncCore:
             return known
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
-            if os.getpid() != origin.Lineage.pid:  # a fork that Python has not told of
+            if os.getpid() != origin.Lineage.pid:  # a fork that bypassed Python's fork hooks
                 self._arrive()
             with origin.Lineage.arriving:  # loops in two threads may both find the old one closed
                 self._attach(loop)
@@ -235,7 +235,7 @@ class AsyncCore:
             self._opened(address, descriptor)
             loop.call_soon(self._readable, address)  # the old loop may have consumed the edge
 
-    # --- callbacks of the loop ----------------------------------------------------------------
+    # --- event loop callbacks
 
     def _schedule(self) -> None:
         if not self._flushing and self._loop is not None:
@@ -251,7 +251,7 @@ class AsyncCore:
         if not self.closed:
             try:
                 self._wires.flush()
-            finally:  # whatever it raises: deadlines hold
+            finally:  # enforce deadlines even if the flush raises
                 self._settle()
 
     def _readable(self, address: str) -> None:
@@ -296,7 +296,7 @@ class AsyncCore:
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(descriptor)
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- closing
 
     def close(self) -> None:
         """Fail calls in flight and close the sockets, unless they belong to a parent process."""
@@ -311,7 +311,7 @@ class AsyncCore:
         self.engine.fail_all(
             now_ms(), lambda: ClientClosed("the client was closed while this call was in progress")
         )
-        with suppress(RuntimeError):  # the loop is closed, and nobody waits in it
+        with suppress(RuntimeError):  # the loop is closed, so no task is waiting
             for op in self.engine.take_completed():
                 _resume(op)
         self._wires.close()
@@ -319,7 +319,7 @@ class AsyncCore:
     def __del__(self) -> None:
         if not getattr(self, "closed", True) and self._forks == origin.Lineage.forks:
             origin.warn_unclosed(self, self.created_at)
-            self._wires.drop()  # sends nothing; or each socket would warn as well
+            self._wires.drop()  # sends nothing; avoids a warning per socket
 
 
 def _alone(op: Op) -> Flow[Op]:

@@ -64,7 +64,7 @@ class Waiter:
     def __init__(self, ops: Collection[Op]) -> None:
         self.ops = ops
         self.done: list[Op] = []
-        self.engine: Engine | None = None  # that carries them out
+        self.engine: Engine | None = None  # the engine that they were submitted to
         self.bell = threading.Lock()
 
 
@@ -75,7 +75,7 @@ class Core:
         """`parent` is the core whose reentrant calls this one serves."""
         self._key: ClientKey | None = parent._key if parent else read_key(options.key)
         self.callers = Callers()
-        self.ident = os.urandom(16)  # the same in all processes that this client goes to
+        self.ident = os.urandom(16)  # preserved across forks
         self.created_at = "" if parent else origin.creation_line()  # "": no unclosed warning
         self._options = options
         self._seeds: dict[str, None] = (
@@ -94,17 +94,17 @@ class Core:
         origin.Lineage.notice()
         forks = origin.Lineage.forks
         self.figures = Figures()
-        self._inside = False  # somebody is in a section under the lock, or never came out of it
+        self._inside = False  # a critical section is running, or was interrupted
         self._lock: Any = threading.RLock()  # never re-entered, but it knows its owner
         self._sections = 0  # critical sections begun
         self._leader: Waiter | None = None
-        self._wakes_ms = NEVER_MS  # when the leader looks again by itself
+        self._wakes_ms = NEVER_MS  # when the leader's select times out
         self._sleepers: dict[Waiter, None] = {}
         self._bell, self._ear = socket.socketpair()
         self._bell.setblocking(False)
         self._ear.setblocking(False)
         self._begin()
-        self._forks = forks  # last: who finds its own process here uses all of this
+        self._forks = forks  # set last: other threads take it to mean the state is ready
 
     def _arrive(self) -> None:
         """Reinitialize on the first call in a forked child."""
@@ -161,7 +161,7 @@ class Core:
     # --- flows --------------------------------------------------------------------------------
 
     def run(self, flow: Flow[R]) -> R:
-        """Carry out a flow in this thread."""
+        """Run a flow in this thread and return its result."""
         told = True  # whether ClientClosed may bypass the flow
         try:
             op = next(flow)
@@ -173,19 +173,19 @@ class Core:
                     if told:
                         raise
                     told = True
-                    end(op, error)  # the flow knows what it has done by now
+                    end(op, error)  # let the flow report its partial progress
                 op = flow.send(op)
         except StopIteration as stop:
             return cast(R, stop.value)
 
     def one(self, op: Op) -> Op:
-        """Carry out one operation; returns it finished."""
+        """Run one operation and return it once it has finished."""
         ops = [op]
         self._usable()._exchange(ops, Waiter(ops))
         return op
 
     def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
-        """Carry out a batch in this thread."""
+        """Run a batch flow in this thread and return its result."""
         if (core := self._usable()) is not self:
             return core.run_batch(flow)
         under_way: dict[Op, None] = {}
@@ -200,7 +200,7 @@ class Core:
                 except ClientClosed as error:
                     if not begun:
                         raise
-                    # Raised, it would take the outcomes of all other keys with it.
+                    # Raising would discard the results of all other keys.
                     for op in ops:
                         end(op, error)
                         waiter.done.append(op)
@@ -213,12 +213,12 @@ class Core:
             return cast(R, stop.value)
         finally:
             if under_way and self._forks == origin.Lineage.forks:
-                self._leave(waiter, under_way)  # it ended early, by an error or Ctrl-C
+                self._leave(waiter, under_way)  # left over after an error or Ctrl-C
 
     # --- one exchange -------------------------------------------------------------------------
 
     def _exchange(self, ops: list[Op], waiter: Waiter) -> None:
-        """Start `ops`; return when at least one operation of the waiter has ended."""
+        """Submit `ops` and block until at least one of the waiter's operations has finished."""
         calling, thread = self._calling, threading.get_ident()
         finished, left = False, True
         try:
@@ -272,7 +272,7 @@ class Core:
             self._sleepers[waiter] = None
             waiter.bell.acquire(blocking=False)
         if self._leader not in (None, waiter) and self.engine.next_due_ms() < self._wakes_ms:
-            self._ring_bell()  # or the leader would sleep past a timer of this call
+            self._ring_bell()  # otherwise the leader would sleep past this call's timer
         self._inside = False
         self._lock.release()
         if self._leader is waiter:
@@ -308,7 +308,7 @@ class Core:
         self._wakes_ms = NEVER_MS if pause_ms is None else now_ms() + pause_ms
         return pause_ms
 
-    # --- sections under the lock --------------------------------------------------------------
+    # --- critical sections
 
     def _try_lock(self) -> bool:
         """Take the lock. Return False if its holder has made no progress for `STUCK_S`."""
@@ -331,7 +331,7 @@ class Core:
                 )
 
     def _enter(self) -> None:
-        """Begin a section. It ends with `_inside = False`, or was interrupted."""
+        """Begin a critical section, first recovering if the previous one was interrupted."""
         if self._inside:
             self._renew()
         self._inside = True
@@ -347,7 +347,7 @@ class Core:
         for op in ops:
             op.waiter = waiter
             self.engine.submit(now, op)
-        if self.closed:  # since this waiter's engine has gone
+        if self.closed:  # closed after this waiter's engine was discarded
             self.engine.fail_all(now, _closed_meanwhile)
         else:
             self._wires.flush()
@@ -381,7 +381,7 @@ class Core:
         return dict.fromkeys((*self._options.seeds, *(node.address for node in ring.nodes)))
 
     def _settle(self, me: Waiter | None) -> None:
-        """Hand ended operations to their callers, and wake those."""
+        """Pass finished operations to their waiters and wake them."""
         for op in self.engine.take_completed():
             waiter: Waiter = op.waiter
             waiter.done.append(op)
@@ -397,7 +397,7 @@ class Core:
             del self._sleepers[waiter]  # last: if Ctrl-C comes before it, `_renew` wakes it again
 
     def _ring_bell(self) -> None:
-        with suppress(BlockingIOError):  # then it is ringing already
+        with suppress(BlockingIOError):  # a wakeup is already pending
             self._bell.send(b"!")
 
     def _leave(self, waiter: Waiter, abandoned: Iterable[Op]) -> bool:
@@ -428,7 +428,7 @@ class Core:
                 pass  # it was not acquired
         return True
 
-    # --- descriptors and the end --------------------------------------------------------------
+    # --- descriptors and closing
 
     def _opened(self, address: str, descriptor: int) -> None:
         self._selector.register(descriptor, selectors.EVENT_READ, address)
@@ -456,7 +456,7 @@ class Core:
                 self._enter()
                 self.engine.fail_all(now_ms(), _closed_meanwhile)
                 self._settle(None)
-                self.closed = True  # not before: a call that this has not ended must go on
+                self.closed = True  # only now: calls not yet failed must keep running
             if self._leader is None:
                 self._shut()
             self._inside = False
@@ -476,7 +476,7 @@ class Core:
     def __del__(self) -> None:
         if not getattr(self, "closed", True) and self._forks == origin.Lineage.forks:
             origin.warn_unclosed(self, self.created_at)
-            self._shut()  # sends nothing; or each socket would warn as well
+            self._shut()  # sends nothing; avoids a warning per socket
 
 
 def _unfinished(waiter: Waiter) -> list[Op]:
@@ -508,7 +508,7 @@ def loosely(method: Callable[..., None]) -> Callable[..., None]:
 
 
 def end(op: Op, error: ClientClosed) -> None:
-    """End an operation that was never begun."""
+    """Fail an operation that was never submitted."""
     op.error, op.done, op.ended_ms = error, True, now_ms()
 
 

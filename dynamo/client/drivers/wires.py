@@ -49,17 +49,17 @@ log = logging.getLogger("dynamo.client")
 # Reconnecting: 20 ms after a loss, doubling to 500 ms while the node stays down.
 RECONNECT_MS, RECONNECT_MS_MAX = 20, 500
 GREETING_MS_MAX = 3_000
-# Frames, not bytes: the engine bounds bytes. Reached only by a node that takes nothing.
+# The queue limit in frames; the engine limits bytes. Reached only if a node stops reading.
 FRAMES_MAX = 4_096
 MESSAGE_BYTES_MAX = 512 << 20
-SOCKETS_MAX = 16_384  # of all clients of a process
-RENEW_MS = 5_000  # after which a socket that has no connection, or no answers, is replaced
+SOCKETS_MAX = 16_384  # across all clients in a process
+RENEW_MS = 5_000  # a socket without a connection or responses for this long is replaced
 LOOK_MS = 500
 SEARCH_MS = 1_000  # maximum age of a DNS result or connection diagnosis
-KNOCK_MS = 50  # without a connection, before it is found out why
-DENIED_MS = 500  # after which a node that refused the key is asked again
-DISCOVER_MS = 100  # between two lookups of further seeds
-DRAIN_MAX = 64  # frames from one node before others get a turn
+KNOCK_MS = 50  # time without a connection before the cause is diagnosed
+DENIED_MS = 500  # delay before retrying a node that rejected the access key
+DISCOVER_MS = 100  # minimum interval between seed discoveries
+DRAIN_MAX = 64  # frames read from one node before the others get a turn
 
 Discover = Callable[[], list[str]]  # returns the current addresses of the nodes
 
@@ -73,20 +73,20 @@ _contexts: list[tuple[int, zmq.Context[zmq.Socket[bytes]]]] = []  # (forks so fa
 
 
 def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """The one ZeroMQ context of this process, which is never ended; a fork begins with its own.
+    """Return the process-wide ZeroMQ context. It is never terminated, and a fork gets its own.
 
-    With a context per client, one that is dropped without `close` may hang in the garbage
-    collector, where the context waits for sockets that are still open.
+    With a context per client, a client dropped without `close` could hang the garbage collector,
+    because terminating a context waits for its open sockets.
     """
     if not _contexts or _contexts[-1][0] != Lineage.forks:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
-        _contexts.append((Lineage.forks, context))  # the parent's stays referenced: not ours to end
+        _contexts.append((Lineage.forks, context))  # keep the parent's, so it is never terminated
     return _contexts[-1][1]
 
 
 def read_key(path: str) -> ClientKey | None:
-    """The key in a client's file, None for no file. Raises ConfigurationError."""
+    """Read a client's access key, or return None if `path` is empty. Raises ConfigurationError."""
     if not path:
         return None
     try:
@@ -109,19 +109,19 @@ class Wires:
         self.discover: Discover | None = None
         self._discover_ms = 0
         self._key = key
-        self._monitors: dict[str, zmq.Socket[bytes]] = {}  # only where there is a key
-        self._denied: dict[str, int] = {}  # address -> since when
-        self._places: dict[str, str] = {}  # where host names lead to; "" until that is known
-        self._searched: dict[str, int] = {}  # when those of them were last looked up that are up
+        self._monitors: dict[str, zmq.Socket[bytes]] = {}  # only with an access key
+        self._denied: dict[str, int] = {}  # address -> when it rejected the key
+        self._places: dict[str, str] = {}  # host name -> resolved address, or "" if pending
+        self._searched: dict[str, int] = {}  # connected host name -> time of the last lookup
         self._opened = opened
         self._closing = closing
         self._context = shared_context()
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
-        self._look_ms = 0  # when to look again for those that have to be replaced
-        self._up: dict[str, int] = {}  # a frame can be handed over -> since when
-        self._down: dict[str, int] = {}  # all others -> since when
+        self._look_ms = 0  # when to check next for sockets to replace
+        self._up: dict[str, int] = {}  # connected address -> since when
+        self._down: dict[str, int] = {}  # disconnected address -> since when
         self._ring: object = None  # the ring that the sockets were opened for
-        self._leaving: dict[str, None] = {}  # not in it, and closed when nothing waits for them
+        self._leaving: dict[str, None] = {}  # former members, closed once they are idle
 
     def flush(self) -> None:
         """Send the engine's queued frames and receive any responses."""
@@ -134,15 +134,15 @@ class Wires:
                     socket = self._sockets.get(address) or self._open(address)
                     socket.send(engine.frame(now, messages), _DONTWAIT)
                 except zmq.ZMQError as error:
-                    # Not only for want of a connection: the process may have no descriptors left.
-                    # In a callback of an event loop the error would end that, and not the call.
+                    # Besides a missing connection, the process may be out of descriptors. Raising
+                    # from an event loop callback would not fail the call, so tell the engine.
                     why, unknown = f"{NO_SOCKET}: {error.strerror}", False
                     if isinstance(error, zmq.Again):
                         why, unknown = self._reach(now, address)
                     engine.unsent(now, address, messages, why, unknown)
             for address in dict(frames):
                 while self.arrived(address):
-                    pass  # its descriptor has said so once, and says no more
+                    pass  # drain it: the descriptor is edge-triggered
         if engine.ring is not self._ring:
             self._follow_ring()
         if self._leaving:
@@ -174,7 +174,7 @@ class Wires:
             self._look_ms = now + LOOK_MS
             self._renew(now)
         due = engine.next_due_ms()
-        if due <= now or engine.has_outgoing:  # for others, if a connection was given up just now
+        if due <= now or engine.has_outgoing:  # requests rerouted from a replaced socket
             engine.stalled(now, due)
             engine.tick(now)
             self.flush()
@@ -217,14 +217,14 @@ class Wires:
             socket.setsockopt(option, value)
         if self._key is not None:
             self._key.show(socket)
-            # Of this kind there is one per socket at most, so nothing piles up unread.
+            # This event occurs at most once per socket, so unread events cannot accumulate.
             monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
             self._monitors[address] = monitor
         named = is_name(address)
         try:
             if not named:
                 _connect(socket, address)
-        except zmq.ZMQError:  # an address that is none
+        except zmq.ZMQError:  # an invalid address
             if address in self._monitors:
                 socket.disable_monitor()
                 self._monitors.pop(address).close(0)
@@ -251,7 +251,7 @@ class Wires:
         if address in self._up:
             self.engine.lost(now, address)
         self._close(address)
-        with suppress(zmq.ZMQError):  # opened when something is to be sent
+        with suppress(zmq.ZMQError):  # on failure, the next send opens it
             self._open(address)
 
     # --- host names -------------------------------------------------------------------------------
@@ -261,7 +261,7 @@ class Wires:
 
         Called when sending, so that a name is resolved only while it is needed.
         """
-        since = self._down.get(address, now)  # one that is up takes nothing more at the moment
+        since = self._down.get(address, now)  # if it is connected, its queue is just full
         named, knocks = address in self._places, now - since >= KNOCK_MS
         if not knocks and not (named and address in self._down):
             return "", False
@@ -325,7 +325,7 @@ class Wires:
         """Close the sockets of former members once no request is waiting for them."""
         for address in [a for a in self._leaving if self.engine.let_go(a)]:
             del self._leaving[address]
-            if address in self._sockets:  # else it was to be replaced, and could not be
+            if address in self._sockets:  # otherwise replacing its socket failed
                 self._close(address)
 
     def _close(self, address: str) -> None:
@@ -348,9 +348,9 @@ class Wires:
             socket.close(0)
 
     def leave(self) -> None:
-        """In a forked child: the sockets are the parent's."""
+        """In a forked child, mark the sockets as belonging to the parent."""
         for socket in (*self._monitors.values(), *self._sockets.values()):
-            socket._shadow = True  # to pyzmq, one that somebody else closes: no warning for it
+            socket._shadow = True  # pyzmq neither closes a shadow socket nor warns about it
 
     def close(self) -> None:
         """Close everything; unsent frames are dropped."""
@@ -359,6 +359,6 @@ class Wires:
 
 
 def _connect(socket: zmq.Socket[bytes], place: str) -> None:
-    """To an address, not a name."""
+    """Connect to an IP address and port. `place` must not be a host name."""
     socket.setsockopt(zmq.IPV6, int(place.startswith("[")))
     socket.connect(f"tcp://{place}")

@@ -55,7 +55,7 @@ class Codec(Protocol):
         """Return the value that `data` encodes. Any exception becomes a CodecError."""
 
 
-# --- the built-in ones ------------------------------------------------------------------------
+# --- built-in codecs
 
 
 def _raw_encode(value: Any) -> bytes:
@@ -115,7 +115,7 @@ def _built_in(tag: int) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
     return pickling.encode, pickling.decode
 
 
-# --- codecs of users --------------------------------------------------------------------------
+# --- custom codecs
 
 
 def _checked(codec: Any) -> tuple[int, str, Callable[[Any], bytes]]:
@@ -169,7 +169,7 @@ def _check_class(codec: Any) -> None:
         pass  # written in C, and has no signature
 
 
-# --- buckets with a type ----------------------------------------------------------------------
+# --- typed buckets
 
 
 def _typed(value: Any, type_: Any) -> Any:
@@ -267,7 +267,7 @@ class Coder:
 
     @property
     def is_custom(self) -> bool:
-        """Whether the bucket uses a custom codec."""
+        """Return whether the bucket uses a custom codec."""
         return self._custom is not None
 
     def encode(self, key: SortKey, value: Any) -> bytes:

@@ -48,7 +48,7 @@ _KEYS = frozenset((str, bytes, int, float, bool, type(None)))
 _BUILT_IN = (bytes, datetime, date, Decimal, UUID)
 _MICROSECOND = timedelta(microseconds=1)
 _ZONE = re.compile(r"[\w+-]+(/[\w+-]+)*", re.ASCII)
-# The only factories that a defaultdict may come back with.
+# The only factories that decoding may give a defaultdict.
 _FACTORIES: dict[str, Callable[[], Any] | None] = {
     "": None,
     **{kind.__name__: kind for kind in (bool, int, float, str, list, set, dict)},
@@ -67,7 +67,7 @@ class NeedsType(TypeError):
 
 
 def encode(value: Any) -> bytes:
-    """`value` in MessagePack. Raises TypeError or ValueError, which say what to store instead."""
+    """Encode `value`. Raises TypeError or ValueError, with advice on what to store instead."""
     return _pack(_plain(value))
 
 
@@ -100,7 +100,7 @@ def _plain_dict(value: dict[Any, Any], depth: int) -> Any:
         if type(key) not in _KEYS or (type(key) is int and not _INT_MIN <= key <= _INT_MAX):
             pairs = _pairs(value, depth)
             if all(type(key) in _KEYS for key, _ in pairs):
-                return dict(pairs)  # they were members of a StrEnum, or numbers of numpy
+                return dict(pairs)  # the keys were StrEnum members or NumPy scalars
             return Ext(_DICT, _pack(pairs))
     return {key: _plain(item, depth + 1) for key, item in value.items()}
 
@@ -118,7 +118,7 @@ def _list_ext(code: int) -> Callable[[Any, int], tuple[int, bytes]]:
 
 
 def _set_ext(code: int) -> Callable[[Any, int], tuple[int, bytes]]:
-    # In the order of their bytes: equal sets have equal bytes in every process.
+    # Sort by encoding, so that equal sets have equal bytes in every process.
     return lambda value, depth: (
         code,
         _pack(sorted((_plain(item, depth + 1) for item in value), key=_pack)),
@@ -195,7 +195,8 @@ _SPECIAL: dict[type, Callable[[Any, int], tuple[int, bytes]]] = {
 
 _STAND_INS = (datetime, date, time, timedelta, UUID)
 
-# What to store in place of a class and its subclasses; by name, as most are never imported.
+# Suggested replacements for unsupported classes and their subclasses. Keyed by name, because most
+# of these modules are never imported.
 _INSTEAD = {
     **{
         f"builtins.{name}": f"{name}(value)"
@@ -245,9 +246,9 @@ def _equal(value: Any) -> Any:
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biufSU":
         plain = value.item()
-        if type(plain) in _KEYS:  # a longdouble stays one
+        if type(plain) in _KEYS:  # item() does not convert a longdouble
             return plain
-    if isinstance(value, _STAND_INS) and value == value:  # and not the NaT of pandas
+    if isinstance(value, _STAND_INS) and value == value:  # excludes pandas NaT
         plain = _stood_for(value)
         if plain == value:  # a Timestamp may have nanoseconds
             return plain
@@ -264,7 +265,7 @@ def _equal(value: Any) -> Any:
 
 def _stood_for(value: Any) -> Any:
     """Convert an instance of a date, time or UUID subclass to its standard library base."""
-    # The base is looked up, as freezegun changes what the names in this module mean.
+    # Find the base in the MRO, because freezegun rebinds the names in this module.
     base: Any = next(base for base in type(value).__mro__ if base in _STAND_INS)
     if isinstance(value, UUID):
         return base(int=value.int)
@@ -335,7 +336,7 @@ def _unext_newer(code: int, data: bytes) -> Any:
 
 
 def _unpaired(pairs: Any) -> dict[Any, Any]:
-    return {key: item for key, item in pairs}  # noqa: C416 - pairs, checked as such
+    return {key: item for key, item in pairs}  # noqa: C416 - unpacking validates each pair
 
 
 def _zoned(text: str, fold: int) -> datetime:
@@ -346,7 +347,7 @@ def _zoned(text: str, fold: int) -> datetime:
 
 
 def _zone(name: str) -> tzinfo:
-    from zoneinfo import ZoneInfo  # most values have none
+    from zoneinfo import ZoneInfo  # imported late; most values have no zone
 
     try:
         if _ZONE.fullmatch(name):
