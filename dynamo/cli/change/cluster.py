@@ -180,13 +180,13 @@ def _preview(shell: Shell, at: Contact, node: str, force: bool, discard: bool, y
 
     _check_name(at, node)
     if at.members[node]["state"] == "up":
-        return  # the node that is asked refuses that, and says what to do instead
+        return  # the ring rejects this change and suggests an alternative
     preview(shell, node, force, discard)
     confirm(shell, node, yes, f"{node} will be removed permanently when this is committed")
 
 
 def _stage(shell: Shell, at: Contact, body: Mapping[str, Any], dry_run: bool) -> None:
-    """Stage one change, or say that it would be, and show all that is staged."""
+    """Stage one change and list all staged changes. A dry run only describes the change."""
     given = {name: value for name, value in body.items() if value not in (False, None)}
     wanted = cast(reports.StagedChange, given)
     if dry_run:

@@ -75,7 +75,7 @@ def _fates(staged: Iterable[reports.StagedChange]) -> dict[str, str]:
 
 
 def _change(now: int, after: int, partitions: int) -> Any:
-    """20.3 % → 25.0 %, the second in the colour of its direction."""
+    """Format a share as "20.3 % → 25.0 %", coloured by the direction of the change."""
     style = "green" if after > now else "yellow" if after < now else "dim"
     before, behind = (f"{100 * count / partitions:5.1f} %" for count in (now, after))
     return show.text((before, "dim" if now == after else ""), (" → ", "dim"), (behind, style))

@@ -13,7 +13,7 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
         return
     found = survey(shell)
     if node not in found.ring.nodes:
-        return  # it owns nothing, and nothing can go with it
+        return  # it owns no partitions, so no data can be lost
     state = found.state(node)
     silent_s = found.silent_s(node)
     since = f" {show.span(silent_s)}" if state != "up" and silent_s is not None else ""

@@ -94,7 +94,7 @@ def listed(shell: Shell, at: Contact) -> list[Task]:
 
 
 def chosen(known: list[Task], word: str, state: str) -> Task | None:
-    """The task whose id begins with `word`; without one, the latest in `state`."""
+    """Return the task whose id starts with `word`, or by default the latest in `state`."""
     if not word:
         fitting = [task for task in known if task["state"] == state]
         return max(fitting, key=lambda task: int(task["started_wall_ms"]), default=None)
@@ -118,7 +118,7 @@ def _nothing_to_do(shell: Shell, resume: bool) -> int:
     return exits.OK
 
 
-# --- showing --------------------------------------------------------------------------------------
+# --- display
 
 
 def _show_all(shell: Shell, known: list[Task]) -> None:
@@ -160,7 +160,7 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
 
 
 def done_text(task: Task) -> str:
-    """26 of 38 (68 %)."""
+    """Format a task's progress, as in "26 of 38 (68 %)"."""
     done, arcs = task["arcs_done"], task["arcs"]
     return f"{done:,} of {arcs:,} ({100 * done // arcs} %)" if arcs else "–"
 
@@ -281,7 +281,7 @@ def _await(shell: Shell, name: str) -> Task:
     shell.timeout = None  # --timeout covers the whole wait; each query uses the default
     task = _latest(shell, name)
     while task is None and time.monotonic() < min(deadline, heard + SILENCE_S):
-        time.sleep(POLL_S)  # the node that was asked to change the ring may still be at it
+        time.sleep(POLL_S)  # the node that received the commit may still be busy with it
         task = _latest(shell, name)
     with shell.progress(task["arcs"] if task else None, f"{name}: partitions in place") as bar:
         said = ""

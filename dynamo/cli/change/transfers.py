@@ -12,11 +12,12 @@ from dynamo.cli.watch.membership import Membership, membership
 from dynamo.core.base import reports
 
 PHASES = ("stable", "copying", "switched", "done")
-# Rows of the table of transfers; each node takes in a few arcs at once, and --json has all.
+# Maximum rows in the transfer table. Each node receives only a few partitions at once, and --json
+# lists them all.
 ROWS_MAX = 20
-# Reasons to wait, and arcs named for each.
+# Maximum blockers shown, and partitions listed for each.
 WAITS_MAX, ARCS_MAX = 8, 4
-# Peers whose last talk is shown per node, on a terminal that is wide and on one that is not.
+# Gossip exchanges shown per node on a wide and on a narrow terminal, and the width threshold.
 PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 
 

@@ -55,7 +55,7 @@ def sim() -> None:
 
 
 class Seeds(show.ParamType):
-    """A..B, both included, or one number."""
+    """An inclusive range of seeds, A..B, or a single seed."""
 
     name = "A..B"
 
@@ -136,7 +136,7 @@ def run(
         raise click.UsageError("--seeds cannot be used with --count")
     chosen = _seeds(seeds, count, minutes)
     profile = ENTRIES[plant].within(profile) if plant else profile
-    # Another profile, or a mistake, need not go where the default one goes.
+    # Only the default profile, with no injected bug, is expected to reach the rare states.
     tally = Tally(SOMETIMES, demanding=profile == "default" and not plant)
     shell.say(f"seeds from {chosen.start}, profile {profile}, {commit()}")
     began_s = time.monotonic()
@@ -170,14 +170,14 @@ def _seeds(seeds: range | None, count: int | None, minutes: float | None) -> ran
         return seeds
     start = SystemRandom().randrange(DRAWN_BELOW)
     if count is None:
-        count = DRAWN_BELOW if minutes else COUNT  # with --minutes the clock ends it
+        count = DRAWN_BELOW if minutes else COUNT  # --minutes ends the run instead
     return range(start, start + count)
 
 
 def _more(
     seeds: range, profile: str, plant: str, tally: Tally, until_s: float | None, failures: int
 ) -> Callable[[], Job | None]:
-    """The next job, until there are enough: of seeds, of time, or of failures."""
+    """Return a function that supplies jobs until the seed, time or failure limit is reached."""
     from dynamo.sim.campaigns.jobs import Job
 
     left: Iterator[int] = iter(seeds)

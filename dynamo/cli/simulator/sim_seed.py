@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dynamo.sim.runs.simulation import Draw, Report
 
 SEEDS = Path("tests", "seeds")
-EVERYTHING = 1_000_000  # lines of a story
+EVERYTHING = 1_000_000  # timeline lines; effectively no limit
 
 
 class What(show.ParamType):
@@ -45,7 +45,7 @@ WHAT = click.argument("what", type=What(), metavar="SEED|FILE")
 
 
 def asked(what: int | Path, profile: str, plant: str) -> Job:
-    """The run that a seed or a regression file stands for."""
+    """Return the job for a seed or a regression file."""
     from dynamo.sim.campaigns.jobs import Job
     from dynamo.sim.runs import regress
     from dynamo.sim.runs.profiles import PROFILES
@@ -116,7 +116,7 @@ def replay(
 
 
 def _key(report: Report, asked_for: str | None) -> bytes:
-    """The full key whose story to tell: the one asked for, else that of the first violation."""
+    """Return the full key whose timeline to show: the requested one, or the first violation's."""
     if asked_for is None:
         return next((violation.key for violation in report.violations if violation.key), b"")
     keys = report.world.oracle.keys()
@@ -292,7 +292,7 @@ def _nothing(shell: Shell, job: Job, first: Outcome) -> int:
 def _shrunk(
     shell: Shell, farm: Any, job: Job, number: str, first: Outcome, within_s: float
 ) -> tuple[Shrinker, bool]:
-    """Try candidates until none is left, time is up or Ctrl-C; says whether none was left."""
+    """Shrink until done, out of time or interrupted. Also return whether it was done."""
     from dynamo.sim.runs.shrink import Shrinker
 
     assert job.draw is not None
@@ -301,7 +301,7 @@ def _shrunk(
     with Live(shell, lambda: _progress(shrinker, within_s - live.passed_s)) as live:
         try:
             candidate = next(steps)
-            # What runs much longer than what it is to replace is no simpler.
+            # A candidate that runs much longer than the original is not simpler.
             farm.limit_s = min(farm.limit_s, 5.0 + 3 * first.cpu_s)
             while live.passed_s < within_s:
                 outcome = farm.one(_as_job(job, candidate, number), live.tick)

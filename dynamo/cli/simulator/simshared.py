@@ -23,7 +23,7 @@ LINE_EVERY_S = 10.0
 
 
 class Profile(show.ParamType):
-    """The name of a profile; imported when used."""
+    """A profile name. The profiles are imported on first use."""
 
     name = "profile"
 
@@ -36,7 +36,7 @@ class Profile(show.ParamType):
 
 
 class PlantName(show.ParamType):
-    """The name of an entry of the zoo."""
+    """The name of an injected bug in the zoo."""
 
     name = "plant"
 
@@ -94,7 +94,7 @@ def cores() -> int:
 
 @cache
 def commit() -> str:
-    """What runs: `git describe` of the checkout, or the version of the installed package."""
+    """Describe the running code: the checkout's `git describe`, or the installed version."""
     root = Path(__file__).resolve().parent.parent.parent.parent
     if (root / ".git").exists():
         asked = subprocess.run(
