@@ -23,6 +23,10 @@ SERVES = """
 import json, subprocess, sys, dynamo
 with dynamo.local(nodes=3, durability="memory") as ring, ring.client() as kv:
     kv["user:42"] = {"visits": 1}
+    watch = kv.group("ada").watch()
+    assert watch.poll(0.1) is None
+    kv.group("ada")[1] = "one"
+    assert watch.poll(30).value == next(kv.group("ada").range()).value == "one"
     told = subprocess.run(
         [sys.executable, "-m", "dynamo", "status", "--json", "--url", ring.url],
         capture_output=True, text=True,
