@@ -417,10 +417,11 @@ def test_a_schedule_is_made_before_anything_runs() -> None:
 
 def test_a_failing_seed_tells_its_draw_the_story_of_the_key_and_how_to_replay_it() -> None:
     with zoo.ENTRIES["nothing-superseded"].planted():
-        story = run(2).story()
-    assert "seed 2 (short):" in story
+        seed, report = next((x, found) for x in range(20) if (found := run(x)).violations)
+    story = report.story()
+    assert f"seed {seed} (short):" in story
     assert "covers it" in story
-    assert story.endswith("replay: dynamo sim replay 2 --profile short")
+    assert story.endswith(f"replay: dynamo sim replay {seed} --profile short")
 
 
 def test_every_mistake_of_the_zoo_fits_the_functions_that_it_replaces() -> None:
