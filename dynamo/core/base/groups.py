@@ -84,7 +84,8 @@ def as_plain(full: bytes) -> bytes:
     if not is_grouped(full):
         return full
     bucket, group, _ = split(full)
-    return b"%c%b%b" % (len(bucket), bucket, group)
+    # Without a group name, the bucket name may be truncated, and so stand for other buckets.
+    return b"%c%b%b" % (len(bucket), bucket, group) if group else full
 
 
 def matches(full: bytes, match: bytes) -> bool:

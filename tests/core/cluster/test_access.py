@@ -124,6 +124,14 @@ def test_a_granted_prefix_selects_groups_by_name(bucket, group, key, allowed) ->
     assert (rights.lacks(status("groups")), rights.lacks(status("groups named"))) == ("", "read")
 
 
+def test_a_truncated_group_prefix_does_not_reach_a_bucket_with_a_longer_name() -> None:
+    rights = Rights("app", Key(1, ("x" * 40,), (("read", "shop", ""),)))
+    head = groups.prefix(b"shops", b"ada")
+    for length in range(len(head) + 1):
+        assert rights.lacks(scan(head[:length])) == "read"
+        assert rights.lacks(status("top " + head[:length].hex())) == "read"
+
+
 def test_every_request_that_a_client_may_send_is_judged() -> None:
     """A2. A new kind of request is an admin's until somebody says otherwise."""
     assert {type(message) for message in ALL_THERE_IS.values()} == m.FROM_CLIENT
