@@ -6,6 +6,7 @@ import asyncio
 import pickle
 import random
 from datetime import UTC, date, datetime, timedelta, timezone
+from itertools import islice
 
 import pytest
 
@@ -208,3 +209,30 @@ def test_the_longest_names_are_accepted(kv):
 def test_invalid_arguments_are_rejected(call, error):
     with pytest.raises(error):
         call(FakeClient())
+
+
+def test_the_length_of_a_bound_is_limited(kv):
+    group, longest = kv.group("ada"), "k" * 1024
+    group.put_many({longest: 1, "l": 2}).check()
+    assert keys(group.range(after=longest)) == ["l"]
+    assert keys(group.range(prefix=longest)) == [longest]
+    for bound in ("start", "stop", "prefix", "after"):
+        list(group.range(**{bound: "a" * 65_536}))
+        with pytest.raises(dynamo.KeyTooLong, match="65,537 bytes"):
+            group.range(**{bound: "a" * 65_537})
+
+
+def test_large_values_are_read_a_few_at_a_time(ring, monkeypatch):
+    monkeypatch.setattr(ranges, "READ_BYTES", 3_500)
+    kv = ring.client()
+    kv.group("ada").put_many({number: bytes(1_000 * (number > 2)) for number in range(20)}).check()
+    for entries in (kv.group("ada").range(), kv.group("ada").watch()):
+        before = kv.metrics()["requests"]["get"]["ok"]
+        assert keys(islice(entries, 4)) == [0, 1, 2, 3]
+        assert kv.metrics()["requests"]["get"]["ok"] - before == 6
+
+
+@pytest.mark.parametrize("call", [len, list])
+def test_a_group_points_to_range_for_iteration(call):
+    with pytest.raises(dynamo.WrongType, match=r"range\(\)"):
+        call(FakeClient().group("ada"))

@@ -78,6 +78,29 @@ def test_a_slow_consumer_gets_only_the_latest_state(store):
         assert drain(watch) == [("k", 29 + pause)]
 
 
+@pytest.mark.parametrize("timeout", [0, 0.001])
+def test_a_poll_that_is_shorter_than_a_round_trip_notices_a_change(store, timeout):
+    kv, advance = store
+    watch = kv.watch("k")
+    next(watch)
+    for number in range(5):
+        kv.put("k", number, w="all")
+        advance(0.05)
+        assert watch.poll(timeout).value == number
+        assert watch.poll(timeout) is None
+
+
+def test_a_group_watch_reads_fewer_keys_at_once_after_a_timeout():
+    group = FakeClient().group("ada")
+    watch = group.watch()
+    assert watch.poll(0) is None
+    group.put_many(dict.fromkeys(range(20), 1))
+    group.fail(None, dynamo.QuorumTimeout, op="get")
+    assert next(watch).key == 0
+    assert reads(group) == watcher.SMALL_PAGE_KEYS
+    assert len(drain(watch, 0)) == 19
+
+
 def test_after_skips_only_the_named_version(store):
     kv, _ = store
     kv["k"] = 1

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import dynamo
+from dynamo.client.protocol import waits
 from dynamo.client.watching import watcher
 from dynamo.embedded import processes
 from tests.support import ROOT
@@ -44,6 +47,22 @@ def test_a_thread_follows_a_key_until_the_watch_or_the_client_is_closed(ring):
         watch.close()
         assert rest.result(30) == []
     assert isinstance(unfinished.exception(), dynamo.ClientClosed)
+
+
+@pytest.mark.usefixtures("no_polling")
+def test_a_signal_handler_closes_a_waiting_watch(ring, monkeypatch):
+    monkeypatch.setattr(waits, "TIMER_STEP_MS", 3_600_000)  # only an interrupt ends the timer
+    with ring.client(timeout=10) as kv:
+        watch = kv.watch("signals")
+        next(watch)
+        before = signal.signal(signal.SIGUSR1, lambda *_: watch.close())
+        sender = threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+        sender.start()
+        try:
+            assert list(watch) == []
+        finally:
+            sender.join()
+            signal.signal(signal.SIGUSR1, before)
 
 
 @pytest.mark.usefixtures("no_polling")

@@ -541,10 +541,10 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         return True
 
     def __len__(self) -> int:
-        raise refuse_scan("len()")
+        raise refuse_scan("len()", bool(self._group))
 
     def __iter__(self) -> Any:
-        raise refuse_scan("iterating over keys")
+        raise refuse_scan("iterating over keys", bool(self._group))
 
     def clear(self) -> None:
         """Raise WrongType. Use `delete_all`, which scans the bucket and deletes each key."""

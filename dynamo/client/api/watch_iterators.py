@@ -12,6 +12,7 @@ from dynamo.client.calls.results import Entry
 from dynamo.client.calls.view import Key
 from dynamo.client.errors import ClientClosed, ConfigurationError, DeadlineExceeded, WrongType
 from dynamo.client.options import Level, Seconds, as_seconds, level, seconds_ms
+from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.waits import BUSY_REQUESTS
 
 if TYPE_CHECKING:
@@ -24,6 +25,10 @@ RETRY_FOR = 5.0
 _YEAR_S = 365 * 24 * 3600  # a longer `deadline` block counts as none
 
 
+def _duration_ms(name: str, value: Seconds) -> int:
+    return 0 if as_seconds(value) == 0 else seconds_ms(name, value)
+
+
 def _is_busy(bucket: Operations[Any]) -> bool:
     engine = bucket._core.engine  # a fake client has none
     return engine is not None and engine.in_flight >= BUSY_REQUESTS
@@ -32,7 +37,7 @@ def _is_busy(bucket: Operations[Any]) -> bool:
 class _Watch(Generic[T]):
     """The argument checks and delivery logic shared by both iterators."""
 
-    __slots__ = ("_after", "_bucket", "_busy", "_watcher")
+    __slots__ = ("_after", "_bucket", "_busy", "_thread", "_watcher")
 
     def __init__(
         self,
@@ -55,10 +60,11 @@ class _Watch(Generic[T]):
             raise WrongType(f"after= must be an Entry or its etag, not {type(after).__name__}")
         if r is not None:
             level("r", r)
-        retry_ms = 0 if as_seconds(retry_for) == 0 else seconds_ms("retry_for", retry_for)
+        retry_ms = _duration_ms("retry_for", retry_for)
         self._bucket = bucket
         self._after = after.etag if isinstance(after, Entry) else after
         self._busy = threading.Lock()
+        self._thread = 0  # the last one that waited
         topic = bucket._group if key is None else bucket._full(key)
         self._watcher = Watcher(bucket, topic, r, retry_ms, partial(_is_busy, bucket))
 
@@ -80,13 +86,14 @@ class _Watch(Generic[T]):
                 "another thread or task is already waiting on this watch: give each its own"
             )
         with self._busy:
+            self._thread = threading.get_ident()
             yield
 
     def _steps(self, timeout: Seconds | None) -> Iterator[Steps | Entry[T]]:
         """Yield the flows to run, and then the next entry unless there is none in time."""
         bucket, watcher = self._bucket, self._watcher
         now_ms, block_ms = bucket._now(), bucket._until(_YEAR_S)
-        until_ms = None if timeout is None else now_ms + seconds_ms("timeout", timeout)
+        until_ms = None if timeout is None else now_ms + _duration_ms("timeout", timeout)
         limited = block_ms < min(until_ms or block_ms + 1, now_ms + 1000 * _YEAR_S)
         while not watcher.closed:
             if not watcher.ready:
@@ -118,7 +125,8 @@ class Watch(_Watch[T]):
     def poll(self, timeout: Seconds | None) -> Entry[T] | None:
         """Return the next entry, or None after `timeout` seconds or if the watch is closed.
 
-        A read that is in progress at the timeout is completed first.
+        A read that is in progress at the timeout is completed first. With a timeout of 0, the call
+        waits only long enough for the replicas to report a change that has already happened.
         """
         with self._exclusive():
             for step in self._steps(timeout):
@@ -128,10 +136,18 @@ class Watch(_Watch[T]):
         return None
 
     def close(self) -> None:
-        """End the iteration, also from another thread. An unused watch need not be closed."""
-        if (interrupt := self._watcher.close()) is not None:
-            with suppress(ClientClosed):
-                self._bucket._core.one(interrupt)
+        """End the iteration, also from another thread or a signal handler. Closing is optional."""
+        if (interrupt := self._watcher.close()) is None:
+            return
+        if self._busy.locked() and self._thread == threading.get_ident():
+            # A signal handler cannot enter the client whose call it has suspended.
+            threading.Thread(target=self._wake, args=(interrupt,), daemon=True).start()
+        else:
+            self._wake(interrupt)
+
+    def _wake(self, interrupt: Op) -> None:
+        with suppress(ClientClosed):
+            self._bucket._core.one(interrupt)
 
     def __enter__(self) -> Self:
         return self

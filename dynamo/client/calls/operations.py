@@ -424,8 +424,10 @@ class Operations(View[T]):
         return batch(flows, raise_on_error, self._options, progress)
 
 
-def refuse_scan(what: str) -> DynamoError:
-    """The error for calls that would have to visit every key of the ring."""
+def refuse_scan(what: str, grouped: bool) -> DynamoError:
+    """The error for calls that would have to visit every key of the ring or of a group."""
+    if grouped:
+        return WrongType(f"{what} is not supported on a group: iterate over its range() instead")
     return WrongType(
         f"{what} would read the whole ring, which spans all nodes and can change meanwhile: "
         "iterate with scan(), which is lazy and resumable, or store the keys that you need "

@@ -17,8 +17,14 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow, batch
-from dynamo.client.calls.scan import READ_BYTES, READ_KEYS_MIN, Fetch, Found
-from dynamo.client.errors import ConfigurationError, KeyInvalid, QuorumTimeout, WrongType
+from dynamo.client.calls.scan import READ_BYTES, Fetch, Found
+from dynamo.client.errors import (
+    ConfigurationError,
+    KeyInvalid,
+    KeyTooLong,
+    QuorumTimeout,
+    WrongType,
+)
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import refused
@@ -27,7 +33,12 @@ from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
 
 PAGE_KEYS = 256  # listed per request
-FIRST_READ_KEYS = 32  # read together while the size of the values is unknown
+BOUND_BYTES_MAX = 65_536
+
+
+def affordable(largest: int) -> int:
+    """Return how many keys to read at once if their values have up to `largest` bytes."""
+    return max(READ_BYTES // max(largest, 1), 1)
 
 
 def encoded(key: SortKey) -> bytes:
@@ -62,13 +73,16 @@ def span_of(
             f"start={start!r} is above stop={stop!r}: start is the lower bound, also with reverse"
         )
     if prefix:
-        low, high = max(low, encoded(prefix)), min(high, sort_keys.after_prefix(encoded(prefix)))
+        low, high = max(low, _bound(prefix)), min(high, sort_keys.after_prefix(encoded(prefix)))
     span = m.Span(low, high, reverse, PAGE_KEYS)
     return span if after is None else _beyond(span, _bound(after))
 
 
 def _bound(key: SortKey) -> bytes:
-    return sort_keys.TEXT if isinstance(key, str | bytes) and not key else encoded(key)
+    raw = sort_keys.TEXT if isinstance(key, str | bytes) and not key else encoded(key)
+    if (size := len(raw) - len(sort_keys.TEXT)) > BOUND_BYTES_MAX:
+        raise KeyTooLong(f"a range bound has {size:,} bytes; the limit is {BOUND_BYTES_MAX:,}")
+    return raw
 
 
 def _beyond(span: m.Span, key: bytes) -> m.Span:
@@ -111,7 +125,7 @@ class RangeWalk:
         self._expected = [full[len(head) :] for full in expected if full.startswith(head)]
         self._keys: deque[bytes] = deque()  # listed and not read
         self._ready: deque[Found] = deque()
-        self._affordable = FIRST_READ_KEYS
+        self.largest = 0  # the size of the largest row in `_keys` when it was listed
         self._absent = 0  # listed keys without a value; later pages allow for as many again
 
     @property
@@ -154,6 +168,7 @@ class RangeWalk:
             for key in self._expected
             if span.low <= key < span.high and not rest.low <= key < rest.high
         ]
+        self.largest = max(page.largest, self.largest if self._keys else 0)
         self._keys.extend(sorted({*page.keys, *expected}, reverse=span.reverse))
 
     def _check_release(self, unanswered: Op) -> Fetch:
@@ -165,11 +180,10 @@ class RangeWalk:
             raise refused(unanswered, *probe.failure, probe.ended_ms)
 
     def _read(self) -> Fetch:
-        keys = list(islice(self._keys, min(self._wanted(), self._affordable)))
+        keys = list(islice(self._keys, min(self._wanted(), affordable(self.largest))))
         began = self._clock()
         reads = ((key, self._get(self._head + key)) for key in keys)
         results = yield from batch(reads, False, self._options)
-        largest = 0
         for key in keys:
             error = results.failed.get(key) or results.found[key].error
             if self._left == 0 or (error is not None and self._ready):
@@ -182,8 +196,5 @@ class RangeWalk:
                 self._absent += 1
                 continue
             self._ready.append(found)
-            largest = max(largest, sum(len(v[m.VALUE_PAYLOAD]) for v in found.answer.values))
             if self._left is not None:
                 self._left -= 1
-        if largest:
-            self._affordable = max(READ_BYTES // largest, READ_KEYS_MIN)

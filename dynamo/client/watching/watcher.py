@@ -23,10 +23,10 @@ from typing import Protocol
 
 from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.freshness import at_least
-from dynamo.client.calls.ranges import RangeWalk, span_of
+from dynamo.client.calls.ranges import RangeWalk, affordable, span_of
 from dynamo.client.calls.scan import Found
 from dynamo.client.causality.memory import moment
-from dynamo.client.errors import ClientClosed, DynamoError, StaleRead
+from dynamo.client.errors import ClientClosed, DeadlineExceeded, DynamoError, StaleRead
 from dynamo.client.options import Level, Options, Seconds
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.waits import Backoff, Interrupt, Limit, Permit, Timer, Wait
@@ -45,6 +45,8 @@ RETRY_MS = 200
 HOT_WRITES, HOT_PAUSE_MS = 4, 10  # reads are spaced out if one response reports this many writes
 PURGE_CHECK_MS = 500
 PAGE_KEYS = 128  # read at once, and so the most entries that are buffered
+SMALL_PAGE_KEYS = 2  # after a failed read; the size doubles with each page that succeeds
+GRACE_MS_MAX = 500
 
 Steps = Generator[list[Op], list[Op], None]
 
@@ -96,6 +98,9 @@ class Watcher:
         # group, the topic itself stands for its listing.
         self._dirty: dict[bytes, int] = {topic: 0}
         self._events = 0
+        self._page_keys = PAGE_KEYS
+        self._largest = 0  # the largest value size seen since the last listing began
+        self._round_trip_ms = 0
         self._failing: dict[bytes, int] = {}  # dirty keys whose reads have failed, and since when
         self._error: Exception | None = None
         self._started = False  # a read has succeeded
@@ -118,7 +123,9 @@ class Watcher:
         subscriptions = self._subscriptions
         subscriptions.abandon()
         self._timer, self._timed_out = None, False
-        limit: list[Op] = [] if until_ms is None else [Limit(until_ms)]
+        # A WAIT that is cancelled before it can be answered would hide a change from every poll.
+        grace_ms = self._view._now() + min(2 * self._round_trip_ms + 2, GRACE_MS_MAX)
+        limit: list[Op] = [] if until_ms is None else [Limit(max(until_ms, grace_ms))]
         connect_ms = self._view._now() + CONNECT_MS
         while not self.ready and not self.closed:
             if self._error is not None:
@@ -211,6 +218,7 @@ class Watcher:
     def _alongside(self, flow: Steps, extra: list[Op]) -> Steps:
         """Run `flow` while WAITs and timers are in flight, giving it only its own operations."""
         own: dict[Op, None] = {}
+        measured = False
         try:
             ops = next(flow)
             while True:
@@ -218,6 +226,8 @@ class Watcher:
                 finished = [op for op in self._absorb((yield ops + extra)) if op in own]
                 for op in finished:
                     del own[op]
+                    if not measured and op.answer is not None:
+                        self._round_trip_ms, measured = op.ended_ms - op.started_ms, True
                 ops, extra = flow.send(finished) if finished else [], []
         except StopIteration:
             return
@@ -227,7 +237,7 @@ class Watcher:
         if self._busy():
             yield [Permit()]
         self._read_ms = self._view._now()
-        page = dict(islice(self._dirty.items(), PAGE_KEYS))
+        page = dict(islice(self._dirty.items(), min(self._page_keys, affordable(self._largest))))
         if self._is_group:
             if next(iter(page)) == self._topic:
                 yield from self._list()
@@ -239,6 +249,7 @@ class Watcher:
             outcomes[full] = found if error is None else error
 
         yield from stream(((full, self._read(full)) for full in page), ended, self._view._options)
+        self._page_keys = min(2 * self._page_keys, PAGE_KEYS)
         for full, event in page.items():
             outcome = outcomes[full]
             if isinstance(outcome, Exception):
@@ -250,11 +261,13 @@ class Watcher:
 
     def _list(self) -> Steps:
         event = self._dirty[self._topic]
+        walk = self._view._range(span_of(), None, self._r, None)
         try:
-            keys = yield from self._view._range(span_of(), None, self._r, None).list_keys()
+            keys = yield from walk.list_keys()
         except DynamoError as error:
             self._failed(self._topic, error)
             return
+        self._largest = walk.largest
         if not self._started:  # the initial state is delivered in key order
             keys += [full for full in self._dirty if full != self._topic]
             self._dirty = {self._topic: self._dirty[self._topic]}
@@ -292,6 +305,7 @@ class Watcher:
 
     def _accept(self, found: Found) -> None:
         full, op = found.full, found.op
+        self._largest = max(self._largest, sum(len(v[m.VALUE_PAYLOAD]) for v in op.answer.values))
         version = self._versions.setdefault(full, Version())
         offset_ms = self._subscriptions.clock_offset_ms
         ring_ms = op.ended_ms + (offset_ms or 0)
@@ -319,7 +333,10 @@ class Watcher:
         now_ms = self._view._now()
         self._dirty[full] = self._dirty.pop(full)  # other keys go first
         self._not_before_ms = now_ms + RETRY_MS
+        self._page_keys = SMALL_PAGE_KEYS  # the values may be too large for a whole page
         since_ms = self._failing.setdefault(full, self._read_ms)
-        temporary = isinstance(error, DynamoError) and error.retryable
+        # A stalled process can let a read's deadline pass before the request is sent.
+        stalled = isinstance(error, DeadlineExceeded)
+        temporary = stalled or (isinstance(error, DynamoError) and error.retryable)
         if not temporary or not self._started or now_ms - since_ms >= self._retry_ms:
             self._error = error

@@ -286,6 +286,7 @@ class ScanIs(Answer, tag=22):
 class RangeIs(Answer, tag=24):
     keys: list[bytes]  # encoded sort keys
     upto: bytes  # the sort key to continue after; b"" at the end of the span
+    largest: int = 0  # the size of the largest listed row, for pacing the reads
 
 
 class Changed(Answer, tag=23):

@@ -405,6 +405,7 @@ class RangeListed(Message, tag=81):
     keys: list[bytes]
     upto: bytes
     synced: bool  # whether the page counts toward R
+    largest: int = 0  # the size of the largest listed row
 
 
 _BOOTSTRAP: Kinds = frozenset((AskFounder, FounderIs))

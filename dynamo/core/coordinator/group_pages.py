@@ -26,6 +26,7 @@ class Page(NamedTuple):
 
     keys: list[bytes]
     upto: bytes
+    largest: int = 0  # the size of the largest listed row
 
 
 class GroupPages:
@@ -49,20 +50,21 @@ class GroupPages:
         spaces = (OBJECTS, HINTS, QUARANTINE) if self._replica.missing else (OBJECTS, HINTS)
         rows = merge(*[self._rows(space, head, span) for space in spaces], reverse=span.reverse)
         keys: list[bytes] = []
-        size = listed = 0
+        size = listed = largest = 0
         for examined, (skey, same) in enumerate(groupby(rows, key=itemgetter(0)), 1):
             self._step_rows += 1
-            key, live = skey[len(head) :], False
+            key, live, before = skey[len(head) :], False, size
             for _, space, record in same:
                 size += len(record)
                 live = live or (space != QUARANTINE and self._scanning.shows(skey, space, record))
             if live or skey in self._replica.missing:
                 keys.append(key)
                 listed += len(key)
+                largest = max(largest, size - before)
             costly = examined >= rows_max or size >= PAGE_BYTES or listed >= ANSWER_BYTES
             if costly or len(keys) >= span.limit:
-                return Page(keys, key)
-        return Page(keys, b"")
+                return Page(keys, key, largest)
+        return Page(keys, b"", largest)
 
     def _rows(self, space: int, head: bytes, span: m.Span) -> Iterator[Row]:
         """Yield a space's rows. The first read is small, because it usually fills the page."""
@@ -81,7 +83,7 @@ def merged(pages: list[Page], span: m.Span) -> Page:
     """Combine replicas' pages as far as all of them reach: beyond that, there is no quorum."""
     ends = sorted([page.upto for page in pages if page.upto], reverse=span.reverse)
     keys = sorted({key for page in pages for key in page.keys}, reverse=span.reverse)
-    if not ends:
-        return Page(keys, b"")
-    upto = ends[0]
-    return Page([key for key in keys if (key >= upto if span.reverse else key <= upto)], upto)
+    upto = ends[0] if ends else b""
+    if upto:
+        keys = [key for key in keys if (key >= upto if span.reverse else key <= upto)]
+    return Page(keys, upto, max(page.largest for page in pages))

@@ -163,14 +163,16 @@ class Ranges:
         head = ring.storage_key(asked.key, self._table.partitions)
         if not self._routing.stale(sender, asked.req, skey_arc(head), asked.ver, asked.phase):
             page = self._page(head, asked.span)
-            keys, upto = page or Page([], b"")
-            self._replies.outbox.append((sender, m.RangeListed(asked.req, keys, upto, bool(page))))
+            keys, upto, largest = page or Page([], b"")
+            listed = m.RangeListed(asked.req, keys, upto, page is not None, largest)
+            self._replies.outbox.append((sender, listed))
 
     def on_listed(self, sender: str, listed: m.RangeListed, born_ms: int) -> None:
         """Record a replica's page."""
         op = self._operations.pending.get(listed.req)
         if isinstance(op, Listing) and sender in op.waiting:
-            self._count(op, sender, Page(listed.keys, listed.upto) if listed.synced else None)
+            page = Page(listed.keys, listed.upto, listed.largest)
+            self._count(op, sender, page if listed.synced else None)
 
     def _count(self, op: Listing, name: str, page: Page | None) -> None:
         if page is None:
@@ -182,8 +184,8 @@ class Ranges:
         op.pages.append(page)
         if len(op.acked) >= op.r:
             self._operations.close(op)
-            keys, upto = group_pages.merged(op.pages, op.asked.span)
-            self._replies.reply(op.client, m.RangeIs(op.creq, keys, upto))
+            keys, upto, largest = group_pages.merged(op.pages, op.asked.span)
+            self._replies.reply(op.client, m.RangeIs(op.creq, keys, upto, largest))
 
     def fail(self, op: Listing, why: Refused) -> None:
         """End a listing with an error."""
