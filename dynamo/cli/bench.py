@@ -186,12 +186,15 @@ def _on_existing_ring(
     ring, benchmark = shell.ring(), Benchmark(url, workload, settings, shell.options().key)
     about = f"ring {ring.cluster!r} ({show.plural(len(ring.nodes), 'node')}) at {url}"
     load = f"send {settings.rate:,.7g} ops/s for {settings.seconds:g} s"
-    plan = (
-        f"This will load {workload.count:,} keys into the new bucket {benchmark.bucket} of "
-        f"{about}, then "
-        f"{load if settings.rate else 'raise the rate until the ring misses the goal'}"
-    )
-    shell.say(show.escaped(f"{plan}."))
+    first = "use" if workload.adds else f"load {workload.count:,} keys into"
+    then = load if settings.rate else "raise the rate until the ring misses the goal"
+    plan = f"This will {first} the new bucket {benchmark.bucket} of {about}, then {then}."
+    shell.say(show.escaped(plan))
+    if workload.groups:
+        shell.say(
+            "This workload writes to ordered groups. After a ring's first write to a group, it "
+            "cannot be downgraded below 0.4.0, even once the keys are deleted."
+        )
     confirm(shell, "yes", yes, "The benchmark can slow down other clients")
     with Stops() as stops, benchview.progress(shell.json) as progress:
         try:

@@ -82,9 +82,11 @@ def test_records_are_used_as_values(ring: Ring, capsys: Out, tmp_path: Path) -> 
     assert "2 records of 23 to 25 B" in run_text(capsys, *words, "--encoding=cp1252")[0]
 
 
-def test_an_existing_ring_needs_confirmation(ring: Ring, capsys: Out) -> None:
-    out, err = run_text(capsys, "bench", "--url", ring.url, code=exits.REFUSED)
+@pytest.mark.parametrize("workload", ["a", "e"])
+def test_an_existing_ring_needs_confirmation(ring: Ring, capsys: Out, workload: str) -> None:
+    out, err = run_text(capsys, "bench", workload, "--url", ring.url, code=exits.REFUSED)
     assert "--yes" in err
+    assert ("downgraded" in out + err) == (workload == "e")
     assert "Loading" not in out + err
 
 

@@ -64,8 +64,9 @@ def parse(name: str, text: str) -> Workload:
 
     def choice(key: str, allowed: Collection[str]) -> str:
         if (value := unused.pop(key, next(iter(allowed)))) not in allowed:
-            advice = " or ".join(allowed)
-            raise WorkloadError(f"workload {name}: {key}={value} is not supported: use {advice}")
+            raise WorkloadError(
+                f"workload {name}: {key}={value} is not supported. Supported: {', '.join(allowed)}"
+            )
         return value
 
     def warnings() -> tuple[str, ...]:
