@@ -25,6 +25,7 @@ import pytest
 
 from dynamo.cli.simulator.sim_seed import core_lines
 from dynamo.client.protocol.op import Op
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS
@@ -39,6 +40,7 @@ from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING
 from dynamo.sim.hardware.network import Network, Weather, across, one_way
+from dynamo.sim.promises.history import Violation
 from dynamo.sim.promises.oracle import Oracle
 from dynamo.sim.promises.rest import only_copy
 from dynamo.sim.runs import simulation
@@ -422,6 +424,11 @@ def test_a_failing_seed_tells_its_draw_the_story_of_the_key_and_how_to_replay_it
     assert f"seed {seed} (short):" in story
     assert "covers it" in story
     assert story.endswith(f"replay: dynamo sim replay {seed} --profile short")
+
+
+def test_a_violation_names_a_grouped_key_readably() -> None:
+    key = groups.prefix(b"sim", b"ada") + sort_keys.encode(-3)
+    assert str(Violation("I18", key, "is missed")) == "I18 ada/-3: is missed"
 
 
 def test_every_mistake_of_the_zoo_fits_the_functions_that_it_replaces() -> None:

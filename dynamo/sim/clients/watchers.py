@@ -124,7 +124,8 @@ class Observer(Caller):
 
     def _fetch(self) -> None:
         if not self._watcher.closed:
-            self._flow = self._watcher.fetch(self.rng.choice((None, self.world.now_ms + 300)))
+            now_ms = self.world.now_ms
+            self._flow = self._watcher.fetch(self.rng.choice((None, now_ms, now_ms + 300)))
             self._advance(self._flow.__next__)
 
     def _advance(self, step: Callable[[], list[Op]]) -> None:

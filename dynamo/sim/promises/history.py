@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from dynamo.core.base import groups
+
 OPEN, OK, FAIL, INFO = "open", "ok", "fail", "info"
 NEVER_MS = 1 << 60
 
@@ -29,7 +31,9 @@ class Violation(NamedTuple):
     text: str
 
     def __str__(self) -> str:
-        return f"{self.number} {self.key.decode(errors='replace')}: {self.text}"
+        key = self.key
+        name = groups.label(key) if groups.is_grouped(key) else key.decode(errors="replace")
+        return f"{self.number} {name}: {self.text}"
 
 
 class Write:
