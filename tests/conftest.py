@@ -27,6 +27,10 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
     [ROOT, *(p for p in os.environ.get("PYTHONPATH", "").split(os.pathsep) if p and p != ROOT)]
 )
 
+# Output must not depend on the width of the terminal that runs the tests.
+for _name in ("COLUMNS", "LINES"):
+    os.environ.pop(_name, None)
+
 # Signals that are ignored here, as after `nohup ... &`, would be ignored by all children.
 for _number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
     if signal.getsignal(_number) is signal.SIG_IGN:

@@ -114,13 +114,12 @@ class DynamoError(Exception):
     trace: Trace | None = None
 
     def __init__(
-        self, message: str = "", *, hint: str | None = None, maybe_applied: bool | None = None
+        self, message: str = "", *, hint: str | None = None, maybe_applied: bool = False
     ) -> None:
         super().__init__(message)
         self.hint = hint
-        if maybe_applied is None:
-            maybe_applied = f". {MAYBE_APPLIED}" in str(message)
-        self.maybe_applied = maybe_applied
+        # An error rebuilt from `args` has only its message, which includes the hint.
+        self.maybe_applied = maybe_applied or (not hint and f". {MAYBE_APPLIED}" in str(message))
 
     def __str__(self) -> str:
         given = _ARGS.__get__(self)

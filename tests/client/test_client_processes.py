@@ -48,7 +48,7 @@ SAMPLES: dict[str, Any] = {
     "Any": b"key",
     "int": 3,
     "float": 0.25,
-    "bool | None": True,
+    "bool": True,
     "Sequence[int]": [1, 2],
     "Sequence[str]": ["n1", "n2"],
     "Sequence[Any]": [{"a": 1}, ["b"]],

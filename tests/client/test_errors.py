@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import pickle
 import time
@@ -61,3 +62,9 @@ def test_a_blocked_event_loop_is_not_blamed_on_the_nodes(turns, connected):
 
     with FakeRing(answer=silent) as ring:
         asyncio.run(story(ring.url))
+
+
+def test_maybe_applied_defaults_to_false_as_in_earlier_releases():
+    assert inspect.signature(dynamo.DynamoError).parameters["maybe_applied"].default is False
+    error = dynamo.KeyMissing(f"'a. {errors.MAYBE_APPLIED}' has no value", hint="Store it first")
+    assert error.maybe_applied is False
