@@ -46,6 +46,13 @@ def test_a_value_names_its_write_and_any_damage_shows() -> None:
             identify(load("a"), key, found)
 
 
+@pytest.mark.parametrize("size", [16, 100, 5_000])
+def test_values_of_different_keys_differ(size: int) -> None:
+    values = {value_of(key, 0, 0, size) for key in range(1_000)}
+    assert len(values) == 1_000
+    assert {len(value) for value in values} == {size}
+
+
 # --- Lost -------------------------------------------------------------------------------------
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 import time
 
 import pytest
@@ -11,9 +12,10 @@ import pytest
 import dynamo
 from bench.load.measure import Noop
 from dynamo.bench.engine import loops
+from dynamo.bench.engine.alarm import Alarm
 from dynamo.bench.engine.drivers import Driver, DynamoDriver, merge_fields
 from dynamo.bench.engine.executor import Executor
-from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN
+from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, Reads, Writes
 from dynamo.bench.engine.loops import ERROR, MAYBE, OK, UNANSWERED, UNSENT, Load, Ops, for_each
 from dynamo.bench.workloads import files
 from dynamo.bench.workloads.values import Corrupt
@@ -62,6 +64,30 @@ def test_unsent_and_unanswered_operations_are_logged(monkeypatch: pytest.MonkeyP
     assert list(ops.outcome) == [UNSENT] * 90 + [UNANSWERED] * 10
     assert list(asyncio.run(Load(hang).open([time.monotonic() - 11])).outcome) == [UNSENT]
     assert list(asyncio.run(Load(hang).closed(4, 0.3)).outcome) == [UNANSWERED] * 4
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs timerfd")
+def test_the_alarm_avoids_asyncio_timers_and_is_never_early(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def wait() -> None:
+        alarm = Alarm()
+        # These timers are rounded up to whole milliseconds.
+        monkeypatch.setattr(asyncio.get_running_loop(), "call_at", None)
+        for delay_s in (0.0023, 0.0001, -1):
+            await alarm.until(due := time.monotonic() + delay_s)
+            assert time.monotonic() >= due - 1e-6
+        alarm.close()
+
+    asyncio.run(wait())
+
+
+def test_histories_survive_the_transfer_from_a_worker() -> None:
+    writes, reads = Writes(), Reads()
+    writes.end(writes.begin(1 << 40, 1.5, content=(1 << 32) - 1), 2.5, ACKED)
+    reads.note(1 << 40, 1.0, 2.0, [(2, 7)])
+    for log in (writes, reads):
+        assert vars(type(log).unpack(log.pack())) == vars(log)
 
 
 def test_stop_interrupts_a_long_pause() -> None:

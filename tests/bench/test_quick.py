@@ -24,6 +24,7 @@ SHORT = quick.Config(in_flight=8, seconds=None, ops=50)
 def test_percentiles_use_the_nearest_rank() -> None:
     times = Latencies.of([0.04, 0.01, 0.03, 0.02])
     assert [times.at(at) for at in (1, 25, 26, 50, 75, 99, 100)] == [10, 10, 20, 20, 30, 40, 40]
+    assert Latencies.of(n / 1000 for n in range(1, 101)).at(99) == 99
     assert Latencies.of(n / 1000 for n in range(1, 1001)).at(99.9) == 999
 
 
@@ -146,6 +147,7 @@ def test_a_short_run_on_a_real_ring(capsys: pytest.CaptureFixture[str]) -> None:
     result = json.loads(capsys.readouterr().out)
     assert result["config"]["ops"] == 300
     assert result["versions"]["pyzmq"] != "missing"
+    assert result["machine"]["cores"] >= 1
     assert result["commit"]
     assert result["median"]["put"]["ops"] == 300
     assert result["median"]["get"]["cpu_us_nodes"] >= 0

@@ -113,6 +113,12 @@ def calm(count: int, took: float = 0.001) -> list[tuple[str, str, float, float, 
             for i in range(count)]  # fmt: skip
 
 
+def test_a_single_repeat_shows_no_spread(tmp_path: Path) -> None:
+    for repeats in (1, 2):
+        names = report.run_table(result_of([calm(100)] * repeats, tmp_path)).names
+        assert ("±ops/s" in names) == (repeats > 1)
+
+
 def test_one_bad_repeat_of_three_is_not_hidden(tmp_path: Path) -> None:
     bad = [("read", "timeout", due, sent, sent + TIMEOUT_S) for _, _, due, sent, _ in calm(67)]
     slow = ("update", "ok", 1.0, 1.0, 1.882)
