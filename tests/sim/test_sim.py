@@ -426,6 +426,14 @@ def test_a_failing_seed_tells_its_draw_the_story_of_the_key_and_how_to_replay_it
     assert story.endswith(f"replay: dynamo sim replay {seed} --profile short")
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("number", range(8))
+def test_range_reads_and_watches_hold_under_faults(number: int) -> None:
+    report = run(PROFILES["groups"](number))
+    assert not report.violations, report.story()
+    assert report.marks["watch delivered a state"]
+
+
 def test_a_violation_names_a_grouped_key_readably() -> None:
     key = groups.prefix(b"sim", b"ada") + sort_keys.encode(-3)
     assert str(Violation("I18", key, "is missed")) == "I18 ada/-3: is missed"

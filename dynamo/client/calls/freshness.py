@@ -33,29 +33,30 @@ class Fresh(NamedTuple):
     purged: bool = False
 
 
-def at_least(lacks: Lacks, op: Op, reader: str) -> Flow[Fresh]:
+def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow[Fresh]:
     """Return the successful get `op` if it is recent enough, or retry it until its deadline.
 
-    Raises StaleRead, whose message names the kind of `reader`.
+    While nodes keep responding, a purge check may continue past that deadline until
+    `check_until_ms`. Raises StaleRead, whose message names the kind of `reader`.
     """
     if not lacks(peek(op.answer.context)):
         return Fresh(op)
-    full = op.key
+    full, tries = op.key, op.tries
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
+    check_until_ms = max(check_until_ms, until_ms)
     as_asked, all_owners = op.tail, (m.ALL, m.ALL, 0)
     tail, pause_ms = all_owners, PAUSE_MS_MIN
     while now_ms + pause_ms < until_ms:
         # A replica that is down may never respond.
-        limit_ms = now_ms + max(pause_ms, (until_ms - now_ms) // 4)
-        op = Op(m.Get, full, limit_ms, tail, tries=op.tries)
+        patience_ms = max(pause_ms, (until_ms - now_ms) // 4)
+        op = Op(m.Get, full, now_ms + patience_ms, tail, tries=tries)
         yield op
         if op.answer is not None:
             if not lacks(peek(op.answer.context)):
                 return Fresh(op)
-            if tail is all_owners and (yield from _is_purged(lacks, full, limit_ms)):
-                op = Op(m.Get, full, until_ms, all_owners, tries=op.tries)
-                yield op
-                if op.answer is not None:
+            if tail is all_owners:
+                op, purged = yield from _check_purge(lacks, op, patience_ms, check_until_ms)
+                if purged:
                     return Fresh(op, purged=True)
         tail = as_asked if tail is all_owners else all_owners
         pause = Op(PAUSE, b"", op.ended_ms + pause_ms, ())
@@ -72,23 +73,34 @@ def at_least(lacks: Lacks, op: Op, reader: str) -> Flow[Fresh]:
     )
 
 
-def _is_purged(lacks: Lacks, full: bytes, until_ms: int) -> Flow[bool]:
-    """Whether no node holds what the reader has seen, as a row or as a hint. False if unsure."""
-    ring = Op(m.Ring, b"", until_ms, (0,))
+def _check_purge(lacks: Lacks, read: Op, patience_ms: int, until_ms: int) -> Flow[Fresh]:
+    """Repeat `read` if no node holds what the reader has seen, as a row or as a hint.
+
+    Otherwise, or if a node is silent for `patience_ms`, return the last request without `purged`.
+    """
+
+    def next_deadline(previous: Op) -> int:
+        return min(previous.ended_ms + patience_ms, until_ms)
+
+    op = ring = Op(m.Ring, b"", next_deadline(read), (0,))
     yield ring
     if ring.answer is None:
-        return False
+        return Fresh(op)
     known: Versions = {}
     for name, *_ in ring.answer.members:
-        op = Op(m.Status, b"", until_ms, (f"key {full.hex()}",), pin=name, tries=1)
+        op = Op(m.Status, b"", next_deadline(op), (f"key {read.key.hex()}",), pin=name, tries=1)
         yield op
         if op.answer is None:
-            return False
+            return Fresh(op)
         held = msgspec.json.decode(op.answer.body)
         if held.get("corrupt", True):
-            return False
+            return Fresh(op)
         for rows in (held["row"], (held["hint"] or {}).get("obj")):
             for entry in rows["entries"] if rows else ():
                 actor = bytes.fromhex(entry["actor"])
                 known[actor] = max(known.get(actor, 0), entry["n"])
-    return lacks(known)
+    if not lacks(known):
+        return Fresh(op)
+    op = Op(m.Get, read.key, next_deadline(op), read.tail, tries=read.tries)
+    yield op
+    return Fresh(op, purged=op.answer is not None)

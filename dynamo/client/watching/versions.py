@@ -3,7 +3,8 @@
 A read must cover the version vector of the last state, as in a session. Two cases need more:
 
 Purged tombstones. A key that is written after a purge starts a new history, with new actors. The
-vector of a deleted state therefore constrains only reads that share an actor with it.
+vector of a deleted state therefore constrains only reads that share an actor with it, and the
+vectors of separate histories are kept apart.
 
 Expiry. It does not change the vector, and node clocks differ slightly. A value that one read showed
 as expired is therefore removed from later reads.
@@ -11,6 +12,7 @@ as expired is therefore removed from later reads.
 
 from __future__ import annotations
 
+from functools import reduce
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -53,7 +55,7 @@ class Version:
         self.values: tuple[ValueId, ...] = ()
         self.purge_check_ms = 0  # no purge check of an absent key before this time
         self._vector: Vector = {}
-        self._deleted: Vector = {}  # covers all accepted states without a value
+        self._deleted: list[Vector] = []  # disjoint; they cover the accepted states without a value
         self._expired: tuple[ValueId, ...] = ()
 
     @property
@@ -70,17 +72,17 @@ class Version:
         """Whether a read with this vector could be older than an accepted state."""
         if self.values and not covers(vector, self._vector):
             return True
-        if len(self._deleted) <= DELETED_ACTORS_MAX and self._deleted.keys().isdisjoint(vector):
-            return False
-        return self.lacks_deleted(vector)
+        if sum(map(len, self._deleted)) > DELETED_ACTORS_MAX:
+            return self.lacks_deleted(vector)
+        return not all(x.keys().isdisjoint(vector) or covers(vector, x) for x in self._deleted)
 
     def lacks_deleted(self, vector: Vector) -> bool:
         """Whether `vector` is missing part of the deleted history, which may have been purged."""
-        return not covers(vector, self._deleted)
+        return not all(covers(vector, history) for history in self._deleted)
 
     def forget_purged(self) -> None:
         """Drop the deleted history, which no node holds any longer."""
-        self._deleted = {}
+        self._deleted = []
 
     def without_expired(self, response: m.GetOk, ring_ms: int | None) -> m.GetOk:
         """Remove the values that an earlier read showed as expired. `ring_ms` may be unknown."""
@@ -101,6 +103,8 @@ class Version:
         vector, values = peek(response.context), tuple(map(_identify, response.values))
         changed = values != self.values or (bool(values) and vector != self._vector)
         self._vector, self.values = vector, values
-        if not values:
-            self._deleted = both(self._deleted, vector)
+        if vector and not values:
+            related = [x for x in self._deleted if not x.keys().isdisjoint(vector)]
+            others = [x for x in self._deleted if x not in related]
+            self._deleted = [*others, reduce(both, related, vector)]
         return changed

@@ -44,6 +44,7 @@ CONNECT_MS = 50  # a full read waits this long for subscriptions, each of which 
 RETRY_MS = 200
 HOT_WRITES, HOT_PAUSE_MS = 4, 10  # reads are spaced out if one response reports this many writes
 PURGE_CHECK_MS = 500
+PURGE_CHECK_S_MAX = 30  # a check asks every node in turn, which can take longer than a read may
 PAGE_KEYS = 128  # read at once, and so the most entries that are buffered
 SMALL_PAGE_KEYS = 2  # after a failed read; the size doubles with each page that succeeds
 GRACE_MS_MAX = 500
@@ -294,7 +295,7 @@ class Watcher:
             op.deadline_ms = min(op.deadline_ms, op.ended_ms + PURGE_CHECK_MS)
         try:
             lacks = version.lacks_deleted if absent else version.lacks
-            op, purged = yield from at_least(lacks, op, "watch")
+            op, purged = yield from at_least(lacks, op, "watch", view._until(PURGE_CHECK_S_MAX))
         except StaleRead:
             if absent:
                 return None

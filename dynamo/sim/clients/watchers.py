@@ -17,7 +17,7 @@ from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Found
 from dynamo.client.causality.memory import moment
 from dynamo.client.errors import DynamoError
-from dynamo.client.options import Level, Options, Seconds
+from dynamo.client.options import Level, Options, Seconds, seconds_ms
 from dynamo.client.protocol.op import Op
 from dynamo.client.watching.watcher import Steps, Watcher
 from dynamo.core.base import messages as m
@@ -54,7 +54,9 @@ class Scope:
         return self._world.now_ms
 
     def _until(self, timeout: Seconds | None) -> int:
-        return self._world.now_ms + TIMEOUT_MS
+        return self._world.now_ms + (
+            TIMEOUT_MS if timeout is None else seconds_ms("timeout", timeout)
+        )
 
     def _get_op(
         self, full: bytes, until: int, r: Level | None, pr: Level | None, sloppy: bool | None
