@@ -216,6 +216,7 @@ def test_a_purged_history_does_not_hold_up_a_later_one_with_a_node_down(ring):
         assert not watch.poll(1).exists
 
 
+@pytest.mark.thorough
 def test_a_purge_is_noticed_with_many_nodes_and_a_short_timeout():
     with Ring(nodes=12, partitions=4) as ring:
         kv = ring.client()
@@ -229,12 +230,28 @@ def test_a_purge_is_noticed_with_many_nodes_and_a_short_timeout():
 
 def test_a_group_watch_forgets_purged_keys(ring):
     group = ring.client().group("ada")
-    group["k"] = 1
+    group.put_many(dict.fromkeys(range(10), 1))
     watch = group.watch()
-    next(watch)
-    del group["k"]
-    assert drain(watch, 100) == [("k", None)]
-    assert not watch._watcher._versions
+    drain(watch)
+    del group[3]
+    assert drain(watch, 100) == [(3, None)]
+    assert len(watch._watcher._versions) == 9
+
+
+@pytest.mark.parametrize("down", [[], ["n2"]])
+def test_an_idle_group_watch_reads_no_more_than_an_idle_key_watch(ring, down):
+    ring.client().group("ada").put_many(dict.fromkeys(range(4), 1), w="all")
+    for name in down:
+        ring.kill(name)
+    counts = []
+    for key in (None, 0):
+        group = ring.client().group("ada")
+        watch = group.watch(key)
+        drain(watch, 2)
+        before = reads(group)
+        assert watch.poll(21 if down else 121) is None
+        counts.append(reads(group) - before)
+    assert counts == [4, 4]
 
 
 def test_a_watch_polls_when_the_waiter_table_is_full(ring, monkeypatch):

@@ -38,8 +38,9 @@ from dynamo.core.values.context import peek
 
 # The time between full reads when all, most or few of the subscriptions are live.
 REFRESH_MS, DEGRADED_MS, POLL_MS = 30_000, 5_000, 500
-# A group's interval grows by its base value for every so many keys, up to a factor.
-REFRESH_KEYS, REFRESH_FACTOR_MAX = 500, 10
+# The first two are per key, so that an idle group costs as much as an idle key. The polling
+# interval grows by its base value for every POLL_KEYS keys, up to a factor.
+POLL_KEYS, POLL_FACTOR_MAX = 500, 10
 CONNECT_MS = 50  # a full read waits this long for subscriptions, each of which would repeat it
 RETRY_MS = 200
 HOT_WRITES, HOT_PAUSE_MS = 4, 10  # reads are spaced out if one response reports this many writes
@@ -105,7 +106,7 @@ class Watcher:
         self._failing: dict[bytes, int] = {}  # dirty keys whose reads have failed, and since when
         self._error: Exception | None = None
         self._started = False  # a read has succeeded
-        self._refreshed_ms = self._read_ms = view._now()
+        self._refreshed_ms = self._swept_ms = self._read_ms = view._now()
         self._not_before_ms = 0
         self._timer: Timer | None = None
         self._timed_out = False
@@ -167,9 +168,10 @@ class Watcher:
     def _refresh_ms(self, now_ms: int) -> int:
         """When the next full read is due."""
         live, replicas = self._subscriptions.live(now_ms), len(self._subscriptions)
-        base_ms = DEGRADED_MS if 2 * live > replicas else POLL_MS
-        factor = min(1 + len(self._versions) // REFRESH_KEYS, REFRESH_FACTOR_MAX)
-        return self._refreshed_ms + factor * (REFRESH_MS if live == replicas else base_ms)
+        keys = max(len(self._versions), 1)
+        if 2 * live > replicas:
+            return self._refreshed_ms + keys * (REFRESH_MS if live == replicas else DEGRADED_MS)
+        return self._refreshed_ms + min(1 + keys // POLL_KEYS, POLL_FACTOR_MAX) * POLL_MS
 
     def _needs_refresh(self, now_ms: int) -> bool:
         """Whether the next read is a full one that no notification has asked for."""
@@ -180,6 +182,10 @@ class Watcher:
         due_ms = self._refresh_ms(now_ms)
         if due_ms <= now_ms and len(self._dirty) == len(self._failing):
             self._mark(self._topic)
+        if self._is_group and now_ms >= self._swept_ms + REFRESH_MS and not self._dirty:
+            self._swept_ms = now_ms  # reading a deleted key forgets it if it has been purged
+            for full in [key for key, version in self._versions.items() if not version.values]:
+                self._mark(full)
         offset_ms = self._subscriptions.clock_offset_ms
         if self._expiries and offset_ms is not None:
             first_ms = min(self._expiries.values()) - offset_ms
