@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Mapping
 from contextvars import copy_context
@@ -117,7 +116,7 @@ def foreseen(error: Exception) -> bool:
 def complain(error: Exception, as_json: bool) -> None:
     """Print an error to stderr, as text or as a JSON object."""
     if as_json:
-        print(json.dumps(error_json(error), ensure_ascii=False), file=sys.stderr)
+        print(show.json_line(error_json(error), sys.stderr), file=sys.stderr)
         return
     message = sentence(error)
     ctx = getattr(error, "ctx", None)

@@ -20,6 +20,7 @@ from dynamo.storage.textfile import BOM
 DELIMITERS = ",\t;|"
 SAMPLE_ROWS = 100
 _DECLARED = re.compile(r'"?sep=(.)"?[\r\n]', re.IGNORECASE)  # Excel's optional first line
+_TOTAL = re.compile(r"\s*(grand |sub)?totals?:?\s*", re.IGNORECASE)
 
 
 class _Layout(NamedTuple):
@@ -170,6 +171,8 @@ class Table:
                     return Row(line, None, 0, "a row without delimiters", f"found {row[0][:40]!r}")
                 warning = "fewer cells than columns, so the rest are empty"
             row += [""] * (len(names) - len(row))
+        if _TOTAL.fullmatch(row[0]):
+            warning = "a row that looks like a total, read as a record"
         text = dict(zip(names, row, strict=False))
         for name in self._unnamed:
             if not text[name].strip():

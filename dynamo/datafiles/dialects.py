@@ -27,8 +27,8 @@ def detect(fields: dict[str, Any]) -> str:
     if "_id" in fields:
         return MONGO
     dumped = {"db", "key", "ttl", "type", "value", "size"}
-    if dumped - {"db", "size"} <= fields.keys() <= dumped and str(fields["type"]) in _REDIS:
-        return REDIS
+    if dumped - {"db", "size"} <= fields.keys() <= dumped:
+        return REDIS if fields.keys() == dumped or str(fields["type"]) in _REDIS else PLAIN
     return PLAIN
 
 

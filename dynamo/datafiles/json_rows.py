@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -14,12 +14,17 @@ from dynamo.storage.textfile import BOM
 
 CHUNK = 1 << 16
 EXPORTED_SIZE_MAX = 1 << 30
+SIBLINGS_MAX = 1_000  # that extend the limit of a line
 _EXPORTED = re.compile(r'\{"bucket":.{1,10000}?,"siblings":\[')
 # The output of `aws dynamodb scan`, which wraps its array in an object.
-SCAN_OUTPUT = re.compile(r'\s*\{\s*"Items"\s*:\s*(?=\[\s*\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}")')
+SCAN_OUTPUT = re.compile(
+    r'\s*\{\s*(?:"(?:Scanned)?Count"\s*:\s*\d+\s*,\s*)*"Items"\s*:\s*'
+    r'(?=\[\s*(?:\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}"|\]\s*,\s*"(?:Scanned)?Count"))'
+)
 _BLANK = f" \t\r\n\f\v\x1a{BOM}"
 _TOKEN = re.compile(f"[^{_BLANK}]")
 _decode = msgspec.json.Decoder().decode
+_skip = msgspec.json.Decoder(msgspec.Raw).decode
 # Only finds where a record ends. msgspec decodes it, so that every layout gives the same values.
 _delimit = json.JSONDecoder(parse_int=len, parse_float=len, strict=False).raw_decode
 
@@ -32,7 +37,18 @@ def _row(source: Source, line: int, text: str) -> Row:
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         if has_invalid_bytes(text):
             return source.misencoded(line)
-        return Row(line, None, 0, "not JSON", str(error).removeprefix("JSON is malformed: "))
+        return Row(line, None, 0, "not JSON", _advice(text, str(error)))
+
+
+def _advice(text: str, error: str) -> str:
+    cause = error.removeprefix("JSON is malformed: ")
+    if text.startswith(("//", "/*", "#", "```")):
+        return f"{cause}: remove comments and code fences"
+    if found := re.search(r"\(byte (\d+)\)", cause):
+        rest = text.encode(errors="replace")[int(found[1]) :]
+        if re.match(rb"[+-]?(NaN|Infinity)", rest):
+            return f"{cause}: JSON has no NaN or Infinity, so write null or text instead"
+    return cause
 
 
 def line_rows(source: Source, limit: int) -> Iterator[Row]:
@@ -45,9 +61,8 @@ def line_rows(source: Source, limit: int) -> Iterator[Row]:
             continue
         line += 1
         allowed = limit
-        if len(text) > limit and _has_many_siblings(text):
-            allowed = EXPORTED_SIZE_MAX
-            text += "" if text[-1] in "\r\n" else read(max(0, allowed - limit))
+        if len(text) > limit:
+            text, allowed = _read_siblings(text, read, limit)
         if len(text) > allowed and len(text.rstrip("\r\n")) > allowed:
             yield too_long(line, allowed)
             while text and text[-1] not in "\r\n":
@@ -57,13 +72,41 @@ def line_rows(source: Source, limit: int) -> Iterator[Row]:
             yield _row(source, line, text)
 
 
-def _has_many_siblings(start: str) -> bool:
-    """Whether a line from `dynamo export` is long only because it holds several values."""
-    found = _EXPORTED.match(start)
+def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[str, int]:
+    """Extend a long line from `dynamo export` for as long as each sibling is within the limit.
+
+    Returns the text and the length that it may have.
+    """
+    found = _EXPORTED.match(text)
+    if found is None:
+        return text, limit
+    start = found.end()  # of the sibling that may be incomplete
+    allowed = limit
+    for _ in range(SIBLINGS_MAX):
+        if _is_cut(text[start : start + CHUNK]) and _is_cut(text[start:]):
+            break
+        try:
+            end = _delimit(text, start)[1]
+        except (ValueError, RecursionError):
+            break
+        if not text.startswith(",", end):
+            break
+        start = end + 1
+        allowed = min(start + limit, EXPORTED_SIZE_MAX)
+        if len(text) < allowed + 2 and text[-1] not in "\r\n":
+            text += read(allowed + 2 - len(text))
+    return text, allowed
+
+
+def _is_cut(text: str) -> bool:
+    """Whether text ends within its first JSON value. This builds no objects, so it is cheap."""
     try:
-        return found is not None and start.startswith(",", _delimit(start, found.end())[1])
-    except (ValueError, RecursionError):
-        return False
+        _skip(text.encode(errors="replace"))
+    except msgspec.DecodeError as error:
+        return "truncated" in str(error)
+    except RecursionError:
+        pass
+    return False
 
 
 class Document:
@@ -109,6 +152,8 @@ class Document:
             except json.JSONDecodeError as error:
                 cut = error.msg.startswith("Unterminated") or len(self._text) - error.pos < 16
                 if cut and self._fill():
+                    while _is_cut(self._text[self._at :]) and self._fill():
+                        pass
                     continue
                 self._advance(error.pos)
                 cause = error.msg.removesuffix(" starting at")

@@ -28,6 +28,7 @@ class Records:
         source = self._source = Source(stream, options.encoding)
         self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
         self.format = options.format or _detect(source.head, name)
+        self.is_empty = not source.head.strip()
         self.table: Table | None = None
         self._rows: Iterable[Row]
         with self._decoding():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -69,12 +70,19 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     if private and mode & 0o077 and not mounted:
         raise SecretFileError(
             f"the secret file {path} may be read or written by others (mode {mode & 0o777:o}): "
-            f"run chmod 600 {path}. If that has no effect, as on Windows drives under WSL, use a "
-            "directory in your Linux home"
+            f"run chmod 600 {shlex.quote(str(path))}. If that has no effect, as on Windows drives "
+            "under WSL, use a directory in your Linux home"
         )
     try:
         found = json.loads(decode_text(data))
         chosen = {name: found[name] for name in names}
+    except json.JSONDecodeError as error:
+        if not all(f'"{name}"' in error.doc for name in names):
+            return None
+        raise SecretFileError(
+            f"{path} is not valid JSON at line {error.lineno}, column {error.colno}: undo any "
+            "edits, or copy the original file again"
+        ) from None
     except (ValueError, KeyError, TypeError):
         return None
     return chosen if all(type(value) is str for value in chosen.values()) else None

@@ -128,6 +128,84 @@ def test_redis_dump_keeps_types_and_ttls(kv, load):
     assert (500 < kv.ttl("string") <= 600, kv.ttl("set")) == (True, None)
 
 
+@pytest.mark.parametrize(
+    ("data", "options", "expected"),
+    [
+        ('{"_id":{"$oid":"ab"},"key":"a","value":{"$numberLong":"5"}}', "", {"a": 5}),
+        ('{"_id":1,"key":"a","value":{"b64":"aGk="}}', "", {"a": b"hi"}),
+        ('{\n"Count": 1,\n"Items": [{"id": {"S": "a"}}]\n}', "--key id", {"a": {"id": "a"}}),
+        ('{\n"Items": [],\n"Count": 0\n}', "--key id", {}),
+        ("", "--key id --types auto", {}),
+        ("key,value,bucket\na,1,\n", "", {"a": "1"}),
+    ],
+)
+def test_less_common_shapes_are_understood(kv, load, data, options, expected):
+    load(data, options)
+    assert contents(kv) == expected
+
+
+@pytest.mark.parametrize("options", ["", "--key key"])
+@pytest.mark.parametrize("end", ["4000000000", "4000000000.5"])
+def test_a_dynamodb_ttl_is_a_point_in_time(kv, load, options, end):
+    load([{"Item": {"key": {"S": "a"}, "value": {"N": "1"}, "ttl": {"N": end}}}], options)
+    assert kv.read("a").expires_at == float(end)
+
+
+def test_redis_dump_is_recognized_if_its_first_key_vanished(kv, load):
+    line = {"db": 0, "key": "a", "ttl": -1, "type": "set", "value": ["x"], "size": 1}
+    report = load([line | {"type": "none"}, line], code=exits.FAILED)
+    assert "the type 'none' is not supported" in report
+    assert contents(kv) == {"a": {"x"}}
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "warning"),
+    [
+        ("id,n\n1,2\nTotal,2\n", "--key id", "looks like a total, read as a record: 1 (line 3)"),
+        ("id,n\n1 ,2\n", "--key id", "a key with surrounding spaces: 1 (line 2)"),
+        ('{"id":1,"session_expiry":5}', "--key id", "'session_expiry' does not expire the key"),
+        ('{"bucket":"a","key":"k","value":1}', "-b b", "in the bucket that the record names"),
+    ],
+)
+def test_likely_mistakes_are_reported(load, data, options, warning):
+    assert warning in load(data, options + " --dry-run")
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        ("*1\r\n$4\r\nPING\r\n", "Redis commands"),
+        ("$ion_1_0 {a:1}", "Amazon Ion"),
+        ('{"key":"é","value":NaN}', "no NaN or Infinity"),
+        ('{"key":"a","value":-Infinity}', "no NaN or Infinity"),
+        ('// users\n{"key":"a","value":1}', "remove comments"),
+    ],
+)
+def test_the_cause_of_a_rejection_is_named(load, data, cause):
+    assert cause in load(data, code=exits.FAILED)
+
+
+def test_a_value_that_would_expire_is_not_already_present(kv, load):
+    kv.put("a", 1, ttl=600)
+    assert "1 written" in load([{"key": "a", "value": 1}])
+    assert kv.ttl("a") is None
+    kv.set_properties(ttl=600)
+    kv["a"] = 1
+    assert "1 already present" in load([{"key": "a", "value": 1}])
+
+
+def test_a_key_prefix_applies_to_the_name_of_a_group(kv, load):
+    load([{"key": {"group": "ada", "sort": 7}, "siblings": [1]}], "--key-prefix old:")
+    assert kv.group("old:ada")[7] == 1
+
+
+def test_a_deeply_nested_value_can_be_shown(load, capsys):
+    data = '{"key":"a","value":' + "[" * 600 + "]" * 600 + "}"
+    load(data, "--dry-run")
+    load(data)
+    assert '["..."]' in run_text(capsys, "get", "a")[0]
+
+
 def test_an_unsorted_crdt_state_is_normalized(kv, load):
     state = [2, [b"a" * 12, 1], [], [b"\x01\x02", [0, 1, 0], b"\x01\x01", [0, 1, 1]]]
     raw = b64encode(b"\x05" + msgspec.msgpack.encode(state)).decode()

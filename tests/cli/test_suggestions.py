@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import shutil
@@ -44,6 +45,13 @@ def test_a_shell_reads_any_path_back(shell):
     line = suggest.command("import", *paths, bucket="-b")
     assert show.escaped(line) == line
     assert arguments(line, shell) == ["import", "-b", "-b", "--", *paths]
+
+
+def test_json_and_suggestions_survive_an_ascii_terminal(monkeypatch):
+    terminal = io.TextIOWrapper(io.BytesIO(), "ascii", "backslashreplace")
+    monkeypatch.setattr("sys.stderr", terminal)
+    assert suggest.key("é") == "b64:w6k="
+    assert show.json_line("é", terminal) == '"\\u00e9"'
 
 
 @pytest.fixture(scope="module")

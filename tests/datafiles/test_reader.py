@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
+from dynamo.storage.secretfile import SecretFileError, read_secret
 from dynamo.storage.textfile import EncodingError, decode_text
 
 PEOPLE = [{"id": "007", "name": "Zoë, Z"}, {"id": "8", "name": ""}, {"id": "9", "name": "a;b"}]
@@ -143,3 +144,36 @@ def test_the_size_limit_is_exact_and_allows_exports_with_many_siblings():
     assert [(row.line, row.problem) for row in found] == [(1, ""), (2, "line too long"), (3, "")]
     line = {"bucket": "b", "key": "k", "siblings": ["x" * 50] * 9}
     assert values(json.dumps(line, separators=",:"), record_size_max=100) == [line]
+
+
+@pytest.mark.parametrize(
+    ("start", "unit"),
+    [
+        ('[{"a":1},\n{"a":[', "[],"),
+        ('{"a":1}\n{"bucket":"b","key":"k","siblings":[1,"', "xxx"),
+        ('{"a":1}\n{"bucket":"b","key":"k","siblings":[1,[', "[],"),
+        ('{"a":1}\n{"bucket":"b","key":"k","siblings":[', "12,"),
+    ],
+)
+def test_no_shape_makes_an_oversized_record_expensive(tmp_path, start, unit):
+    (tmp_path / "f").write_text(start + unit * 4_000_000)
+    tracemalloc.start()
+    try:
+        with open_records(tmp_path / "f", ReadOptions(record_size_max=500_000)) as records:
+            (problem,) = (row.problem for row in records if row.problem)
+    except DataFileError as error:
+        problem = str(error)
+    finally:
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+    assert "line too long" in problem
+    assert peak < 6_000_000
+
+
+def test_an_edited_key_file_is_reported_with_the_position_but_not_the_content(tmp_path):
+    file = tmp_path / "key"
+    file.touch(0o600)
+    file.write_text('{\n"secret": "s3cr3t",\n}')
+    with pytest.raises(SecretFileError, match=r"not valid JSON at line [23]") as raised:
+        read_secret(file, ("secret",))
+    assert "s3cr3t" not in str(raised.value)

@@ -97,7 +97,7 @@ def import_(
     in a last-write-wins bucket. To undo writes, use `dynamo rollback`.
     """
     name = shell.options().bucket if bucket is None else bucket_name("--bucket", bucket)
-    options = FieldOptions(key_prefix=key_prefix or "", **fields)
+    options = FieldOptions(key_prefix=key_prefix or "", bucket_given=bucket is not None, **fields)
     if options.ttl_field and options.expires_field:
         raise click.UsageError("--ttl-field cannot be used with --expires-field")
     if not options.key_prefix.isprintable():
@@ -119,7 +119,8 @@ def import_(
 def _check_columns(shell: Shell, source: Records, reading: ReadOptions) -> None:
     table = source.table
     if table is None:
-        if reading.types or reading.columns or reading.delimiter or reading.lowercase_header:
+        for_csv = reading.types or reading.columns or reading.delimiter or reading.lowercase_header
+        if for_csv and not source.is_empty:
             raise click.UsageError("CSV options were given, but the file is JSON: see --format")
         return
     for key in reading.key if table.columns else ():
@@ -250,7 +251,7 @@ def _values(item: Item) -> Iterator[tuple[object, float | None]]:
 
 def _preview_rows(item: Item) -> Iterator[tuple[str, ...]]:
     full = item.record.full
-    names = show.key_text(groups.split(full).bucket), records.key_label(full)
+    names = show.key_text(groups.split(full).bucket), show.value_text(records.key_label(full), 200)
     for value, ttl_s in _values(item):
         expires = f"in {show.span(ttl_s)}" if ttl_s else "-"
         # repr distinguishes "7" from 7, and a datetime from its text.

@@ -83,7 +83,9 @@ class Load:
         self._raw = raw
         self._bucket = bucket
         self._told = told
-        self._newest = raw.newest()
+        properties = raw.properties().items()
+        self._newest = {name for name, held in properties if held["conflicts"] == "newest"}
+        self._expiring = {name for name, held in properties if held["ttl_ms"]}
         self._left: dict[Place, Item] = {}  # read, but not confirmed as stored
         self._failed: dict[Place, Exception] = {}
         self._queues: dict[bytes, deque[Item]] = {}  # the records of each key in progress
@@ -214,8 +216,11 @@ class Load:
         self._trend = max(-TREND_MAX, min(self._trend + (-1 if held.values else 1), TREND_MAX))
         if not record.plain:
             return (yield from self._merge(item, payloads, held))
-        end_ms = record.ends_ms.get(payloads[0], 0)
-        if not item.ttl_ms and any(x == payloads[0] and end_ms in (0, e) for x, e in held.values):
+        wanted = Stored(payloads[0], record.ends_ms.get(payloads[0], 0))
+        by_default = not wanted.expires_ms and split_key(record.full)[0] in self._expiring
+        if not item.ttl_ms and (
+            wanted in held.values or (by_default and wanted.payload in held.payloads)
+        ):
             return THERE
         if len(held.values) > 1 and not held.identical:
             raise Skipped("several values are there already")

@@ -14,6 +14,7 @@ from uuid import UUID
 from dynamo.cli.bulk import records
 from dynamo.cli.bulk.records import BadLine, Record
 from dynamo.cli.common import show
+from dynamo.core.base import groups
 from dynamo.core.cluster.ring import full_key
 from dynamo.datafiles import dialects, find_field
 
@@ -41,6 +42,7 @@ class FieldOptions:
     literal: bool = False
     dialect: str | None = None
     redis_db: int | None = None
+    bucket_given: bool = False
 
 
 class Mapper:
@@ -66,10 +68,10 @@ class Mapper:
         )
         self._first_db = fields.get("db")
         if self.dialect == dialects.MONGO and not self.key:
-            if {"key", "value"} <= fields.keys() and not options.dialect:
-                self.dialect = dialects.PLAIN
-            else:
+            if options.dialect or not {"key", "value"} <= fields.keys():
                 self.key = ("_id",)
+            elif not isinstance(fields["_id"], dict):  # nothing shows that MongoDB wrote it
+                self.dialect = dialects.PLAIN
         if not self.key and (options.value or options.group):
             self.key = ("key",)
         for wanted in self.key if self._tabular and not options.value else ():
@@ -101,27 +103,34 @@ class Mapper:
             if self._tabular:
                 names = {find_field(fields, name): name for name in _SHORT_FORM}
                 fields = {names.get(name, name): cell for name, cell in fields.items()}
+                if fields.get("bucket") == "":
+                    del fields["bucket"]
             record = self._key_value(fields, converted or self._tabular, warn)
             if record.plain and not options.ttl_field:
                 ttl = fields.get("ttl")
+                if not options.expires_field and (expires := self._dynamodb_ttl(fields)):
+                    ttl = None
         if expires not in (None, "", 0, "0"):
             record = record._replace(ends_ms=dict.fromkeys(record.payloads, _unix_ms(expires)))
         return record, 0 if ttl is None or record.ends_ms else self._ttl_ms(ttl, warn)
 
     def _implied_expiry(self, fields: dict[str, Any], warn: Warn) -> object:
-        """Return DynamoDB's conventional TTL attribute, and mention other likely expiry fields.
-
-        An export does not say which attribute the table used.
-        """
-        found = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
-        if found and type(fields[found]) is int and TTL_S_MAX < fields[found] < UNIX_S_MAX:
-            return fields[found]
+        """Return DynamoDB's TTL attribute, and mention other likely expiry fields."""
+        if expires := self._dynamodb_ttl(fields):
+            return expires
         if len(self._names) < NAMES_MAX and not self._names.issuperset(fields):
-            for name in filter(_EXPIRY_NAME.match, fields.keys() - self._names):
+            for name in filter(_EXPIRY_NAME.search, fields.keys() - self._names):
                 advice = "to apply it, use --expires-field for a time or --ttl-field for seconds"
                 warn(f"field {name[:40]!r} does not expire the key", advice)
             self._names.update(fields)
         return None
+
+    def _dynamodb_ttl(self, fields: dict[str, Any]) -> int | Decimal | None:
+        """Return the conventional TTL attribute. An export does not name the table's own."""
+        found = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
+        value: Any = fields[found] if found else None
+        is_number = type(value) is int or (type(value) is Decimal and value.is_finite())
+        return value if is_number and TTL_S_MAX < value < UNIX_S_MAX else None
 
     def _converted(self, fields: dict[str, Any], warn: Warn) -> dict[str, Any]:
         try:
@@ -134,7 +143,7 @@ class Mapper:
                 warn("keys of another Redis database", advice)
             return fields | {"value": dialects.from_redis(fields)}
         except dialects.INVALID as error:
-            raise BadLine(f"not a valid {self.dialect} record", f"{error!r:.200}") from None
+            raise BadLine(f"not a valid {self.dialect} record", _cause(error)) from None
 
     def _key_value(self, fields: dict[str, Any], typed: bool, warn: Warn) -> Record:
         """Map an exported line, or a record with "key" and "value" fields."""
@@ -142,8 +151,7 @@ class Mapper:
         if "key" not in fields:
             raise BadLine("no key", f"name the key field with --key. {field_list(fields)}")
         if options.key_prefix:
-            key = options.key_prefix.encode() + records.bytes_of(fields["key"])
-            fields = fields | {"key": show.key_json(key), "context": None}
+            fields = fields | {"key": _prefixed(options.key_prefix, fields["key"]), "context": None}
         if typed and "value" in fields:
             full = records.full_of(fields, self._bucket)
             record = Record(full, [records.encoded(fields["value"])], None, True, {})
@@ -154,6 +162,9 @@ class Mapper:
             if record.plain and not options.literal and records.is_wrapper(fields["value"]):
                 advice = "to store the object as it is written, use --literal"
                 warn('ambiguous value, read as a "raw" or "b64" export wrapper', advice)
+        if options.bucket_given and groups.split(record.full).bucket != self._bucket:
+            advice = "--bucket applies only to records that do not name a bucket"
+            warn("stored in the bucket that the record names", advice)
         if not used.issuperset(fields):
             self._unused(fields, used, "to store whole records, use --key", warn)
         return record
@@ -162,6 +173,8 @@ class Mapper:
         """Map a record whose key fields were named."""
         options = self._options
         parts = [_required(fields, name, "key") for name in self.key]
+        if self._tabular and any(type(x) is str and x != x.strip() for x in parts):
+            warn("a key with surrounding spaces", "the spaces are part of the stored key")
         prefix = options.key_prefix.encode()
         if options.group is None:
             full = full_key(self._bucket, prefix + b":".join(map(_key_bytes, parts)))
@@ -215,9 +228,20 @@ class Mapper:
         return math.ceil(seconds * 1000)
 
 
+def _cause(error: Exception) -> str:
+    return str(error)[:200] if isinstance(error, ValueError | TypeError) else f"{error!r:.200}"
+
+
 def field_list(names: Collection[str]) -> str:
     """Return a sentence that lists a record's fields."""
     return f"The fields are: {show.value_text(', '.join(names), 200) or 'none'}"
+
+
+def _prefixed(prefix: str, key: Any) -> object:
+    """Put a prefix before a "key" field, or before the name of its group."""
+    if type(key) is dict and "group" in key:
+        return key | {"group": _prefixed(prefix, key["group"])}
+    return show.key_json(prefix.encode() + records.bytes_of(key))
 
 
 def _required(fields: dict[str, Any], wanted: str, role: str) -> Any:

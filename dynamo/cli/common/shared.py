@@ -10,7 +10,6 @@ A command receives `shell`, then its own parameters by name, and returns the exi
 from __future__ import annotations
 
 import functools
-import json
 import os
 import re
 import sys
@@ -83,7 +82,7 @@ class Shell:
 
     def emit(self, obj: object) -> None:
         """Print the command's JSON result."""
-        sys.stdout.write(json.dumps(obj, ensure_ascii=False) + "\n")
+        sys.stdout.write(show.json_line(obj, sys.stdout) + "\n")
         sys.stdout.flush()
 
     def print(self, what: object = "") -> None:
@@ -115,7 +114,7 @@ class Shell:
     def fail(self, error: Exception, more: dict[str, Any]) -> None:
         """With --json, print an error object with additional fields to stderr."""
         if self.json:
-            print(json.dumps(error_json(error) | more, ensure_ascii=False), file=sys.stderr)
+            print(show.json_line(error_json(error) | more, sys.stderr), file=sys.stderr)
 
     def progress(self, total: int | None, what: str) -> Progress:
         """Return a progress context manager, silent with --json. `total` is None if unknown."""

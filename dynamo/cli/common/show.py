@@ -42,6 +42,7 @@ BASE64, TEXT = "b64:", "text:"
 # Tables in a pipe are as wide as their content; on a terminal they are fitted to it.
 PIPE_COLUMNS = 1_000
 VALUE_CHARS_MAX = 2_000
+DEPTH_SHOWN = 300  # levels of nesting; more would exceed Python's recursion limit
 _commands: deque[str] = deque(maxlen=256)  # the latest suggested commands
 
 # Characters that change how a terminal reads or lays out what follows: C0, DEL, C1, and the marks
@@ -65,6 +66,27 @@ def escaped(text: str) -> str:
 def escaped_lines(text: str) -> str:
     """Escape terminal control characters but keep line breaks."""
     return "\n".join(map(escaped, text.splitlines()))
+
+
+def is_printable(text: str) -> bool:
+    """Whether stderr shows text unchanged, so that it can be copied from there."""
+    return escaped(text) == text and _encodes(text, sys.stderr)
+
+
+def json_line(obj: object, stream: IO[str]) -> str:
+    """Encode one line of JSON, with escapes if the stream's encoding needs them."""
+    import json
+
+    text = json.dumps(obj, ensure_ascii=False)
+    return text if _encodes(text, stream) else json.dumps(obj)
+
+
+def _encodes(text: str, stream: IO[str]) -> bool:
+    try:
+        text.encode(getattr(stream, "encoding", None) or "utf-8")
+    except UnicodeEncodeError:
+        return False
+    return True
 
 
 # --- keys -------------------------------------------------------------------------------------
@@ -167,7 +189,7 @@ def shell_word(text: str) -> str:
     """`text` as one word of a shell command line that can be copied and run."""
     import shlex
 
-    if escaped(text) == text:
+    if is_printable(text):
         return shlex.quote(text)
     octal = re.sub(rb"[^\w ./]", lambda byte: b"\\%03o" % byte[0][0], os.fsencode(text)).decode()
     # Older shells lack $'...', but command substitution would drop a final newline.
@@ -177,8 +199,11 @@ def shell_word(text: str) -> str:
 # --- values -----------------------------------------------------------------------------------
 
 
-def value_json(value: Any) -> Any:
+def value_json(value: Any, depth: int = 0) -> Any:
     """Convert a value for JSON. Unsupported types become {"b64": ...} or text."""
+    if depth > DEPTH_SHOWN:
+        return "..."
+    depth += 1
     if value is None or isinstance(value, bool | int | str):
         return value
     if isinstance(value, float):
@@ -187,15 +212,15 @@ def value_json(value: Any) -> Any:
     if isinstance(value, bytes):
         return {"b64": base64.b64encode(value).decode()}
     if isinstance(value, dict):
-        named = {str(name): value_json(item) for name, item in value.items()}
+        named = {str(name): value_json(item, depth) for name, item in value.items()}
         if len(named) == len(value):
             return named
         # Keys such as 1 and "1" would collide in a JSON object.
-        return {"pairs": [[value_json(name), value_json(item)] for name, item in value.items()]}
+        return {"pairs": [value_json(pair, depth) for pair in value.items()]}
     if isinstance(value, set | frozenset):
-        return sorted((value_json(item) for item in value), key=repr)
+        return sorted((value_json(item, depth) for item in value), key=repr)
     if isinstance(value, list | tuple):
-        return [value_json(item) for item in value]
+        return [value_json(item, depth) for item in value]
     return str(value)
 
 

@@ -93,16 +93,17 @@ def again(**changes: object) -> str:
 
 
 def key(name: SortKey) -> str:
-    """Return a key or prefix as an argument, in base64 if it contains control characters."""
+    """Return a key or prefix as an argument, in base64 if it cannot be printed as it is."""
     current = running.get()
     return _argument(name, grouped=current is not None and current.group is not None)
 
 
 def _argument(name: SortKey, grouped: bool) -> str:
     text = show.key_arg(name, grouped)
-    if not isinstance(name, str | bytes) or show.escaped(text) == text:
+    if not isinstance(name, str | bytes) or show.is_printable(text):
         return text
-    return show.BASE64 + base64.b64encode(os.fsencode(name)).decode()
+    raw = name.encode(errors="surrogateescape") if isinstance(name, str) else name
+    return show.BASE64 + base64.b64encode(raw).decode()
 
 
 def from_node(text: str) -> str:
