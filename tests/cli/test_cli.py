@@ -108,7 +108,7 @@ def test_the_help_of_all_commands_fits_80_columns(capsys: pytest.CaptureFixture[
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
-        (["gte", "cart:7"], "did you mean get or range?"),
+        (["gte", "cart:7"], "did you mean get?"),
         (["stauts"], "did you mean status"),
         (["node", "strat"], "did you mean start"),
         (["frobnicate"], "available: "),

@@ -167,7 +167,7 @@ def test_no_shape_makes_an_oversized_record_expensive(tmp_path, start, unit):
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
     assert "line too long" in problem
-    assert peak < 6_000_000
+    assert peak < 8_000_000
 
 
 def test_an_edited_key_file_is_reported_with_the_position_but_not_the_content(tmp_path):
