@@ -43,6 +43,7 @@ COMMANDS = {
     "transfers": "dynamo.cli.change.transfers:transfers",
     "doctor": "dynamo.cli.watch.doctor:doctor",
     "console": "dynamo.cli.console:console",
+    "gateway": "dynamo.cli.gateway:gateway",
     "metrics": "dynamo.cli.nodes.metrics:metrics",
     "backup": "dynamo.cli.nodes.backup:backup",
     "restore": "dynamo.cli.nodes.backup:restore",
@@ -109,6 +110,7 @@ SECTIONS = {
         "keys": "Manage access keys and their permissions",
     },
     "More": {
+        "gateway": "Serve the ring over HTTP, for programs in any language",
         "bench": "Test a ring against a throughput and latency goal",
         "sim": "Search for protocol bugs with the simulator",
         "completion": "Print a shell completion script",

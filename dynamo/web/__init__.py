@@ -4,6 +4,7 @@
     guard         checks `Host` and `Origin`, and adds security headers
     responses     JSON responses and errors
     serving       opens the port and runs uvicorn
+    workers       runs several server processes on one port
 
 This module works without the extra: call `require` before importing the others.
 """

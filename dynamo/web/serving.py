@@ -11,7 +11,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -22,6 +22,8 @@ from dynamo.client.errors import DynamoError
 
 LOOPBACK = "127.0.0.1"
 SHUTDOWN_S = 5  # how long requests in flight may take to finish
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+BACKLOG = 2048
 
 
 class ServerError(DynamoError):
@@ -36,7 +38,7 @@ def listen(host: str, port: int) -> socket.socket:
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((host.strip("[]"), port))
-        listener.listen()
+        listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
         taken = error.errno in (errno.EADDRINUSE, errno.EACCES)
@@ -69,11 +71,25 @@ def configure(app: ASGIApp | str, **options: Any) -> uvicorn.Config:
     return uvicorn.Config(app, **defaults | options)
 
 
+class _Server(uvicorn.Server):
+    """Calls `on_shutdown` before it waits for requests in flight, so that long polls can end."""
+
+    def __init__(
+        self, app: ASGIApp, on_shutdown: Callable[[], None] = lambda: None, **options: Any
+    ) -> None:
+        super().__init__(configure(app, **options))
+        self._on_shutdown = on_shutdown
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._on_shutdown()
+        await super().shutdown(sockets)
+
+
 def serve(app: ASGIApp, listener: socket.socket, **options: Any) -> None:
     """Serve on the main thread, and return after SIGINT or SIGTERM."""
-    server = uvicorn.Server(configure(app, **options))
+    server = _Server(app, **options)
     # uvicorn re-raises the signal after shutdown, which would skip the caller's cleanup.
-    previous = {n: signal.signal(n, server.handle_exit) for n in (signal.SIGINT, signal.SIGTERM)}
+    previous = {n: signal.signal(n, server.handle_exit) for n in STOP_SIGNALS}
     try:
         server.run([listener])
     finally:
@@ -86,7 +102,7 @@ def serve(app: ASGIApp, listener: socket.socket, **options: Any) -> None:
 @contextmanager
 def serve_in_thread(app: ASGIApp, listener: socket.socket, **options: Any) -> Iterator[str]:
     """Serve in the background until the block ends, and yield the base URL."""
-    server = uvicorn.Server(configure(app, **options))
+    server = _Server(app, **options)
     url = url_of(listener, "https" if server.config.is_ssl else "http")
     thread = threading.Thread(target=server.run, args=([listener],), name="http", daemon=True)
     thread.start()

@@ -9,9 +9,9 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.web.serving import LOOPBACK, listen
-from tests.support.browser import served
 from tests.support.commands import run_text
 from tests.support.http_client import fetch
+from tests.support.serving import served
 
 pytestmark = pytest.mark.net
 

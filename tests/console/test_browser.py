@@ -12,8 +12,9 @@ from playwright.sync_api import expect
 import dynamo
 from dynamo.cli.common.shared import Shell
 from tests.support import wheel
-from tests.support.browser import WAIT_MS, chromium, press, region, served
+from tests.support.browser import WAIT_MS, chromium, press, region
 from tests.support.large_ring import LargeRing, console_of
+from tests.support.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
 

@@ -1,9 +1,6 @@
-"""Headless Chromium, and the commands that serve the console."""
+"""Headless Chromium, and the controls of the console."""
 
 import shutil
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -37,24 +34,6 @@ def chromium() -> Iterator[Browser]:
             yield browser
         finally:
             browser.close()
-
-
-@contextmanager
-def served(*args: str, **options) -> Iterator[str]:
-    """Run `dynamo ARGS` and yield the link that it prints. It must exit with 0 on Ctrl-C."""
-    command = [sys.executable, "-m", "dynamo", *args]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options) as process:
-        try:
-            link = process.stdout.readline().strip()
-            assert link.startswith("http://127.0.0.1:"), link
-            yield link
-        finally:
-            process.send_signal(signal.SIGINT)
-            try:
-                process.wait(60)
-            finally:
-                process.kill()
-    assert process.returncode == 0
 
 
 def region(page: Page, name: str) -> Locator:

@@ -5,8 +5,9 @@ import io
 from PIL import Image
 from playwright.sync_api import expect
 
-from tests.support.browser import chromium, press, region, served
+from tests.support.browser import chromium, press, region
 from tests.support.pages import DOCS
+from tests.support.serving import served
 
 PICTURE = DOCS / "console.png"
 WIDTH = 1280

@@ -1,0 +1,144 @@
+"""`dynamo gateway`: serve the HTTP API."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dynamo import web
+from dynamo.cli.common.shared import Shell, command
+
+if TYPE_CHECKING:
+    from dynamo.gateway.access import Tokens
+
+DEFAULT_PORT = 8098
+WORKERS_MAX = 64
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+@command(
+    examples="""
+    dynamo gateway --url dynamo://db1:7001 --port 8098
+    dynamo gateway --host 0.0.0.0 --tokens tokens.txt --tls-cert kv.pem --workers 4
+    """
+)
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    metavar="ADDRESS",
+    help="Address to listen on. Any other than loopback requires --tokens. Default: 127.0.0.1.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=DEFAULT_PORT,
+    metavar="PORT",
+    help=f"Port to listen on, or 0 for a free one. Default: {DEFAULT_PORT}.",
+)
+@click.option(
+    "--workers",
+    type=click.IntRange(1, WORKERS_MAX),
+    default=1,
+    metavar="N",
+    help="Number of server processes. Default: 1.",
+)
+@click.option(
+    "--tokens",
+    "tokens_file",
+    type=FILE,
+    help="Require bearer tokens. Each line of the file has a token and its access key file.",
+)
+@click.option(
+    "--allow-host",
+    multiple=True,
+    metavar="NAME",
+    help="Accept this name in the Host header. Requires --tokens, and can be repeated.",
+)
+@click.option("--tls-cert", type=FILE, help="Serve HTTPS with this PEM certificate chain.")
+@click.option("--tls-key", type=FILE, help="PEM private key, unless it is in --tls-cert.")
+def gateway(
+    shell: Shell,
+    host: str,
+    port: int,
+    workers: int,
+    tokens_file: Path | None,
+    allow_host: tuple[str, ...],
+    tls_cert: Path | None,
+    tls_key: Path | None,
+) -> None:
+    """Serve the ring over HTTP, for programs in any language.
+
+    The routes are described at /openapi.json. Requires the web extra.
+    """
+    web.require("dynamo gateway")
+    from dynamo.gateway.access import read_tokens
+    from dynamo.gateway.app import Settings
+    from dynamo.web.guard import is_loopback
+    from dynamo.web.serving import listen, url_of
+    from dynamo.web.workers import run_workers
+
+    if tokens_file is None and (allow_host or not is_loopback(host)):
+        flag = "--allow-host" if allow_host else f"--host {host}"
+        raise click.UsageError(f"{flag} exposes the gateway to other machines: add --tokens FILE")
+    tokens = None if tokens_file is None else read_tokens(tokens_file)
+    hosts, tls = _hosts(host, allow_host), _tls(tls_cert, tls_key)
+    with listen(host, port) as listener, suppress(KeyboardInterrupt):
+        _check_ring(shell, tokens)
+        if not tls and not is_loopback(host):
+            shell.say("Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy.")
+        url = url_of(listener, "https" if tls else "http")
+        shell.say(f"The API is described at {url}/openapi.json. Press Ctrl-C to stop.")
+        if shell.json:
+            shell.emit({"url": url, "workers": workers})
+        else:
+            shell.print(url)
+            sys.stdout.flush()
+        run_workers(Settings(shell.url, shell.timeout, tokens, hosts, tls).run, listener, workers)
+
+
+def _hosts(host: str, allowed: tuple[str, ...]) -> list[str]:
+    """Return the allowed Host names. A wildcard address has no known name, so it allows any."""
+    from dynamo.web.guard import ANY_HOST
+
+    for name in allowed:
+        if "/" in name or name.count(":") == 1 or (ANY_HOST in name and name != ANY_HOST):
+            raise click.UsageError(f"--allow-host takes a name without a scheme or port: {name!r}")
+    if host.strip("[]") in ("0.0.0.0", "::", ""):
+        return [*allowed] or [ANY_HOST]
+    return [host, *allowed]
+
+
+def _tls(cert: Path | None, key: Path | None) -> dict[str, Any]:
+    """Validate the certificate and key, and return them as uvicorn options."""
+    import ssl
+
+    if cert is None:
+        if key is not None:
+            raise click.UsageError("--tls-key requires --tls-cert")
+        return {}
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key, password="")
+    except ssl.SSLError:
+        raise click.UsageError(
+            "--tls-cert and --tls-key must be a PEM certificate and its unencrypted private key"
+        ) from None
+    return {"ssl_certfile": cert, "ssl_keyfile": key}
+
+
+def _check_ring(shell: Shell, tokens: Tokens | None) -> None:
+    """Warn about an unreachable ring or a rejected key. The gateway may start before its nodes."""
+    from dynamo.client.errors import AccessDenied, ConnectionFailed, OperationError
+
+    for key in [None] if tokens is None else sorted({*tokens.values()}):
+        try:
+            with shell.client(key=key) as client:
+                client.ping()
+        except AccessDenied as error:
+            shell.say(f"Warning: {key or 'the access key'}: {error}")
+        except (ConnectionFailed, OperationError) as error:
+            shell.say(f"Warning: {error}. Requests fail with status 503 until the ring responds.")
+            return

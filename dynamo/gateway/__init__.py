@@ -1,0 +1,14 @@
+"""The HTTP API that `dynamo gateway` serves (see docs/gateway.md). It requires the `web` extra.
+
+    app          the ASGI application: authenticates, routes and reports errors
+    openapi      builds /openapi.json from the routes
+    routes       the table of operations
+    keys, pages, batch, crdts    the handlers
+    waiting      conditional reads and long polls
+    call         one request's bucket, key, parameters and body
+    parameters, conditions, values, schemas    the formats of queries, headers and bodies
+    access       bearer tokens and their clients
+    errors, limits
+
+Handlers use the asyncio client, and exchange stored payloads with it instead of Python values.
+"""

@@ -1,0 +1,114 @@
+"""Bearer tokens, and the ring client that serves each of them.
+
+The gateway only authenticates. Each token has a client with its own access key, so the nodes decide
+what it may do.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+from dynamo.client.api.aio import AsyncClient
+from dynamo.client.causality.memory import Common
+from dynamo.client.drivers.wires import read_key
+from dynamo.client.encoding.codec import Coder
+from dynamo.client.errors import ConfigurationError
+from dynamo.storage.secretfile import read_secret
+from dynamo.storage.textfile import decode_text
+from dynamo.web.responses import HttpError
+
+TOKEN_CHARS_MIN = 32
+NO_KEY = "-"
+_TOKEN = re.compile(rf"[\w.~+/=-]{{{TOKEN_CHARS_MIN},}}", re.ASCII)
+
+Tokens = Mapping[bytes, str]  # the SHA-256 of a token -> its access key file, or "" for none
+# Creates a client with this access key file. None selects the key of the URL or of DYNAMO_KEY.
+Connect = Callable[[str | None], AsyncClient]
+
+
+def read_tokens(path: Path) -> Tokens:
+    """Parse lines of the form `TOKEN KEY_FILE`. Errors never quote a line, which is a secret."""
+    read_secret(path, ())  # checks that only the owner has access
+    try:
+        lines = decode_text(path.read_bytes()).splitlines()
+    except ValueError:
+        raise ConfigurationError(f"{path} is not a text file") from None
+    tokens: dict[bytes, str] = {}
+    for number, line in enumerate(map(str.strip, lines), 1):
+        if not line or line.startswith("#"):
+            continue
+        token, *rest = line.split(None, 1)
+        if not rest or not _TOKEN.fullmatch(token):
+            raise ConfigurationError(
+                f"{path}, line {number}: expected a token of at least {TOKEN_CHARS_MIN} "
+                f"characters, then an access key file or {NO_KEY}",
+                hint="Generate a token with `openssl rand -hex 32`",
+            )
+        digest = sha256(token.encode()).digest()
+        if digest in tokens:
+            raise ConfigurationError(f"{path}, line {number}: this token is listed twice")
+        key = "" if rest[0] == NO_KEY else str(path.absolute().parent / Path(rest[0]).expanduser())
+        read_key(key)
+        tokens[digest] = key
+    if not tokens:
+        raise ConfigurationError(f"{path} contains no tokens")
+    return tokens
+
+
+class Clients:
+    """One worker's ring clients. Without `tokens`, all requests share one."""
+
+    def __init__(self, connect: Connect, tokens: Tokens | None) -> None:
+        self._tokens = tokens
+        keys: set[str | None] = {None} if tokens is None else {*tokens.values()}
+        self._clients = {key: _prepared(connect(key)) for key in keys}
+
+    def authenticate(self, token: bytes) -> AsyncClient:
+        """Return the client for a request's bearer token."""
+        if self._tokens is None:
+            return self._clients[None]
+        # Digests are compared, so the time that the lookup takes reveals nothing about a token.
+        key = self._tokens.get(sha256(token).digest())
+        if key is None:
+            message = "the bearer token is missing or invalid: send Authorization: Bearer TOKEN"
+            raise HttpError(401, message, headers={"WWW-Authenticate": "Bearer"})
+        return self._clients[key]
+
+    async def aclose(self) -> None:
+        for client in self._clients.values():
+            await client.aclose()
+
+
+class _Payloads(Coder):
+    """Passes payloads through unchanged, whatever codec the URL selects."""
+
+    __slots__ = ()
+
+    def encode(self, key: Any, value: bytes) -> bytes:
+        return value
+
+    def decode(self, key: Any, payload: bytes) -> bytes:
+        return payload
+
+
+class _Stateless(Common):
+    """Does not remember writes whose outcome is unknown.
+
+    A client normally lets its next put replace a sibling that equals such a write. Here, the caller
+    may have repeated that write successfully through another worker, and it must not be lost.
+    """
+
+    __slots__ = ()
+
+    def doubt(self, key: bytes, payload: bytes) -> None:
+        pass
+
+
+def _prepared(client: AsyncClient) -> AsyncClient:
+    client._coder = _Payloads()
+    client._core.callers.common.__class__ = _Stateless
+    return client

@@ -1,0 +1,102 @@
+"""The gateway's ASGI application."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from socket import socket
+from typing import Any
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Match
+from starlette.types import Receive, Scope, Send
+
+from dynamo.client.api.aio import connect_async
+from dynamo.client.causality.callers import request as request_scope
+from dynamo.client.errors import DynamoError
+from dynamo.gateway import openapi, routes
+from dynamo.gateway.access import Clients, Connect, Tokens
+from dynamo.gateway.call import Call, Worker
+from dynamo.gateway.errors import http_error
+from dynamo.web.application import application, bearer_token
+from dynamo.web.responses import HttpError, json_response
+from dynamo.web.serving import serve
+
+
+class Gateway(BaseRoute):
+    """A route that receives every request. `app` is the application to serve."""
+
+    def __init__(
+        self, connect: Connect, tokens: Tokens | None = None, hosts: Collection[str] = ()
+    ) -> None:
+        self.worker = Worker()
+        self._clients = Clients(connect, tokens)
+        self._authenticated = tokens is not None
+        self._document = openapi.document(self._authenticated)
+        self.app = application([self], hosts=hosts, lifespan=self._lifespan)
+
+    @asynccontextmanager
+    async def _lifespan(self, app: Starlette) -> AsyncIterator[None]:
+        yield
+        await self._clients.aclose()
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        return Match.FULL, {}
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        requests = self.worker.requests
+        requests.take()
+        try:
+            response = await self._respond(scope, receive)
+        except DynamoError as error:
+            response = http_error(error).response()
+        finally:
+            requests.release()
+        await response(scope, receive, send)
+
+    async def _respond(self, scope: Scope, receive: Receive) -> Response:
+        method, path = scope["method"], scope["raw_path"]
+        if path == b"/openapi.json":
+            if method not in ("GET", "HEAD"):
+                raise HttpError(405, "/openapi.json is read-only", headers={"Allow": "GET, HEAD"})
+            return json_response(self._document)
+        token = bearer_token(Request(scope)) if self._authenticated else b""
+        client = self._clients.authenticate(token)
+        operation, query = routes.match(method, path, scope["query_string"])
+        call = Call(self.worker, client, query, _headers(scope), receive)
+        try:
+            with request_scope():  # one caller's reads must not affect another's writes
+                return await operation.handler(call)
+        finally:
+            self.worker.buffered.release(call.buffered)
+
+
+def _headers(scope: Scope) -> dict[bytes, bytes]:
+    """Return the request headers. Repeated ones are joined with commas, as HTTP specifies."""
+    headers: dict[bytes, bytes] = {}
+    for name, value in scope["headers"]:
+        headers[name] = b"%b, %b" % (headers[name], value) if name in headers else value
+    return headers
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What a worker process needs. `tls` has uvicorn's `ssl_*` options."""
+
+    url: str | None
+    timeout: float | None
+    tokens: Tokens | None
+    hosts: Collection[str]
+    tls: dict[str, Any]
+
+    def run(self, listener: socket) -> None:
+        """Serve until SIGINT or SIGTERM."""
+        gateway = Gateway(
+            lambda key: connect_async(self.url, key=key, timeout=self.timeout),
+            self.tokens,
+            self.hosts,
+        )
+        serve(gateway.app, listener, on_shutdown=gateway.worker.stopping.set, **self.tls)

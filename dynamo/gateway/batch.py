@@ -1,0 +1,121 @@
+"""Many gets, puts and deletes in one request. All are validated before any is sent."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from starlette.responses import Response
+
+from dynamo.client.api.aio import AsyncBucket
+from dynamo.client.deadlines import deadline
+from dynamo.client.errors import DynamoError
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.gateway import limits, schemas, values
+from dynamo.gateway.call import Call
+from dynamo.gateway.conditions import NONE, Conditions
+from dynamo.gateway.errors import http_error
+from dynamo.gateway.keys import Write, parse_context
+from dynamo.gateway.schemas import Outcome
+from dynamo.web.responses import HttpError, json_response
+
+T = TypeVar("T")
+Step = Write | SortKey  # a key alone is a get
+
+IN_FLIGHT = 64
+
+
+async def post(call: Call) -> Response:
+    steps = _steps(call.view, (await call.json(schemas.Batch)).operations)
+    run = _Run(call.view, steps)
+    with deadline(limits.WORK_S_MAX):
+        await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
+    results = [run.outcomes[index] for index in range(len(steps))]
+    failed = sum(outcome.error is not UNSET for outcome in results)
+    return json_response(schemas.Outcomes(results=results, failed=failed))
+
+
+def _steps(view: AsyncBucket[bytes], operations: list[schemas.Operation]) -> list[Step]:
+    steps: dict[bytes, Step] = {}
+    for index, operation in enumerate(operations):
+        try:
+            key = _key(operation.key)
+            if (full := view._full(key)) in steps:
+                raise ValueError(f"the key {key!r:.60} appears twice")
+            steps[full] = _step(key, operation)
+        except (HttpError, DynamoError, ValueError) as error:
+            message = f"operations[{index}]: {error}; nothing was done"
+            raise HttpError(400, message, error="InvalidBody") from None
+    return [*steps.values()]
+
+
+def _key(key: str | int | schemas.SpecialKey) -> SortKey:
+    if not isinstance(key, schemas.SpecialKey):
+        return key
+    given = [form for form in (key.b64, key.datetime) if form is not UNSET]
+    if len(given) != 1:
+        raise ValueError("a key object needs either b64 or datetime")
+    return given[0]
+
+
+def _step(key: SortKey, operation: schemas.Operation) -> Step:
+    payload, context = values.from_fields(operation), _given(operation.context)
+    required = Conditions.parse(_given(operation.if_match), _given(operation.if_none_match))
+    ttl = _given(operation.ttl)
+    if operation.op == "put":
+        if payload is None:
+            raise ValueError("a put needs one of value, text, b64 and stored")
+    elif payload is not None or ttl is not None or required.none_match:
+        raise ValueError(f"a {operation.op} cannot have a value, ttl or if_none_match")
+    if operation.op != "get":
+        return Write(key, payload, parse_context(context), required, ttl)
+    if context is not None or required != NONE:
+        raise ValueError("a get cannot have a context or if_match")
+    return key
+
+
+def _given(field: T | UnsetType) -> T | None:
+    return None if field is UNSET else field
+
+
+class _Run:
+    """Executes steps in concurrent lanes, and limits the size of the values that it returns."""
+
+    def __init__(self, view: AsyncBucket[bytes], steps: list[Step]) -> None:
+        self.outcomes: dict[int, Outcome] = {}
+        self._view = view
+        self._remaining = enumerate(steps)
+        self._bytes = 0
+
+    async def lane(self) -> None:
+        for index, step in self._remaining:
+            try:
+                outcome = await (self._write(step) if isinstance(step, Write) else self._get(step))
+            except (DynamoError, HttpError) as raised:
+                error = raised if isinstance(raised, HttpError) else http_error(raised)
+                outcome = msgspec.convert({"status": error.status, **error.body}, Outcome)
+            self.outcomes[index] = outcome
+
+    async def _write(self, write: Write) -> Outcome:
+        written = await write.apply(self._view)
+        if written.context is None:
+            return Outcome(status=204, siblings=len(written.siblings))
+        return Outcome(status=204, context=written.context.to_token())
+
+    async def _get(self, key: SortKey) -> Outcome:
+        self._check_size()
+        entry = await self._view.read(key)
+        self._check_size()
+        self._bytes += sum(map(len, entry.siblings))
+        status = 409 if entry.conflict else 200 if entry.exists else 404
+        return Outcome(status=status, entry=values.entry_json(entry))
+
+    def _check_size(self) -> None:
+        if self._bytes >= limits.RESPONSE_BYTES_MAX:
+            message = (
+                f"the response already has {limits.RESPONSE_BYTES_MAX:,} bytes of values: "
+                "read this key in another request"
+            )
+            raise HttpError(413, message, error="ResponseTooLarge")

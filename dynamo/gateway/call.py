@@ -1,0 +1,108 @@
+"""One request, as its handler sees it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, TypeVar
+
+from starlette.types import Receive
+
+from dynamo.client.api.aio import AsyncBucket, AsyncClient
+from dynamo.core.base import sort_keys
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.gateway import limits, parameters, values
+from dynamo.gateway.conditions import Conditions
+from dynamo.gateway.limits import Budget
+from dynamo.web.responses import HttpError
+
+T = TypeVar("T")
+
+
+class Worker:
+    """The state that the requests of one process share."""
+
+    def __init__(self) -> None:
+        self.requests = Budget(limits.REQUESTS_MAX, "requests in flight")
+        self.waits = Budget(limits.WAITS_MAX, "waiting requests")
+        self.buffered = Budget(limits.BUFFERED_BYTES_MAX, "bytes of request bodies")
+        self.stopping = asyncio.Event()
+
+
+class Call:
+    """A request's parsed parts. `view` is its bucket or group, with its consistency levels."""
+
+    __slots__ = ("buffered", "headers", "query", "receive", "view", "worker")
+
+    def __init__(
+        self,
+        worker: Worker,
+        client: AsyncClient,
+        query: dict[str, Any],
+        headers: dict[bytes, bytes],
+        receive: Receive,
+    ) -> None:
+        """`query` has the parsed parameters, including the names from the path."""
+        self.worker = worker
+        self.query = query
+        self.headers = headers
+        self.receive = receive
+        self.buffered = 0
+        bucket = query["bucket"].decode(errors="surrogateescape")  # the client rejects non-UTF-8
+        view: AsyncBucket[bytes] = client._derived(client._options, client._coder, None, bucket)
+        if options := {name: query[name] for name in parameters.OPTIONS if name in query}:
+            view = view.with_options(**options)
+        self.view = view.group(query["group"]) if "group" in query else view
+
+    def key(self, name: str = "key") -> SortKey:
+        """Return the request's key, or another parameter that is a key."""
+        return parameters.typed_key(self.query[name], self.query.get("key_type", "text"))
+
+    def text(self, name: str) -> str | bytes:
+        return sort_keys.text(self.query.get(name, b""))
+
+    def header(self, name: bytes) -> str | None:
+        raw = self.headers.get(name)
+        return None if raw is None else raw.decode("latin-1")
+
+    def conditions(self) -> Conditions:
+        return Conditions.parse(self.header(b"if-match"), self.header(b"if-none-match"))
+
+    def media_type(self) -> str:
+        if self.header(b"content-encoding") not in (None, "identity"):
+            raise HttpError(415, "compressed bodies are not supported: remove Content-Encoding")
+        return values.media_type(self.header(b"content-type") or "")
+
+    async def json(self, kind: type[T]) -> T:
+        """Read the JSON body of a POST. Headers that only PUT and DELETE obey are rejected."""
+        if self.headers.keys() & {b"if-match", b"if-none-match", b"dynamo-context"}:
+            message = "If-Match, If-None-Match and Dynamo-Context cannot be used with POST"
+            raise HttpError(400, message, error="InvalidHeader")
+        if self.media_type() != values.JSON:
+            raise HttpError(415, f"the body must be JSON: set Content-Type to {values.JSON}")
+        return values.parse_json(await self.body(), kind)
+
+    async def body(self) -> bytes:
+        """Read the body, within the limits on its size, its duration and the worker's memory."""
+        _check_size(int(self.headers.get(b"content-length", 0)))
+        chunks, more = [], True
+        try:
+            async with asyncio.timeout(limits.BODY_S_MAX):
+                while more:
+                    message = await self.receive()
+                    if message["type"] != "http.request":
+                        raise HttpError(400, "the connection closed before the end of the body")
+                    chunk, more = message.get("body", b""), message.get("more_body", False)
+                    _check_size(self.buffered + len(chunk))
+                    self.worker.buffered.take(len(chunk))
+                    self.buffered += len(chunk)
+                    chunks.append(chunk)
+        except TimeoutError:
+            text = f"the body did not arrive within {limits.BODY_S_MAX} seconds"
+            raise HttpError(408, text, headers={"Connection": "close"}) from None
+        return b"".join(chunks)
+
+
+def _check_size(size: int) -> None:
+    if size > limits.BODY_BYTES_MAX:
+        message = f"the body exceeds the limit of {limits.BODY_BYTES_MAX:,} bytes"
+        raise HttpError(413, message, error="BodyTooLarge")

@@ -1,0 +1,56 @@
+"""The If-Match and If-None-Match headers (RFC 9110, section 13)."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from dynamo.web.responses import HttpError
+
+ANY = "*"
+WEAK = "W/"
+# Quotes are optional, because shells remove them and `dynamo get --json` prints none.
+_TAG = re.compile(r'(W/)?(?:"([^"]*)"|([^"\s*]+))')
+
+
+class Conditions(NamedTuple):
+    """Each field is None without its header, or else (ANY,) or a tuple of entity tags."""
+
+    match: tuple[str, ...] | None = None
+    none_match: tuple[str, ...] | None = None
+
+    @classmethod
+    def parse(cls, match: str | None, none_match: str | None) -> Conditions:
+        return cls(_tags("If-Match", match), _tags("If-None-Match", none_match))
+
+    def is_match(self, etag: str, exists: bool) -> bool:
+        """Whether If-Match is satisfied. A weak tag never satisfies it."""
+        return self.match is None or (exists if self.match == (ANY,) else f'"{etag}"' in self.match)
+
+    def is_none_match(self, etag: str, exists: bool) -> bool:
+        """Whether If-None-Match is satisfied. Weak tags count, because proxies weaken them."""
+        tags = self.none_match or ()
+        return not (exists if tags == (ANY,) else f'"{etag}"' in tags or f'{WEAK}"{etag}"' in tags)
+
+
+NONE = Conditions()
+
+
+def _tags(name: str, header: str | None) -> tuple[str, ...] | None:
+    if header is None:
+        return None
+    if header == ANY:
+        return (ANY,)
+    tags = []
+    for item in header.split(","):
+        found = _TAG.fullmatch(item.strip())
+        if found is None:
+            message = f"{name} must be * or a list of ETag values, not {header!r:.60}"
+            raise HttpError(400, message, error="InvalidHeader")
+        tags.append(f'{found[1] or ""}"{found[2] or found[3] or ""}"')
+    return tuple(tags)
+
+
+def failed() -> HttpError:
+    message = "the current state does not satisfy If-Match or If-None-Match; nothing was changed"
+    return HttpError(412, message)

@@ -1,0 +1,50 @@
+"""Counters and sets."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from dynamo.cli.common import show
+from dynamo.client.calls import changes
+from dynamo.client.calls.results import Entry
+from dynamo.client.errors import WrongType
+from dynamo.core.values import convergent as cv
+from dynamo.gateway import keys, schemas, values
+from dynamo.gateway.call import Call
+from dynamo.web.responses import json_response
+
+
+async def get_counter(call: Call) -> Response:
+    return await keys.read(call, lambda entry: _value(entry, cv.COUNTER, 0))
+
+
+async def get_set(call: Call) -> Response:
+    return await keys.read(call, lambda entry: _value(entry, cv.SET, set()))
+
+
+def _value(entry: Entry[bytes], kind: int, value: object) -> Response:
+    """Respond with a CRDT's value, or with `value` if the key has none."""
+    for payload in entry.siblings:  # the client has merged those of the same type
+        found = cv.kind_of(payload) if payload[:1] == cv.CONVERGENT else 0
+        if found != kind:
+            held = cv.NAMES.get(found, "plain value")
+            raise WrongType(f"{entry.key!r} holds a {held}, not a {cv.NAMES[kind]}")
+        value = values.CODER.decode(entry.key, payload)
+    return json_response({"value": show.value_json(value)})
+
+
+async def increment(call: Call) -> Response:
+    body = await call.json(schemas.Increment)
+    await call.view.counter(call.key(), ttl=call.query.get("ttl")).increment(body.increment)
+    return Response(None, 204)
+
+
+async def update_set(call: Call) -> Response:
+    body = await call.json(schemas.SetUpdate)
+    collected: list[changes.Change] = []
+    collector = changes.SetChanges([], collected.extend)
+    collector.discard(*body.remove)
+    collector.add(*body.add)
+    flow = changes.update(call.view, call.key(), cv.SET, collected, call.query.get("ttl"))
+    await call.view._carry_out(flow)
+    return Response(None, 204)

@@ -1,0 +1,138 @@
+"""Get, put and delete for one key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+from starlette.responses import Response
+
+from dynamo.client.api.aio import AsyncBucket
+from dynamo.client.calls.results import Entry, Written, etag_of
+from dynamo.client.causality.context import AUTO, Auto, Context
+from dynamo.client.deadlines import deadline
+from dynamo.client.errors import PreconditionFailed
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.gateway import conditions, values
+from dynamo.gateway.call import Call
+from dynamo.gateway.conditions import ANY, Conditions
+from dynamo.gateway.waiting import Changed, conditional_get
+from dynamo.web.responses import HttpError, json_response
+
+ABSENT = etag_of(b"", [])  # the etag of every key without a value
+
+
+# --- reads ----------------------------------------------------------------------------------------
+
+
+async def get(call: Call) -> Response:
+    if call.query.get("format") == "entry":
+        return await read(call, lambda entry: json_response(values.entry_json(entry)))
+    return await read(call, _value)
+
+
+async def read(call: Call, respond: Callable[[Entry[bytes]], Response]) -> Response:
+    """Read or watch the request's key, and add its metadata to the response."""
+    key = call.key()
+
+    async def watch(known: Entry[bytes], changed: Changed) -> Entry[bytes]:
+        states = call.view.watch(key, after=known)
+        while not changed(entry := await anext(states)):
+            pass
+        return entry
+
+    def with_metadata(entry: Entry[bytes]) -> Response:
+        response = respond(entry)
+        response.raw_headers.append((b"dynamo-context", entry.context.to_token().encode()))
+        if entry.expires_at is not None:
+            response.raw_headers.append((b"dynamo-expires-at", b"%.3f" % entry.expires_at))
+        return response
+
+    return await conditional_get(call, lambda: call.view.read(key), watch, with_metadata)
+
+
+def _value(entry: Entry[bytes]) -> Response:
+    if not entry.exists:
+        return HttpError(404, f"{entry.key!r} has no value", error="KeyMissing").response()
+    if entry.conflict:
+        message = (
+            f"{entry.key!r} has {len(entry.siblings)} concurrent values. To replace them, send "
+            "this response's Dynamo-Context header with a PUT"
+        )
+        fields = msgspec.structs.asdict(values.entry_json(entry))
+        details = {name: value for name, value in fields.items() if value is not msgspec.UNSET}
+        return HttpError(409, message, error="ConflictError", details=details).response()
+    media, body = values.to_body(entry.siblings[0])
+    return Response(body, media_type=media)
+
+
+# --- writes ---------------------------------------------------------------------------------------
+
+
+class Write(NamedTuple):
+    """A put, or a delete if `payload` is None."""
+
+    key: SortKey
+    payload: bytes | None
+    context: Context | Auto
+    required: Conditions
+    ttl: float | None
+
+    async def apply(self, view: AsyncBucket[bytes]) -> Written:
+        """Write, replacing the version that met the conditions, or else what `context` covers."""
+        match, none_match = self.required
+        if match is None and none_match is None:
+            return await self._send(view, self.context, None)
+        try:
+            if match is None and none_match == (ANY,):
+                return await self._send(view, AUTO, ABSENT)
+            if none_match is None and match and len(match) == 1 and match[0].startswith('"'):
+                return await self._send(view, AUTO, match[0].strip('"'))
+        except PreconditionFailed:
+            raise conditions.failed() from None
+        with deadline(view._options.timeout_ms / 1000):
+            return await self._apply_to_any_match(view)
+
+    async def _apply_to_any_match(self, view: AsyncBucket[bytes]) -> Written:
+        """Several versions meet the conditions, so losing a race is a reason to check again."""
+        while True:
+            entry = await view.read(self.key)
+            state = entry.etag, entry.exists
+            if not (self.required.is_match(*state) and self.required.is_none_match(*state)):
+                raise conditions.failed()
+            try:
+                return await self._send(view, AUTO, entry.etag)
+            except PreconditionFailed:
+                continue
+
+    async def _send(
+        self, view: AsyncBucket[bytes], context: Context | Auto, etag: str | None
+    ) -> Written:
+        if self.payload is None:
+            return await view.delete(self.key, context=context, if_match=etag)
+        return await view.put(self.key, self.payload, context=context, if_match=etag, ttl=self.ttl)
+
+
+def parse_context(token: str | None) -> Context | Auto:
+    try:
+        return AUTO if token is None else Context.from_token(token)
+    except ValueError as error:
+        raise HttpError(400, str(error), error="BadContext") from None
+
+
+async def put(call: Call) -> Response:
+    return await _write(call, values.from_body(call.media_type(), await call.body()))
+
+
+async def delete(call: Call) -> Response:
+    return await _write(call, None)
+
+
+async def _write(call: Call, payload: bytes | None) -> Response:
+    context = parse_context(call.header(b"dynamo-context"))
+    write = Write(call.key(), payload, context, call.conditions(), call.query.get("ttl"))
+    written = await write.apply(call.view)
+    if written.context is None:
+        return Response(None, 204, {"Dynamo-Siblings": str(len(written.siblings))})
+    return Response(None, 204, {"Dynamo-Context": written.context.to_token()})

@@ -1,0 +1,141 @@
+"""List a bucket, or read and watch a range of a group, one page at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from hashlib import blake2b
+from typing import Any
+
+from starlette.responses import Response
+
+from dynamo.client.calls.ranges import encoded, span_of
+from dynamo.client.calls.results import Entry
+from dynamo.client.causality.context import from_text, to_text
+from dynamo.core.base import sort_keys
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.gateway import limits, schemas, values
+from dynamo.gateway.call import Call
+from dynamo.gateway.parameters import invalid
+from dynamo.gateway.waiting import Changed, conditional_get
+from dynamo.web.responses import HttpError, json_response
+
+CURSOR_VERSION = 64  # distinct from the tokens of contexts and sessions
+RECHECK_S = 0.5
+
+
+class Page:
+    """Entries up to the request's `limit` or the size limit."""
+
+    exists = True
+
+    def __init__(self, call: Call) -> None:
+        self.entries: list[schemas.Entry] = []
+        self.etags: dict[SortKey, str] = {}
+        self.last: SortKey | None = None  # the last key, if the page is full
+        self.limit: int = call.query.get("limit", limits.PAGE_ENTRIES)
+        self._with_values = call.query.get("values", True)
+
+    async def fill(self, entries: AsyncIterator[Entry[bytes]]) -> None:
+        size = 0
+        async for entry in entries:
+            self.entries.append(values.entry_json(entry, self._with_values))
+            self.etags[entry.key] = entry.etag
+            size += sum(map(len, entry.siblings)) if self._with_values else 0
+            if len(self.entries) == self.limit or size >= limits.RESPONSE_BYTES_MAX:
+                self.last = entry.key
+                return
+
+    @property
+    def etag(self) -> str:
+        return blake2b(repr(self.etags).encode(), digest_size=16).hexdigest()
+
+    def response(self, cursor: str | None) -> Response:
+        return json_response(schemas.Page(entries=self.entries, next=cursor))
+
+
+async def scan(call: Call) -> Response:
+    """List a bucket. A slow scan returns a short page, because the caller can resume it."""
+    page, after = Page(call), call.query.get("after", b"").decode("latin-1")
+    entries = call.view.scan(call.text("prefix"), after=after)
+    began = entries.cursor
+    try:
+        async with asyncio.timeout(limits.WORK_S_MAX) as limit:
+            await page.fill(entries)
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        if entries.cursor == began:
+            message = f"the scan made no progress in {limits.WORK_S_MAX} seconds"
+            raise HttpError(503, message, error="ScanUnavailable") from None
+    return page.response(None if entries.complete else entries.cursor)
+
+
+async def range_(call: Call) -> Response:
+    selection = _Range(call)
+    return await conditional_get(call, selection.read, selection.watch, _range_response)
+
+
+def _range_response(page: Page) -> Response:
+    return page.response(None if page.last is None else to_text(CURSOR_VERSION, encoded(page.last)))
+
+
+class _Range:
+    """The part of a group that a request selects."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._bounds: dict[str, Any] = {
+            **{name: call.key(name) for name in ("start", "stop") if name in call.query},
+            "prefix": call.text("prefix"),
+            "after": _cursor_key(call.query.get("after", b"")),
+            "reverse": call.query.get("reverse", False),
+        }
+        self._span = span_of(**self._bounds)
+
+    async def read(self) -> Page:
+        page = Page(self._call)
+        await page.fill(self._call.view.range(**self._bounds, limit=page.limit))
+        return page
+
+    async def watch(self, page: Page, changed: Changed) -> Page:
+        """Reread the page whenever the group's watch reports a state that the page lacks.
+
+        The watch starts after the page was read, so it never reports a key that was deleted in
+        between. The page is therefore also reread periodically until the two agree.
+        """
+        states, now = self._call.view.watch(), asyncio.get_running_loop().time
+        seen: dict[SortKey, str] = {}
+        agreed, due = False, now() + RECHECK_S
+        while not changed(page):
+            agreed = agreed or seen == page.etags
+            entry = await states.poll(None if agreed else max(due - now(), 0.001))
+            reread = not agreed and now() >= due
+            if entry is not None and self._affects(page, entry.key):
+                seen.pop(entry.key, None)
+                seen |= {entry.key: entry.etag} if entry.exists else {}
+                reread |= seen.get(entry.key) != page.etags.get(entry.key)
+            if reread:
+                page = await self.read()
+                agreed, due = False, now() + RECHECK_S
+        return page
+
+    def _affects(self, page: Page, key: SortKey) -> bool:
+        span, raw = self._span, encoded(key)
+        if page.last is not None:
+            last = encoded(page.last)
+            if raw < last if span.reverse else raw > last:
+                return False
+        return span.low <= raw < span.high
+
+
+def _cursor_key(cursor: bytes) -> SortKey | None:
+    if not cursor:
+        return None
+    try:
+        raw = from_text(CURSOR_VERSION, cursor.decode(), "cursor")
+    except ValueError:
+        raw = b""
+    if not sort_keys.is_valid(raw):
+        raise invalid("after must be the `next` cursor of a page of this group")
+    return sort_keys.decode(raw)

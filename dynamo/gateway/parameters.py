@@ -1,0 +1,166 @@
+"""The query parameters: how each is parsed, and how /openapi.json describes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+import click
+
+from dynamo.cli.common.shared import DURATION
+from dynamo.cli.common.shared import Level as LevelType
+from dynamo.core.base import sort_keys
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.gateway import limits
+from dynamo.web.responses import HttpError
+
+NAMES = ("bucket", "group", "key")  # normally in the path
+PLACEHOLDER = "-"
+
+
+class Parameter(NamedTuple):
+    """`parse` raises ValueError, whose message says what the value must be."""
+
+    parse: Callable[[bytes], Any]
+    schema: dict[str, Any]
+    description: str
+
+
+def _text(description: str) -> Parameter:
+    return Parameter(bytes, {"type": "string"}, description)
+
+
+def _choice(choices: dict[str, Any], schema: dict[str, Any], description: str) -> Parameter:
+    def parse(raw: bytes) -> Any:
+        if (text := raw.decode("latin-1")) not in choices:
+            raise ValueError(" or ".join(choices))
+        return choices[text]
+
+    return Parameter(parse, schema, description)
+
+
+def _flag(description: str) -> Parameter:
+    return _choice({"true": True, "false": False}, {"type": "boolean"}, description)
+
+
+def _word(words: list[str], description: str) -> Parameter:
+    return _choice({word: word for word in words}, {"type": "string", "enum": words}, description)
+
+
+def _level(description: str) -> Parameter:
+    def parse(raw: bytes) -> int | str:
+        with suppress(click.BadParameter, ValueError):
+            level = LevelType().convert(raw.decode("ascii"), None, None)
+            if isinstance(level, str) or level <= limits.LEVEL_MAX:
+                return level
+        raise ValueError("a number of replicas, one, quorum or all")
+
+    return Parameter(
+        parse, {"type": "string", "pattern": "^([1-9][0-9]*|one|quorum|all)$"}, description
+    )
+
+
+def _duration(description: str, most_s: int) -> Parameter:
+    def parse(raw: bytes) -> float:
+        try:
+            seconds = DURATION.convert(raw.decode("ascii"), None, None)
+        except (click.BadParameter, ValueError):
+            raise ValueError("a positive duration such as 500ms, 30s, 5m, 1h or 7d") from None
+        if seconds > most_s:
+            raise ValueError(f"at most {most_s}s")
+        return seconds
+
+    schema = {"type": "string", "pattern": r"^([0-9]*\.)?[0-9]+(ms|s|m|h|d)?$"}
+    return Parameter(parse, schema, description)
+
+
+def _limit(raw: bytes) -> int:
+    if not raw.isdigit() or len(raw) > 9 or not 1 <= int(raw) <= limits.PAGE_ENTRIES_MAX:
+        raise ValueError(f"a number from 1 to {limits.PAGE_ENTRIES_MAX:,}")
+    return int(raw)
+
+
+def _path_name(name: str) -> Parameter:
+    description = (
+        f"The {name}, as percent-encoded bytes. Most clients cannot send `.` or `..` in a path: "
+        f"put `{PLACEHOLDER}` here, and pass the name in the query parameter `{name}`."
+    )
+    return Parameter(bytes, {"type": "string", "minLength": 1}, description)
+
+
+PARAMETERS = {
+    **{name: _path_name(name) for name in NAMES},
+    "key_type": _word(
+        ["text", "integer", "datetime"],
+        "The type of the sort key, `start` and `stop`. A datetime is ISO 8601 with a time zone.",
+    ),
+    "r": _level("The read consistency level."),
+    "pr": _level("How many responses must come from primary replicas."),
+    "w": _level("The write consistency level."),
+    "pw": _level("How many acknowledgements must come from primary replicas."),
+    "sloppy": _flag("Whether fallback nodes count toward the consistency level."),
+    "durable": _flag("Whether nodes must sync the write to disk before they acknowledge it."),
+    "timeout": _duration("How long to wait for the nodes, such as `2s`.", limits.WORK_S_MAX),
+    "ttl": _duration("The time until the value expires, such as `3600` or `1h`.", limits.TTL_S_MAX),
+    "wait": _duration(
+        "With If-None-Match, how long to wait for a change before responding with 304.",
+        limits.WAIT_S_MAX,
+    ),
+    "format": _word(["value", "entry"], "With `entry`, the response is an Entry with status 200."),
+    "prefix": _text("Selects the keys that start with this text."),
+    "start": _text("The lowest sort key, inclusive."),
+    "stop": _text("The highest sort key, exclusive."),
+    "reverse": _flag("Whether to list in descending order."),
+    "after": _text("The `next` cursor of the previous page."),
+    "values": _flag("With `false`, entries have no `siblings`."),
+    "limit": Parameter(
+        _limit,
+        {"type": "integer", "minimum": 1, "maximum": limits.PAGE_ENTRIES_MAX},
+        f"The maximum number of entries. The default is {limits.PAGE_ENTRIES}.",
+    ),
+}
+# Those that become options of the client.
+READ_OPTIONS = ("r", "pr", "sloppy", "timeout")
+OPTIONS = (*READ_OPTIONS, "w", "pw", "durable")
+
+
+def invalid(message: str) -> HttpError:
+    return HttpError(400, message, error="InvalidParameter")
+
+
+def split_query(query: bytes) -> dict[str, bytes]:
+    """Decode a query string once. Values stay bytes, because a key need not be UTF-8."""
+    found: dict[str, bytes] = {}
+    for pair in filter(None, query.replace(b"+", b" ").split(b"&")):
+        raw, _, value = pair.partition(b"=")
+        name = unquote_to_bytes(raw).decode(errors="replace")
+        if name in found:
+            raise invalid(f"the parameter {name!r:.40} is given twice")
+        found[name] = unquote_to_bytes(value)
+    return found
+
+
+def parse_query(query: dict[str, bytes], allowed: Collection[str]) -> dict[str, Any]:
+    """Convert each parameter, and reject those that the operation does not have."""
+    parsed = {}
+    for name, raw in query.items():
+        if name not in allowed:
+            raise invalid(f"unknown parameter {name!r:.40}; available: {', '.join(allowed)}")
+        try:
+            parsed[name] = PARAMETERS[name].parse(raw)
+        except ValueError as error:
+            raise invalid(f"{name} must be {error}, not {sort_keys.text(raw)!r:.40}") from None
+    return parsed
+
+
+def typed_key(raw: bytes, key_type: str) -> SortKey:
+    """Convert a key from a URL to the type that `key_type` names."""
+    if key_type == "text":
+        return sort_keys.text(raw)
+    with suppress(ValueError):
+        return int(raw) if key_type == "integer" else datetime.fromisoformat(raw.decode())
+    example = "17" if key_type == "integer" else "2026-12-01T09:30Z"
+    raise invalid(f"{sort_keys.text(raw)!r:.40} is not a valid {key_type} key, such as {example}")

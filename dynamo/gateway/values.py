@@ -1,0 +1,170 @@
+"""Convert between stored payloads and HTTP bodies or JSON fields.
+
+A payload is a codec tag followed by the encoded value (see `client.encoding.codec`). It is served
+as JSON, text or bytes only if writing that back stores an equal value. Any other payload is served
+whole, with its tag, so that a read and a write never turn a set into a list.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import UNSET
+
+from dynamo.cli.common import show
+from dynamo.client.calls.results import Entry
+from dynamo.client.encoding import codec
+from dynamo.client.encoding import values as auto
+from dynamo.client.errors import CodecError
+from dynamo.gateway import schemas
+from dynamo.web.responses import HttpError
+
+T = TypeVar("T")
+
+JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"
+STORED = "application/vnd.dynamo.stored"
+MEDIA_TYPES = {codec.JSON: JSON, codec.UTF8: TEXT, codec.RAW: BYTES}
+FORMS = ("application/x-www-form-urlencoded", "multipart/form-data")
+CODER = codec.Coder()  # decodes the built-in codecs, but never pickle
+
+
+# --- requests -------------------------------------------------------------------------------------
+
+
+def parse_json(data: bytes, kind: type[T] | Any = Any) -> T:
+    """Decode and validate a request's JSON."""
+    try:
+        value: T = msgspec.json.decode(data, type=kind)
+    except RecursionError:
+        raise _too_deep() from None
+    except (msgspec.DecodeError, ValueError) as error:
+        raise HttpError(400, f"invalid body: {error!s:.300}", error="InvalidBody") from None
+    return value
+
+
+def media_type(content_type: str) -> str:
+    """Return JSON, TEXT, BYTES or STORED for a request's Content-Type."""
+    kind, *options = (part.strip() for part in content_type.lower().split(";"))
+    if kind in FORMS:
+        message = f"forms are not supported: set Content-Type to {JSON}, {TEXT} or {BYTES}"
+        raise HttpError(415, message)
+    if kind == JSON or kind.endswith("+json"):
+        return JSON
+    if not kind.startswith("text/"):
+        return STORED if kind == STORED else BYTES
+    for name, _, charset in (option.partition("=") for option in options):
+        if name == "charset" and charset.strip('"') not in ("utf-8", "utf8", "us-ascii"):
+            raise HttpError(415, f"text must be UTF-8: convert it, or send it as {BYTES}")
+    return TEXT
+
+
+def from_body(media: str, body: bytes) -> bytes:
+    """Return the payload that stores a body. Python clients must be able to decode it."""
+    if media == JSON:
+        value: Any = parse_json(body)
+        if body.count(b"[") + body.count(b"{") > auto.DEPTH_MAX:
+            _check_depth(value)
+        return b"%c%b" % (codec.JSON, body)
+    if media == BYTES:
+        return b"%c%b" % (codec.RAW, body)
+    payload = body if media == STORED else b"%c%b" % (codec.UTF8, body)
+    tag = payload[0] if payload else 0
+    if tag in (codec.PICKLE, codec.CONVERGENT):
+        message = "pickles and CRDT states cannot be written over HTTP"
+        raise HttpError(400, message, error="InvalidBody")
+    if tag < codec.CUSTOM_TAG_MIN:
+        try:
+            CODER.decode("", payload)
+        except CodecError as error:
+            message = f"invalid {media} body: {error.__cause__!s:.300}"
+            raise HttpError(400, message, error="InvalidBody") from None
+    return payload
+
+
+def from_fields(fields: schemas.Value) -> bytes | None:
+    """Return the payload that the fields of a batch operation describe, or None without any."""
+    forms = {JSON: fields.value, TEXT: fields.text, BYTES: fields.b64, STORED: fields.stored}
+    given = [(media, data) for media, data in forms.items() if data is not UNSET]
+    if len(given) > 1:
+        raise HttpError(400, "give only one of value, text, b64 and stored", error="InvalidBody")
+    if not given:
+        return None
+    media, data = given[0]
+    if media == JSON:
+        _check_depth(data)
+        return b"%c%b" % (codec.JSON, msgspec.json.encode(data))
+    return from_body(media, data.encode() if media == TEXT else data)
+
+
+def _check_depth(value: Any) -> None:
+    """Apply the default codec's limit, so that a Python client can write the value back."""
+    level = [value]
+    for _ in range(auto.DEPTH_MAX + 1):
+        level = [item for item in level if type(item) in (list, dict)]
+        if not level:
+            return
+        level = [x for item in level for x in (item.values() if type(item) is dict else item)]
+    raise _too_deep()
+
+
+def _too_deep() -> HttpError:
+    message = f"the JSON is nested deeper than {auto.DEPTH_MAX} levels"
+    return HttpError(400, message, error="InvalidBody")
+
+
+# --- responses ------------------------------------------------------------------------------------
+
+
+def to_body(payload: bytes) -> tuple[str, bytes]:
+    """Return the media type and body for a payload."""
+    tag, data = payload[0] if payload else 0, payload[1:]
+    if tag in MEDIA_TYPES:
+        return MEDIA_TYPES[tag], data
+    if tag == codec.AUTO:
+        with suppress(TypeError, ValueError, RecursionError):  # including CodecError
+            value = CODER.decode("", payload)
+            if type(value) is bytes:
+                return BYTES, value
+            text = msgspec.json.encode(value)
+            if _repacked(text) == data:
+                return JSON, text
+    return STORED, payload
+
+
+def _repacked(text: bytes) -> bytes:
+    value = msgspec.json.decode(text)
+    try:
+        return msgspec.msgpack.encode(value)
+    except OverflowError:  # an integer beyond 64 bits
+        return auto.encode(value)
+
+
+def _sibling(payload: bytes, written_at: float) -> schemas.Sibling:
+    media, data = to_body(payload)
+    with suppress(msgspec.DecodeError, ValueError, RecursionError):
+        if media == JSON:  # validated, because it becomes part of a larger document
+            raw = msgspec.json.decode(data.decode(), type=msgspec.Raw)
+            return schemas.Sibling(value=raw, written_at=written_at)
+        if media == TEXT:
+            return schemas.Sibling(text=data.decode(), written_at=written_at)
+        if media == BYTES:
+            return schemas.Sibling(b64=data, written_at=written_at)
+    preview: Any = UNSET
+    with suppress(ValueError, RecursionError):
+        preview = msgspec.Raw(msgspec.json.encode(show.value_json(CODER.decode("", payload))))
+    return schemas.Sibling(stored=payload, preview=preview, written_at=written_at)
+
+
+def entry_json(entry: Entry[bytes], with_values: bool = True) -> schemas.Entry:
+    """Describe a key's state. Identical plain puts count as one sibling, as in the client."""
+    payloads = entry.siblings if entry.conflict else entry.siblings[:1]
+    return schemas.Entry(
+        key=show.key_json(entry.key),
+        group=UNSET if entry.group is None else show.key_json(entry.group),
+        siblings=[*map(_sibling, payloads, entry.stamps)] if with_values else UNSET,
+        context=entry.context.to_token(),
+        etag=f'"{entry.etag}"',
+        expires_at=entry.expires_at,
+    )

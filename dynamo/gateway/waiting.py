@@ -1,0 +1,83 @@
+"""Conditional reads, and long polls: a GET with If-None-Match and `wait`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Protocol, TypeVar
+
+from starlette.responses import Response
+
+from dynamo.gateway import conditions
+from dynamo.gateway.call import Call
+
+
+class State(Protocol):
+    """A version of a key or of a page."""
+
+    @property
+    def etag(self) -> str: ...
+
+    @property
+    def exists(self) -> bool: ...
+
+
+S = TypeVar("S", bound=State)
+Changed = Callable[[State], bool]
+
+
+async def conditional_get(
+    call: Call,
+    read: Callable[[], Awaitable[S]],
+    watch: Callable[[S, Changed], Coroutine[Any, Any, S]],
+    respond: Callable[[S], Response],
+) -> Response:
+    """Respond with the current state, or with 304 if it is the one that the caller has.
+
+    `watch(state, changed)` waits indefinitely for a later state for which `changed` is true.
+    """
+    required = call.conditions()
+    state = await read()
+    if required != conditions.NONE:
+
+        def changed(state: State) -> bool:
+            return required.is_none_match(state.etag, state.exists)
+
+        if not required.is_match(state.etag, state.exists):
+            raise conditions.failed()
+        if "wait" in call.query and not changed(state):
+            state = await _wait(call, lambda: watch(state, changed), read) or state
+        if not changed(state):
+            return Response(None, 304, {"ETag": f'"{state.etag}"'})
+    response = respond(state)
+    response.raw_headers.append((b"etag", b'"%b"' % state.etag.encode()))
+    return response
+
+
+async def _wait(
+    call: Call, watch: Callable[[], Coroutine[Any, Any, S]], read: Callable[[], Awaitable[S]]
+) -> S | None:
+    """Return the new or final state, or None if the caller left or the gateway is stopping."""
+    worker = call.worker
+    worker.waits.take()
+    worker.requests.release()  # a waiting request does not count as load
+    changed = asyncio.create_task(watch())
+    tasks = changed, asyncio.create_task(_left(call)), asyncio.create_task(worker.stopping.wait())
+    try:
+        done, _ = await asyncio.wait(
+            tasks, timeout=call.query["wait"], return_when=asyncio.FIRST_COMPLETED
+        )
+        if done:
+            return changed.result() if changed in done else None
+        changed.cancel()
+        return await read()  # so that 304 never hides a lost connection to the ring
+    finally:
+        for task in tasks:
+            task.cancel()
+        worker.waits.release()
+        worker.requests.used += 1
+
+
+async def _left(call: Call) -> None:
+    while (await call.receive())["type"] != "http.disconnect":
+        pass

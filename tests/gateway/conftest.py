@@ -1,0 +1,38 @@
+"""One ring and one gateway for all tests of this package. Each test has its own bucket."""
+
+from itertools import count
+
+import pytest
+
+import dynamo
+from tests.support.gateway import Api, gateway_for, running
+
+_numbers = count()
+
+
+@pytest.fixture(scope="package")
+def ring():
+    with dynamo.local(nodes=3, durability="memory") as started:
+        yield started
+
+
+@pytest.fixture(scope="package")
+def gateway(ring):
+    return gateway_for(ring.url, w="all")
+
+
+@pytest.fixture(scope="package")
+def url(gateway):
+    with running(gateway) as base:
+        yield base
+
+
+@pytest.fixture
+def kv(ring):
+    with ring.client(timeout=10, w="all") as client:
+        yield client.bucket(f"test/{next(_numbers)}")
+
+
+@pytest.fixture
+def api(url, kv):
+    return Api(url, kv.name)

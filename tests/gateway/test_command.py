@@ -1,0 +1,188 @@
+"""`dynamo gateway`: its arguments, tokens, TLS and workers."""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+from contextlib import closing, suppress
+from http.client import HTTPSConnection
+from pathlib import Path
+
+import pytest
+
+from dynamo.cli.gateway import _hosts
+from dynamo.cli.main import main
+from dynamo.embedded.processes import free_ports
+from tests.support.gateway import Api, cause, until
+from tests.support.http_client import fetch
+from tests.support.serving import served, serving
+
+TOKENS = [letter * 32 for letter in "abc"]
+
+
+def secret(path, text):
+    path.write_bytes(text.encode("latin-1"))
+    path.chmod(0o600)
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "tokens", "message"),
+    [
+        ("--host 0.0.0.0", None, "add --tokens"),
+        ("--allow-host kv.test", None, "add --tokens"),
+        ("--allow-host kv.test:80", f"{TOKENS[0]} -", "without a scheme or port"),
+        ("--tls-key file", None, "requires --tls-cert"),
+        ("--tls-cert file", None, "PEM certificate"),
+        ("--workers 0", None, "--workers"),
+        ("--url http://kv.test", None, "not a dynamo URL"),
+        ("--tokens file", None, "chmod 600"),
+        ("", "# none", "no tokens"),
+        ("", "\xff\xd8", "tokens"),
+        ("", TOKENS[0], "line 1"),
+        ("", f"\n{TOKENS[0][1:]} -", "line 2: expected a token of at least 32"),
+        ("", f"{TOKENS[0]} -\n{TOKENS[0]} -", "twice"),
+        ("", f"{TOKENS[0]} missing.key", "missing.key"),
+    ],
+)
+def test_invalid_settings_are_usage_errors(
+    arguments, tokens, message, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    Path("file").touch()
+    Path("file").chmod(0o644)
+    more = [] if tokens is None else ["--tokens", secret(tmp_path / "tokens", tokens)]
+    assert main(["gateway", "--json", "--port", "0", *arguments.split(), *more]) == 2
+    said = json.loads(capsys.readouterr().err)["message"]
+    assert message in said
+    assert TOKENS[0][1:] not in said
+
+
+def test_the_allowed_host_names_follow_the_address():
+    assert _hosts("10.0.0.1", ("kv.test",)) == ["10.0.0.1", "kv.test"]
+    assert _hosts("0.0.0.0", ("kv.test",)) == ["kv.test"]
+    assert _hosts("::", ()) == ["*"]
+
+
+def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "starlette", None)
+    assert main(["gateway"]) == 1
+    assert 'pip install ".[web]"' in capsys.readouterr().err
+
+
+@pytest.fixture
+def secure(tmp_path):
+    """A one-node ring with authentication: its URL, and a function that runs an admin command."""
+    client_port, peer_port = map(str, free_ports(2))
+    url = f"dynamo://127.0.0.1:{client_port}"
+    env = os.environ | {"DYNAMO_URL": url, "DYNAMO_KEY": str(tmp_path / "ring/admin.key")}
+    program, options = [sys.executable, "-m", "dynamo"], {"cwd": tmp_path, "env": env}
+
+    def run(command):
+        subprocess.run([*program, *command.split()], check=True, **options)
+
+    run(f"config init ring --nodes 1 --secure --client-port {client_port} --peer-port {peer_port}")
+    with subprocess.Popen([*program, "node", "start", "-c", "ring/dynamo.toml"], **options) as node:
+        try:
+            run("health --wait 60s")
+            yield env, run
+        finally:
+            node.kill()
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
+    env, run = secure
+    run("keys new writer --allow write:carts")
+    run("keys new reader --allow read:carts")
+    lines = f"{TOKENS[0]} writer.key\n# a comment\n{TOKENS[1]}\treader.key\n{TOKENS[2]} -\n"
+    writer, reader, keyless = ({"authorization": f"Bearer {token}"} for token in TOKENS)
+    arguments = ["--port", "0", "--tokens", secret(tmp_path / "tokens", lines)]
+    with served("gateway", *arguments, env=env) as url:  # DYNAMO_KEY must not be used
+        carts, other = Api(url, "carts"), Api(url, "other")
+        assert fetch(url, "/openapi.json").json()["security"] == [{"bearer": []}]
+        for headers in ({}, {"authorization": "Bearer " + "d" * 32}):
+            reply = carts.get("/keys/k", **headers)
+            assert (cause(reply)[0], reply.headers["WWW-Authenticate"]) == (401, "Bearer")
+        assert carts.put("/keys/k?timeout=10", 1, **writer).status == 204
+        assert carts.get("/keys/k?timeout=10", **reader).json() == 1
+        for denied in (
+            carts.put("/keys/k", 2, **reader),
+            carts.post("/counters/c", {"increment": 1}, **reader),
+            carts.delete("/keys/k", **writer),
+            other.get("/keys/k", **writer),
+            other.get("/groups/g/keys", **writer),
+            other.get("/keys", **writer),
+        ):
+            assert cause(denied) == (403, "AccessDenied")
+        assert carts.get("/keys/k", **keyless).status == 503
+        run("keys revoke reader")
+        until(lambda: carts.get("/keys/k", **reader).status == 403)
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not on PATH")
+def test_workers_serve_tls(ring, kv, tmp_path):
+    request = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kv "
+        "-addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem"
+    )
+    subprocess.run(request.split(), cwd=tmp_path, check=True, capture_output=True)
+    kv["k"] = 1
+    arguments = "--port 0 --timeout 10 --workers 2 --tls-cert cert.pem --tls-key key.pem"
+    with served("gateway", "--url", ring.url, *arguments.split(), cwd=tmp_path) as url:
+        trust = ssl.create_default_context(cafile=tmp_path / "cert.pem")
+        with closing(HTTPSConnection(url.removeprefix("https://"), context=trust)) as connection:
+            connection.request("GET", Api(url, kv.name).root + "/keys/k")
+            assert connection.getresponse().read() == b"1"
+
+
+def workers_of(process):
+    found = set()
+    for pid in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
+        with suppress(OSError):
+            if b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                found.add(int(pid))
+    return found
+
+
+def is_closed(url):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", int(url.rpartition(":")[2]))) != 0
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_workers_are_restarted_and_exit_with_their_parent(ring, kv):
+    arguments = ["--url", ring.url, "--port", "0", "--timeout", "10", "--workers", "2"]
+    with serving("gateway", *arguments) as (process, url):
+        api = Api(url, kv.name)
+        context = api.put("/keys/k", 1).headers["Dynamo-Context"]
+        until(lambda: len(workers_of(process)) == 2)
+        first = workers_of(process)
+        for pid in first:
+            os.kill(pid, signal.SIGKILL)
+        until(lambda: len(workers_of(process) - first) == 2)
+        assert api.put("/keys/k", 2, dynamo_context=context).status == 204
+        assert kv["k"] == 2
+        process.kill()
+        until(lambda: is_closed(url))
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_the_gateway_starts_before_its_ring(tmp_path):
+    with socket.socket() as unused, open(tmp_path / "log", "w") as log:
+        unused.bind(("127.0.0.1", 0))
+        absent = f"dynamo://127.0.0.1:{unused.getsockname()[1]}"
+        with served("gateway", "--url", absent, "--port", "0", stderr=log) as url:
+            api = Api(url, "b")
+            for reply in (api.put("/keys/k", 1), api.get("/keys"), api.get("/keys/k?wait=300")):
+                assert cause(reply)[0] == 503
+    assert "Warning: no node could be reached" in (tmp_path / "log").read_text()

@@ -1,0 +1,80 @@
+"""curl, Node's fetch and Schemathesis, against a gateway that runs from an installed wheel."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.support import wheel
+from tests.support.gateway import Api
+from tests.support.serving import served
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
+
+DIRECT = {name: text for name, text in os.environ.items() if not name.lower().endswith("_proxy")}
+
+
+def needs(program):
+    return pytest.mark.skipif(not shutil.which(program), reason=f"{program} is not on PATH")
+
+
+@pytest.fixture(scope="module")
+def url(ring, tmp_path_factory):
+    installed = wheel.install(tmp_path_factory.mktemp("wheel"))
+    arguments = ["--url", ring.url, "--port", "0", "--timeout", "10", "--workers", "2"]
+    with served("gateway", *arguments, **installed) as base:
+        yield base
+
+
+@needs("curl")
+def test_curl(url, kv):
+    def curl(path, *arguments, sent=None):
+        command = ["curl", "-q", "-sS", *arguments, url + Api(url, kv.name).root + path]
+        return subprocess.check_output(command, input=sent, env=DIRECT)
+
+    curl("/keys/a/b", "-X", "PUT", "-H", "Content-Type: application/json", "-d", '{"n": [1]}')
+    assert kv["a/b"] == {"n": [1]}
+    kv[b"\xff"] = {"name": "Zoë"}
+    assert json.loads(curl("/keys/%FF")) == {"name": "Zoë"}
+    large = os.urandom(2 << 20)  # sent in chunks, after Expect: 100-continue
+    curl("/keys/../x", "--path-as-is", "-T", "-", sent=large)
+    assert kv["../x"] == large
+    assert "Content-Type" in json.loads(curl("/keys/k", "-X", "PUT", "-d", "{}"))["message"]
+    refused = curl("/keys/k", "-T", "-", sent=bytes(9 << 20))
+    assert json.loads(refused)["error"] == "BodyTooLarge"
+
+
+@needs("node")
+def test_node_fetch(url, kv):
+    kv["python"] = {"name": "Zoë", "tags": [1, None]}
+    script = Path(__file__).with_name("fetch.mjs")
+    subprocess.run(["node", script, url + Api(url, kv.name).root], check=True, env=DIRECT)
+    for key in ("a/b", "ü ?#%+", "..", "."):
+        assert kv[key] == {"key": key}
+    assert (kv[b"\xff"], kv["text"], kv["cart"]) == (b"\0\xff", "é", ["jam", "tea"])
+
+
+# A schema cannot say which contexts and cursors are valid, or that a value may expire at once.
+EXCLUDED_CHECKS = "positive_data_acceptance,ensure_resource_availability"
+SCHEMATHESIS = """
+[parameters]
+"query.wait" = "10ms"
+"query.timeout" = "10s"
+"""
+
+
+@pytest.mark.skipif(not find_spec("schemathesis"), reason="requires the test-thorough extra")
+def test_schemathesis(url, tmp_path):
+    (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS)
+    options = f"--exclude-checks {EXCLUDED_CHECKS} --phases fuzzing --max-examples 20 --seed 1"
+    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{url}/openapi.json"]
+    done = subprocess.run(
+        [*command, *options.split()], cwd=tmp_path, env=DIRECT, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Tested: 18" in done.stdout
