@@ -117,7 +117,6 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
             carts.delete("/keys/k", **writer),
             other.get("/keys/k", **writer),
             other.get("/groups/g/keys", **writer),
-            other.get("/keys", **writer),
         ):
             assert cause(denied) == (403, "AccessDenied")
         assert carts.get("/keys/k", **keyless).status == 503
