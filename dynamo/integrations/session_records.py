@@ -53,6 +53,8 @@ class Record(msgspec.Struct, omit_defaults=True):
     successors: frozenset[str] = frozenset()
     # Earlier ids whose replicas could not all be checked for a logout when they were rotated.
     unverified: frozenset[str] = frozenset()
+    # A logout presented this id after its rotation. Only requests that are still running obey it.
+    late_logout: bool = False
 
     @property
     def ended(self) -> bool:
@@ -76,6 +78,7 @@ def merge(records: Iterable[Record]) -> Record:
         merged.lifetime_ms = max(merged.lifetime_ms, record.lifetime_ms)
         merged.expires_ms = max(merged.expires_ms, record.expires_ms)
         merged.revoked |= record.revoked
+        merged.late_logout |= record.late_logout
         merged.successors |= record.successors
         merged.unverified |= record.unverified
     return merged

@@ -6,10 +6,15 @@ them. `session_records` describes what is stored.
 Rotation copies a session to a new key, which the old key's revocation marker does not cover. Two
 links close that gap. A logout follows `successors` to ids that were issued during its request. If
 a rotation cannot check every replica for a logout, loads check the `unverified` old id instead.
+
+Django rotates in the middle of a request, so the browser may still log out with the old id. The
+rotating request checks for that `late_logout` when it saves. After that, the old id has no effect
+on the new one, because it may be known to an attacker.
 """
 
 from __future__ import annotations
 
+import logging
 import re
 import secrets
 from collections.abc import Callable, Mapping
@@ -24,6 +29,8 @@ from dynamo.client.calls.changes import PLAIN, check_codec
 from dynamo.client.calls.operations import Operations
 from dynamo.client.errors import CodecError, OperationError, QuorumTimeout, QuorumUnavailable
 from dynamo.integrations.session_records import GRACE_MS, Field, Record, read, write
+
+log = logging.getLogger("dynamo.integrations")
 
 R = TypeVar("R")
 Data = dict[str, Any]
@@ -97,6 +104,7 @@ class WebSession:
         self._lifetime = lifetime
         self._base: dict[str, Field] = {}  # the fields that the request's changes are relative to
         self._stored = Record()
+        self._rotated_from: list[str] = []  # by this request
 
     def run(self, flow: Flow[R]) -> R:
         """Run a flow with a blocking client."""
@@ -118,13 +126,19 @@ class WebSession:
         if record.ended and record.fields:  # erase what was written concurrently with the logout
             with suppress(OperationError):
                 yield from self._end(self.key, record, context)
-        if live and not record.ended:
-            self.live, self._base, self._stored = True, record.fields, record
-        return self._data(self._base)
+        if not live or record.ended:
+            return {}
+        try:
+            data = self._data(record.fields)
+        except Exception as error:  # a serializer can raise anything
+            log.warning("ignoring a session that cannot be deserialized: %s", type(error).__name__)
+            return {}
+        self.live, self._base, self._stored = True, record.fields, record
+        return data
 
     def create(self, data: Data, key: str | None = None) -> Flow[None]:
         """Store `data` under a new id. `key` must never come from a client."""
-        self.live, self._base = False, {}
+        self.live, self._base, self._rotated_from = False, {}, []
         key, changes = key or new_id(), self._changes(data)
         self._stored = yield from write(self._bucket, key, self._updated(Record(), changes), b"")
         self.key, self.live, self._base = key, True, changes
@@ -132,6 +146,10 @@ class WebSession:
     def save(self, data: Data) -> Flow[None]:
         """Store the fields that this request changed, and renew the expiry. Raises SessionEnded."""
         changes = self._changes(data)
+        for key in self._rotated_from:
+            if (yield from read(self._bucket, key)).record.late_logout:
+                yield from self.revoke()
+                raise SessionEnded
         record, context, live = yield from read(self._bucket, self.key)
         if not live:
             raise SessionEnded
@@ -149,8 +167,9 @@ class WebSession:
         """Like `save`, but move the session to a new id and invalidate the old one."""
         changes, key = self._changes(data), new_id()
         old, context, live = yield from read(self._bucket, self.key)
-        for successor in () if old.revoked else old.successors:  # a login form submitted twice
-            live = live or (yield from read(self._bucket, successor)).live
+        if not old.revoked and not old.late_logout:
+            for successor in old.successors:  # a login form submitted twice
+                live = live or (yield from read(self._bucket, successor)).live
         if not live:
             raise SessionEnded
         source = self._stored if old.ended else old
@@ -160,6 +179,7 @@ class WebSession:
         # The new id is written first, so that a failure leaves the user logged in.
         yield from write(self._bucket, key, record, b"")
         yield from self._end(self.key, replace(old, successors=old.successors | {key}), context)
+        self._rotated_from.append(self.key)
         base, self.key = self._base | changes, key
         yield from self.load()  # checks the old id for a concurrent logout
         if not self.live:
@@ -173,7 +193,10 @@ class WebSession:
             key = pending.pop()
             record, context, _ = yield from read(self._bucket, key)
             if record.ended and not self.live:
-                break  # an id that was already invalid has no authority over its successors
+                # An id that was already invalid has no authority over its successors.
+                if record.successors and not record.late_logout:
+                    yield from self._end(key, replace(record, late_logout=True), context)
+                break
             record = yield from self._end(key, replace(record, revoked=True), context)
             pending += record.successors
         self.key, self.live, self._base = "", False, {}
@@ -207,7 +230,9 @@ class WebSession:
     def _end(self, key: str, record: Record, context: bytes) -> Flow[Record]:
         """Replace a session with a marker that holds none of its data."""
         lifetime_ms = max(record.lifetime_ms, round(self._lifetime({}) * 1000))
-        marker = Record({}, lifetime_ms, revoked=record.revoked, successors=record.successors)
+        marker = replace(
+            record, fields={}, lifetime_ms=lifetime_ms, expires_ms=0, unverified=frozenset()
+        )
         return (yield from write(self._bucket, key, marker, context))
 
     def _verify(self, record: Record) -> Flow[Record]:

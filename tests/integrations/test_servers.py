@@ -82,6 +82,8 @@ def test_workers_share_a_directory_and_generate_every_id(framework: str, tmp_pat
     with serve(framework, str(tmp_path / "data")) as host:
         cookies = log_in(host, 20)
         expect(host, "/show", cookies, ADA)
+        slow = get(host, "/rotate/meanwhile/logout", cookies.pop())
+        expect(host, "/show", [slow.cookie], {})
         for steps in "/rotate", "/clear/set:user:ada", "/logout/set:user:ada":
             old = cookies.pop()
             expect(host, "/show", [get(host, steps, old).cookie], ADA)

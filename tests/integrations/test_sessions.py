@@ -1,6 +1,7 @@
 """The shared session implementation, on simulated rings."""
 
 import json
+import marshal
 from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
@@ -61,6 +62,7 @@ def test_the_merge_converges() -> None:
         merge,
         Record({"a": Field(1, b"x"), "b": Field(2, b"")}, 5, 10),
         Record({"a": Field(1, b"y"), "b": Field(1, b"z")}, 7, 8, unverified=frozenset("u")),
+        Record({}, 3, 4, successors=frozenset("t"), late_logout=True),
         Record({}, 1, 1, revoked=True, successors=frozenset("s")),
     )
 
@@ -153,6 +155,30 @@ def test_a_double_login_succeeds_and_the_old_id_cannot_end_it() -> None:
     keys = [request.rotate() for request in (Request(kv, key), Request(kv, key))]
     Request(kv, key).logout()
     assert [Request(kv, each) for each in (key, *keys)] == [{}, ADA, ADA]
+
+
+def test_a_logout_with_the_old_id_wins_until_the_rotating_request_has_saved(ring: Ring) -> None:
+    kv = ring.client()
+    key = Request(kv).save(**ADA)
+    slow, other = Request(kv, key), Request(kv, key)
+    slow.stored.run(slow.stored.rotate(slow))  # as Django's cycle_key() does, inside the view
+    rotated = slow.stored.key
+    Request(kv, key).logout()
+    other.rotate()
+    slow.save(a=1)
+    assert (slow.cookie, other.cookie, Request(kv, rotated)) == (Cookie.KEEP, Cookie.KEEP, {})
+
+
+def test_a_session_of_another_serializer_is_anonymous_and_can_log_in(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    kv = FakeClient()
+    foreign = WebSession(kv.bucket("sessions"), None, marshal, lambda _: 100)
+    foreign.run(foreign.create(ADA))
+    request = Request(kv, foreign.key)
+    assert request == {}
+    assert "cannot be deserialized" in caplog.text
+    assert request.save(**ADA) != foreign.key
 
 
 def test_removing_the_last_field_keeps_a_concurrent_change() -> None:
