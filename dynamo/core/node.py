@@ -639,6 +639,7 @@ class Node:
             "set_aside_by_removed": self.deletions.kept(),
             "began_empty": self.rollback.began_empty(self._now_ms),
             "foreign": self.lineage.foreign(self._now_ms),
+            "refused_settings": self.gossip.refused_settings(self._now_ms),
             **self.configured,
         }
 

@@ -8,6 +8,9 @@ A node listens on `node.listen` if that is set, and otherwise on the host of `no
     an IP address   that address
     a host name     an address of that name that this machine has; the name is advertised
     "auto"          the address from which this machine reaches its seeds, which is also advertised
+
+Debian and Ubuntu map a machine's own host name to 127.0.1.1, while other machines resolve it to the
+real address. If this machine's name has only loopback addresses, the node listens on all addresses.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
-from dynamo.server.config import AUTO, Address, Settings
+from dynamo.server.config import ANY, AUTO, Address, Settings
 from dynamo.server.firstkeys import is_loopback
 from dynamo.storage.names import is_name
 
@@ -69,6 +72,8 @@ class Discovery:
         if self._settings.listen or not is_name(str(self._settings.peer)):
             return self._settings.listen or self._own
         local = [address for address in self._found.get(self._own, []) if _is_local(address)]
+        if local and all(map(is_loopback, local)) and _is_own_name(self._own):
+            return ANY
         return current if current in local else min(local, key=is_loopback, default="")
 
     def _detect(self) -> str:
@@ -113,6 +118,12 @@ def _resolve(host: str) -> list[str]:
     except (OSError, ValueError):
         return []
     return sorted({str(where[0]) for *_, where in found} - {"0.0.0.0"})[:ADDRESSES_MAX]
+
+
+def _is_own_name(host: str) -> bool:
+    """Whether a name is this machine's host name, with or without a domain."""
+    own = socket.gethostname().partition(".")[0].lower()
+    return host.partition(".")[0].lower() == own != "localhost"
 
 
 def _is_local(address: str) -> bool:

@@ -511,6 +511,13 @@ def test_status_shows_who_joins_how_many_arcs_are_left_and_what_to_type(
     assert {node["name"]: node["wish"] for node in found["nodes"]}["n5"] == "joining"
 
 
+def test_status_does_not_suggest_joining_a_node_that_is_down(ring: FakeRing, capsys: Out) -> None:
+    ring.nodes["n5"].state = "down"
+    text = said(capsys, "status")
+    assert "DOWN" in text
+    assert "cluster join" not in text
+
+
 def test_status_shows_who_leaves_who_is_outside_and_what_is_staged(
     ring: FakeRing, capsys: Out
 ) -> None:

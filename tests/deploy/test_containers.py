@@ -134,7 +134,7 @@ def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_p
         pods.healthy()
 
 
-def test_doctor_reports_a_sole_founder_an_edited_n_and_a_second_ring(tmp_path: Path) -> None:
+def test_doctor_reports_a_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
     manifest = compose()
     manifest.environment.update(
         DYNAMO_CLUSTER_BOOTSTRAP_EXPECT="1",
@@ -158,6 +158,16 @@ def test_doctor_reports_a_sole_founder_an_edited_n_and_a_second_ring(tmp_path: P
         status = pods.dynamo("status --timeout 10s")
         for text in ("N=2 R=2 W=2", "n = 1 is configured on dynamo-0", "ZONE", "west"):
             assert text in status
+
+        pods.stop("dynamo-0", crash=True)
+        pods.renumber("dynamo-0")
+        pods.publish()
+        pods.spawn("dynamo-0", DYNAMO_CLUSTER_W="1")
+        pods.wait(lambda: "different settings" in pods.log("dynamo-1"))
+        findings = pods.dynamo("doctor --json --url dynamo://dynamo-1 --timeout 5s", code=5)
+        for text in ("it has w = 1 and the ring has w = 2", "set w = 2 for dynamo-0"):
+            assert text in findings
+        assert "running twice" not in findings
 
         pods.stop("dynamo-0", "dynamo-1", crash=True)
         shutil.rmtree(pods.data("dynamo-0"))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Member, Table
+from dynamo.server import discovery
 from dynamo.server.config import DEFAULT_FILE, ConfigError, load
 from dynamo.storage import MemoryStore, open_store
 from tests.support.commands import Out, run_json
@@ -63,6 +66,21 @@ def test_invalid_variables(
         load(DEFAULT_FILE, environ | {f"DYNAMO_{variable}": value})
 
 
+@pytest.mark.parametrize(
+    ("host", "listens"), [("dynamo-4", "0.0.0.0"), ("DYNAMO-4.lan", "0.0.0.0"), ("x", "127.0.1.1")]
+)
+def test_a_host_name_that_the_machine_maps_to_loopback_stays_reachable(
+    environ: dict[str, str], host: str, listens: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(discovery, "_resolve", lambda host: ["127.0.1.1"])
+    settings = load(DEFAULT_FILE, environ | {"DYNAMO_NODE_CLIENT": f"{host}:7001"})
+    with closing(discovery.Discovery(settings)) as found:
+        while not (address := found.own_address()):
+            time.sleep(0.001)
+        placed = found.settings_at(address)
+    assert (placed.bound(placed.peer).host, placed.me.host) == (listens, host)
+
+
 @pytest.mark.parametrize(("name", "value"), [("n", "5"), ("n", "2"), ("partitions", "64")])
 def test_config_check_names_an_edited_fixed_setting(
     environ: dict[str, str], name: str, value: str, monkeypatch: pytest.MonkeyPatch, capsys: Out
@@ -77,6 +95,7 @@ def test_config_check_names_an_edited_fixed_setting(
     assert run_json(capsys, "config", "check")["differences"] == []
     monkeypatch.setenv(f"DYNAMO_CLUSTER_{name.upper()}", value)
     (difference,) = run_json(capsys, "config", "check", code=2)["differences"]
+    assert difference.startswith("environment: ")
     assert f"n = {value} is ignored" in difference or f"{value} partitions" in difference
 
 

@@ -173,6 +173,18 @@ def test_nodes_move_with_and_without_their_disks(seed: int) -> None:
     assert [node.replica.keys for node in world.nodes.values()] == [1, 1, 1]
 
 
+def test_a_node_that_moves_with_other_settings_is_reported_until_it_is_corrected() -> None:
+    world = started()
+    world.kill("c")
+    world.start("c", config=replace(CONFIG, w=3))
+    world.run(20_000)
+    assert world.nodes["a"].inspection.status()["refused_settings"]["c"]["w"] == 3
+    world.kill("c")
+    world.start("c")
+    settle(world)
+    assert world.nodes["a"].inspection.status()["refused_settings"] == {}
+
+
 # --- name reuse -----------------------------------------------------------------------------------
 
 
@@ -189,6 +201,9 @@ def test_a_name_can_be_reused_repeatedly_but_only_with_an_empty_disk() -> None:
         world.run(3_000)
         assert world.nodes["a"].cluster.status("d") == LEFT, "only an operator reuses a name"
         assert "dynamo cluster join d" in reason(world, "d")
+        node.events.clear()
+        world.run(5_000)
+        assert not [event for event in node.events if event[0] in ("up", "suspect")]
         commit(world, "join", "d")
         settle(world)
         assert node.lineage.origin.generation == generation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from dynamo.cli.common import show
+from dynamo.cli.common import show, suggest
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.watch.membership import Membership, membership
@@ -49,7 +49,7 @@ def transfers(shell: Shell) -> None:
             shell.print(line)
     shell.print(show.text(_transfer_summary(found, known, bool(rows))))
     if known.running:
-        shell.say(f"\nNext: dynamo tasks {known.running[0]['task']} --wait")
+        shell.say(f"\nNext: {suggest.command('tasks', known.running[0]['task'], wait=True)}")
 
 
 def transfer_rows(answers: dict[str, reports.Transfers]) -> Iterator[tuple[Any, ...]]:
@@ -145,7 +145,8 @@ def gossip(shell: Shell) -> None:
     shell.print()
     shell.print(show.text(*_gossip_summary(found, answers, sides)))
     if len(sides) > 1:
-        shell.say("\nNext: dynamo gossip again in a second or two, or dynamo status")
+        again, status = suggest.command("gossip"), suggest.command("status")
+        shell.say(f"\nNext: {again} again in a second or two, or {status}")
 
 
 def _gossip_rows(

@@ -163,7 +163,9 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
         except ConfigError as error:
             bad[path] = error
     differences = list(_differences(good))
-    differences += [f"{path}: {text}" for path in good for text in _stored_differences(good[path])]
+    differences += [
+        f"{_source(path)}: {text}" for path in good for text in _stored_differences(good[path])
+    ]
     if shell.json:
         told: list[dict[str, Any]] = [
             {"file": str(path), "ok": path in good}
@@ -179,11 +181,18 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     return exits.USAGE if bad or differences else exits.OK
 
 
+def _source(path: Path) -> str:
+    """Name the source of a node's settings."""
+    from dynamo.server.config import is_fileless
+
+    return "environment" if is_fileless(path, os.environ) else str(path)
+
+
 def _print_checked(
     shell: Shell, path: Path, settings: Settings | None, error: Exception | None
 ) -> None:
     if settings is None:
-        shell.print(show.text(("error", "bold red"), f"  {path}: {error}"))
+        shell.print(show.text(("error", "bold red"), f"  {_source(path)}: {error}"))
         return
     node = f"{settings.name}, one of {show.plural(len(settings.members), 'member')}"
     if len(settings.members) == 1:
@@ -197,7 +206,7 @@ def _print_checked(
     shell.print(
         show.text(
             ("ok", "bold green"),
-            f"     {path}: {node} of {settings.cluster.name}; {settings.durability} in "
+            f"     {_source(path)}: {node} of {settings.cluster.name}; {settings.durability} in "
             f"{settings.data_dir}; clients at {settings.client}{secret}",
         )
     )

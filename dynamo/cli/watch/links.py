@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.common.survey import Survey, survey
 from dynamo.cli.watch.findings import Facts, Finding
@@ -203,7 +203,7 @@ def _print_odd(shell: Shell, found: Survey, names: list[str]) -> None:
     count = f"{len(most)} of {len(odd):,} nodes stand out" if most else "No node stands out"
     shell.print(
         show.text(
-            f"{count}; the median round trip is {usual_ms} ms. dynamo links NODE shows all links "
-            "of one node."
+            f"{count}; the median round trip is {usual_ms} ms. "
+            f"{suggest.command('links', 'NODE')} shows all links of one node."
         )
     )

@@ -93,6 +93,8 @@ def absence(found: Survey, name: str) -> str:
 
 def why_away(found: Survey, name: str) -> str:
     """Explain why a node is not responding; "" if the cause is unknown."""
+    if refused := _refused_settings(found, name):
+        return "other nodes reject it, because it has {} and the ring has {}".format(*refused)
     knock = found.knocks.get(name, "")
     if found.heard(name):  # so it runs, unless that has just changed
         if knock in (SILENT, NAMELESS):
@@ -100,6 +102,22 @@ def why_away(found: Survey, name: str) -> str:
         if knock == OPEN:
             return "other nodes can reach it, but this command timed out"
     return WHYS.get(knock, "")
+
+
+def _refused_settings(found: Survey, name: str) -> tuple[str, str] | None:
+    """Describe a node's settings and the ring's, if the node is rejected because they differ.
+
+    The ring does not accept the new address of such a node, so it cannot be asked directly.
+    """
+    for answer in found.answers.values():
+        if theirs := answer.get("refused_settings", {}).get(name):
+            ours: dict[str, Any] = dict(answer["settings"])
+            keys = [key for key in AGREED if theirs[key] != ours[key]]
+            if "n" in keys:  # the default r and w follow n
+                keys = [key for key in keys if key not in ("r", "w")]
+            has, wanted = (show.listed(f"{x} = {each[x]}" for x in keys) for each in (theirs, ours))
+            return has, wanted
+    return None
 
 
 def _bring_back(found: Survey, name: str) -> str:
@@ -127,6 +145,9 @@ def _start(found: Survey) -> str:
     away = found.away
     if not away:  # the ring has become smaller than what a request needs
         return f"add nodes: {suggest.command('cluster join', 'NODE')}"
+    for name in away:
+        if refused := _refused_settings(found, name):
+            return f"set {refused[1]} for {name}, and restart it"
     first = ""
     if off := [name for name in away if found.knocks.get(name) == SILENT]:
         first = f"restore the machines or network connections of {show.listed(off)}; "
@@ -159,6 +180,8 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             fix = (
                 f"{suggest.command('tasks')} shows the progress of moving the partitions of {name}"
             )
+        elif refused := _refused_settings(found, name):
+            fix = f"set {refused[1]} for {name}, and restart it"
         elif state == "down" and not answers:
             fix = _bring_back(found, name)
         elif not answers and found.knocks.get(name) == SILENT and found.heard(name):
@@ -202,6 +225,8 @@ def links(facts: Facts) -> Iterator[Finding]:
 
 def names(facts: Facts) -> Iterator[Finding]:
     for twin in facts.found.twins():
+        if twin.name in facts.found.away and _refused_settings(facts.found, twin.name):
+            continue  # it is the member itself, at an address that the ring has not accepted
         yield Finding(
             twin.what, twin.fix, "all keys are readable and writable on the other nodes", DEGRADED
         )

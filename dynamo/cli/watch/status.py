@@ -247,7 +247,8 @@ def _next_step(known: Membership) -> str:
     """Suggest the next command for a healthy ring."""
     if known.staged:
         return suggest.command("cluster plan")
-    return suggest.command("cluster join", known.outside[0]) if known.outside else ""
+    running = [name for name in known.outside if known.members[name]["state"] == "up"]
+    return suggest.command("cluster join", running[0]) if running else ""
 
 
 # --- hints --------------------------------------------------------------------------------------

@@ -106,6 +106,7 @@ class Identity(TypedDict):
     set_aside_by_removed: NotRequired[dict[str, RemovedHolder]]
     began_empty: NotRequired[bool]
     foreign: NotRequired[list[str]]  # nodes of another ring with the same name and secret
+    refused_settings: NotRequired[dict[str, dict[str, int]]]  # of nodes that this one rejects
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
 

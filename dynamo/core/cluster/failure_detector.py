@@ -106,6 +106,7 @@ class FailureDetector:
         "clocks",
         "doubts",
         "links",
+        "muted",
         "stats",
         "wall_ms",
     )
@@ -145,6 +146,8 @@ class FailureDetector:
         self.clocks = RingTime()
         self.links = Links()
         self.came_up: list[str] = []
+        # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
+        self.muted = False
         self.doubts = 0  # how many are not UP: while 0, nobody need be looked at
         self.follow(peers, now_ms)
 
@@ -238,7 +241,7 @@ class FailureDetector:
             self.doubts -= 1
             self.came_up.append(name)
             self._turn.awake = True
-            self._events.append(("up", name))
+            self._report("up", name)
             if len(self._peers) > PROBES_MAX:  # no suspect any more: it has turns again
                 peer.probe_due_ms = self._slot(now_ms + self._config.probe_ms, len(self._peers))
 
@@ -321,7 +324,7 @@ class FailureDetector:
             self._suspect(name, peer)
         if peer.state is SUSPECT and now_ms >= self._down_ms(peer):
             peer.state = DOWN
-            self._events.append(("down", name))
+            self._report("down", name)
         if 0 <= peer.ask_due_ms <= now_ms:
             peer.ask_due_ms = -1
             if peer.state is SUSPECT and peer.probed_ms >= 0:
@@ -386,7 +389,11 @@ class FailureDetector:
         # In a large ring its next turn may be far off, and one probe is no evidence.
         peer.probe_due_ms = min(peer.probe_due_ms, peer.sent_ms + self._config.probe_ms)
         self.doubts += 1
-        self._events.append(("suspect", name))
+        self._report("suspect", name)
+
+    def _report(self, event: str, name: str) -> None:
+        if not self.muted:
+            self._events.append((event, name))
 
     def _set_timer(self, name: str, peer: _Peer, due_ms: int) -> None:
         self._ordinal += 1

@@ -18,12 +18,13 @@ from dynamo.core.cluster.items import KINDS
 from dynamo.core.quorum.levels import quorum
 
 KEY = b"replicas"  # in RING
+NAMES = ("n", "r", "w", "partitions")
 
 
 def effective(config: Config) -> dict[str, int]:
     """Return the fixed settings by name, with default quorums as numbers."""
     r, w = config.r or quorum(config.n), config.w or quorum(config.n)
-    return {"n": config.n, "r": r, "w": w, "partitions": config.partitions}
+    return dict(zip(NAMES, (config.n, r, w, config.partitions), strict=True))
 
 
 def encode(config: Config) -> bytes:

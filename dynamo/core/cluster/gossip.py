@@ -66,6 +66,7 @@ FIRST_RETRY_MS = 50
 HURRIED_MAX = 4
 DOUBTED_EVERY = 8  # a round in so many goes to a peer that is not up, one to a seed
 GONE_ROUNDS = 10  # a node that is gone for good speaks up so much more rarely
+REFUSED_MS = 15_000  # how long a node with different settings is reported after its last message
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -73,13 +74,14 @@ _encode = msgspec.msgpack.Encoder().encode
 class _Met:
     """The result of the last exchange with a peer."""
 
-    __slots__ = ("heard_ms", "life", "promise", "same", "told_ms")
+    __slots__ = ("heard_ms", "life", "promise", "refused_ms", "same", "told_ms")
 
     def __init__(self) -> None:
         self.heard_ms = -1
         self.life = 0
         self.same = False
         self.promise: list[Any] = []  # the one it gave, if it is another
+        self.refused_ms = -1  # when it last gave another one
         self.told_ms = -1  # when it was last told that it is gone
 
 
@@ -154,6 +156,7 @@ class Gossip:
         self.now_ms = now_ms
         if now_ms >= self._due_ms:
             self.rounds += 1
+            self._detector.muted = self._cluster.gone(self._cluster.name)
             if self._cluster.confirmed and not self.asking:
                 self._round(now_ms)
             else:
@@ -423,14 +426,24 @@ class Gossip:
 
     def _refuse_promise(self, sender: str, met: _Met, promise: list[Any]) -> None:
         self.stats["gossip_promises_refused"] += 1
+        met.refused_ms = self.now_ms
         if met.promise != promise:
             met.promise = promise[:8]
-            names = ("n", "r", "w", "partitions")
+            names = fixed_settings.NAMES
             here = ", ".join(f"{k}={v}" for k, v in zip(names, self._promise, strict=True))
             there = ", ".join(f"{k}={v!r}"[:40] for k, v in zip(names, promise, strict=False))
             self._cluster.events.append(
                 ("another ring: settings differ", sender, f"there {there}", f"here {here}")
             )
+
+    def refused_settings(self, now_ms: int) -> dict[str, dict[str, int]]:
+        """Return the settings of each node that was recently rejected because of them."""
+        return {
+            name: dict(zip(fixed_settings.NAMES, met.promise, strict=True))
+            for name, met in self._met.items()
+            if [type(value) for value in met.promise] == [int] * len(fixed_settings.NAMES)
+            and now_ms - met.refused_ms < REFUSED_MS
+        }
 
     def _answer_promise(self, sender: str, items: Sequence[list[Any]]) -> None:
         """Send this ring's settings to a node that introduced itself with different ones.
