@@ -8,14 +8,9 @@ from typing import Any
 import pytest
 
 import dynamo
-from tests.support.web_apps import FRAMEWORKS, get, serve
+from tests.support.web_apps import FRAMEWORKS, UWSGI, get, serve
 
-pytestmark = [
-    pytest.mark.net,
-    pytest.mark.thorough,
-    pytest.mark.timeout(400),
-    pytest.mark.parametrize("framework", FRAMEWORKS),
-]
+pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 USERS = 200
 ADA = {"user": "ada"}
 
@@ -33,6 +28,7 @@ def expect(host: str, path: str, cookies: list[str], session: dict[str, str]) ->
     assert each(lambda cookie: get(host, path, cookie).session, cookies) == [session] * len(cookies)
 
 
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_concurrent_requests_during_a_node_failure(framework: str) -> None:
     with dynamo.local(nodes=3) as ring, serve(framework, f"{ring.url}?timeout=5s") as host:
         cookies = log_in(host, USERS)
@@ -55,6 +51,7 @@ def test_concurrent_requests_during_a_node_failure(framework: str) -> None:
         assert get(host, "/show", cookie) == (500, None, cookie)
 
 
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_network_partition_in_a_last_write_wins_bucket(framework: str) -> None:
     with (
         dynamo.local(nodes=3, durability="memory") as ring,
@@ -78,6 +75,7 @@ def test_network_partition_in_a_last_write_wins_bucket(framework: str) -> None:
             expect(host, "/show", staying, ADA | {"a": "1", "b": "2"})
 
 
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_workers_share_a_directory_and_generate_every_id(framework: str, tmp_path: Path) -> None:
     with serve(framework, str(tmp_path / "data")) as host:
         cookies = log_in(host, 20)
@@ -91,3 +89,10 @@ def test_workers_share_a_directory_and_generate_every_id(framework: str, tmp_pat
             for chosen in "session=" + "a" * 32, "session=" + "x" * 2000, "session=\xe9 \xff":
                 expect(host, "/show", [get(host, "/set:user:ada" + steps, chosen).cookie], ADA)
                 expect(host, "/show", [chosen], {})
+
+
+@pytest.mark.skipif(not UWSGI.exists(), reason="uWSGI is not installed")
+def test_the_first_request_of_a_uwsgi_worker_succeeds(tmp_path: Path) -> None:
+    """uWSGI forks without running Python's fork hooks."""
+    with serve("flask", str(tmp_path / "data"), uwsgi=True) as host:
+        expect(host, "/show", log_in(host, 8), ADA)

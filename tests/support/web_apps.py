@@ -13,11 +13,13 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from http.cookies import SimpleCookie
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support import ROOT
 
 FRAMEWORKS = ("django", "flask", "fastapi")
+UWSGI = Path(sys.executable).with_name("uwsgi")
 urlpatterns: list[Any] = []
 
 
@@ -116,7 +118,7 @@ def fastapi_app(**options: Any) -> Any:
 
 
 @contextmanager
-def serve(framework: str, url: str) -> Iterator[str]:
+def serve(framework: str, url: str, uwsgi: bool = False) -> Iterator[str]:
     """Run the application with two worker processes, and yield its host:port."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, factory = listener.fileno(), f"{__name__}:{framework}_app"
@@ -125,8 +127,12 @@ def serve(framework: str, url: str) -> Iterator[str]:
             command = f"uvicorn --fd {fd} --timeout-worker-healthcheck 60 --factory {factory}"
         else:
             command = f"gunicorn --bind fd://{fd} --threads 10 --preload {factory}()"
+        argv = [sys.executable, "-m", *command.split(), "--log-level=warning"]
+        if uwsgi:
+            options = f"--http-socket fd://{fd} --master --die-on-term --module {factory}()"
+            argv = [str(UWSGI), *options.split(), "--enable-threads", "--home", sys.prefix]
         server = subprocess.Popen(
-            [sys.executable, "-m", *command.split(), "--workers=2", "--log-level=warning"],
+            [*argv, "--workers=2"],
             cwd=ROOT,
             env=os.environ | {"DYNAMO_URL": url},
             pass_fds=[fd],
