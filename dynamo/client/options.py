@@ -97,12 +97,11 @@ def seconds_ms(name: str, value: Any) -> int:
     """A duration in float seconds as whole milliseconds, at least one."""
     if isinstance(value, timedelta) and value > timedelta(0):
         value = value.total_seconds()
-    if type(value) not in (int, float) or not math.isfinite(value) or value <= 0:
+    if type(value) not in (int, float) or not 0 < value < math.inf:
         raise ConfigurationError(f"{name} must be seconds above 0, such as 0.5, not {value!r}")
-    ms = math.ceil(float(value) * 1000)
-    if ms > _TTL_MS_MAX:
+    if value * 1000 > _TTL_MS_MAX:
         raise ConfigurationError(f"{name}={value!r} seconds exceeds the maximum duration")
-    return ms
+    return math.ceil(float(value) * 1000)
 
 
 def _maybe_seconds_ms(name: str, value: Any) -> int:

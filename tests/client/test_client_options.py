@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.client.options import Options, for_view, parse_url, resolve
+from dynamo.client.options import Options, for_view, parse_url, resolve, seconds_ms
 from dynamo.core.base.messages import ALL, QUORUM
 
 
@@ -177,3 +177,9 @@ def test_an_error_reads_as_a_sentence_with_its_hint() -> None:
     assert str(dynamo.ConnectionFailed("nobody", {"h:1": "silent"})) == "nobody"
     late = dynamo.NotConverged("they differ", arcs=[1], nodes=["n1"])
     assert (late.arcs, late.nodes, late.timeout) == ([1], ["n1"], True)
+
+
+@pytest.mark.parametrize("seconds", [1e308, 10**400, 2**53], ids=["float", "int", "just over"])
+def test_a_huge_duration_is_a_configuration_error(seconds):
+    with pytest.raises(dynamo.ConfigurationError, match="maximum duration"):
+        seconds_ms("ttl", seconds)

@@ -119,3 +119,30 @@ def test_a_put_with_other_levels_goes_through_after_one_in_doubt() -> None:
                 kv.put("k", 1, timeout=0.5)
         kv.put("k", 1, w=1, timeout=0.9)
         assert kv.get("k", r=1) == 1
+
+
+def test_a_request_does_not_replace_a_write_that_another_request_repeated_elsewhere():
+    kv = FakeClient()
+    kv["k"] = 1
+    late = dynamo.request()
+    with late:
+        assert kv["k"] == 1
+    kv.time_out("k", applied=False, op="put")
+    with dynamo.request(), pytest.raises(dynamo.QuorumTimeout):
+        kv["k"] = 2
+    kv.overtake("k", 2)  # the retry, acknowledged to another process
+    with late:
+        kv["k"] = 3
+    assert sorted(kv.read("k").siblings) == [2, 3]
+
+
+def test_a_request_replaces_its_own_write_with_an_unknown_outcome():
+    kv = FakeClient()
+    kv["k"] = 1
+    with dynamo.request():
+        assert kv["k"] == 1
+        kv.time_out("k", applied=True, op="put")
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv["k"] = 2
+        kv["k"] = 3
+    assert kv.read("k").siblings == [3]

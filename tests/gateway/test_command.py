@@ -116,6 +116,7 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
             carts.post("/counters/c", {"increment": 1}, **reader),
             carts.delete("/keys/k", **writer),
             other.get("/keys/k", **writer),
+            other.get("/keys", **writer),
             other.get("/groups/g/keys", **writer),
         ):
             assert cause(denied) == (403, "AccessDenied")

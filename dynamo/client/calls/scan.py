@@ -46,6 +46,7 @@ import msgspec
 from dynamo.client.calls.batch import Flow, batch
 from dynamo.client.calls.results import Results
 from dynamo.client.errors import (
+    AccessDenied,
     ConfigurationError,
     ConnectionFailed,
     OperationError,
@@ -360,6 +361,9 @@ class Walk:
         for error in results.failed.values():
             if isinstance(error, _CannotRelay):
                 raise ConfigurationError(*error.args)
+            # A single node may not have received a new access key yet.
+            if isinstance(error, AccessDenied) and not results.found:
+                raise error
         return {where: made for where, made in results.found.items() if type(where) is tuple}
 
     def _absorb(self, spots: list[Position], heard: dict[tuple[int, str], _Listing]) -> bool:

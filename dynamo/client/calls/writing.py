@@ -115,7 +115,7 @@ def put(
                 if is_forgotten:
                     _report_forgotten(view, key, op)
                 op = yield from _over(view, key, value, payload, op)
-            return written(view, key, full, op, _settled(view, full, op), memory, False)
+            return written(view, key, full, op, _settled(view, op, memory), memory, False)
         mode, raw = m.CAUSAL, seen.context
     elif context is None:
         mode, raw = m.BLIND, b""
@@ -130,8 +130,8 @@ def put(
         )
     op = Op(m.Put, full, until, (*tail, payload), mode, raw, tries)
     yield op
-    answer = _settled(view, full, op)
-    if answer.values and mode != m.BLIND and common.are_own(full, payload, answer.values):
+    answer = _settled(view, op, memory)
+    if answer.values and mode != m.BLIND and common.are_own(full, memory, payload, answer.values):
         over = _causal(view, op, answer.context, payload)
         yield over
         if over.answer is not None:  # otherwise they remain siblings
@@ -203,15 +203,15 @@ def resolve(
     return put(view, key, full, value, payload, context, tail, view._until(None))
 
 
-def _sent(view: Writer, full: bytes, op: Op) -> Flow[Any]:
+def _sent(view: Writer, op: Op, memory: Memory) -> Flow[Any]:
     yield op
-    return _settled(view, full, op)
+    return _settled(view, op, memory)
 
 
-def _settled(view: Writer, full: bytes, op: Op) -> Any:
+def _settled(view: Writer, op: Op, memory: Memory) -> Any:
     """Return a put's response, or raise its error and remember an unknown outcome."""
     if op.error is not None and op.maybe_applied:
-        view._core.callers.common.doubt(full, op.tail[TAIL_PAYLOAD])
+        view._core.callers.common.doubt(op.key, memory, op.tail[TAIL_PAYLOAD])
     return answered(op)
 
 
@@ -395,11 +395,11 @@ def _decide(
                 tries=view._options.tries,
             )
             op.place = place
-            answer = yield from _sent(view, full, op)
+            answer = yield from _sent(view, op, memory)
             if isinstance(answer, m.Conflict) and answer.context == context:
                 # A 0.1.0 node responds like this to any context: see `overwrite`.
                 op = again(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                answer = yield from _sent(view, full, op)
+                answer = yield from _sent(view, op, memory)
             if not isinstance(answer, m.Conflict):
                 written(view, key, full, op, answer, memory)
                 return (op, answer) if answer.values else None
@@ -408,7 +408,7 @@ def _decide(
                 if not can_merge:
                     raise _overtaken(op, rounds, "one attempt may have been stored", True)
                 op = again(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
-                answer = yield from _sent(view, full, op)
+                answer = yield from _sent(view, op, memory)
                 written(view, key, full, op, answer, memory)
                 return (op, answer) if answer.values else None
             if is_last(op, began_ms):

@@ -16,7 +16,8 @@ next write would become a sibling of the previous one.
 
 Unknown outcomes. A put that got no response may have been stored, and none of the caller's contexts
 covers it. Its value is remembered. If the only siblings of the next acknowledged put are such
-values, that put is repeated to replace them.
+values, that put is repeated to replace them. A request or session never replaces another caller's
+value this way, because that caller may have repeated its put successfully in another process.
 """
 
 from __future__ import annotations
@@ -96,6 +97,10 @@ class Memory:
     def __len__(self) -> int:
         return len(self._keys)
 
+    def scope(self) -> int:
+        """Return a number that is equal for callers that share their unknown outcomes."""
+        return self._caller
+
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
         """Return the entry for a full key, or None."""
         seen = self._keys.get(key)
@@ -174,8 +179,8 @@ class Common:
 
     def __init__(self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX) -> None:
         self._keys: OrderedDict[bytes, Known] = OrderedDict()
-        # Full key -> payloads of puts that may have been stored.
-        self._doubts: OrderedDict[bytes, tuple[bytes, ...]] = OrderedDict()
+        # Full key -> the scope and payload of each put that may have been stored.
+        self._doubts: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
         self._limit = limit
         self._lock = lock
         self.archive = Archive(lock)
@@ -221,12 +226,13 @@ class Common:
         with self._lock:
             self._of(key).told = context if values < 2 else b""
 
-    def doubt(self, key: bytes, payload: bytes) -> None:
+    def doubt(self, key: bytes, caller: Memory, payload: bytes) -> None:
         """Remember the value of a put whose outcome is unknown."""
         if len(payload) > DOUBT_BYTES_MAX:
             return
         with self._lock:
-            self._doubts[key] = (*self._doubts.get(key, ()), payload)[-DOUBTS_OF_KEY:]
+            doubts = (*self._doubts.get(key, ()), (caller.scope(), payload))
+            self._doubts[key] = doubts[-DOUBTS_OF_KEY:]
             while len(self._doubts) > DOUBTS_MAX:
                 self._doubts.popitem(last=False)
 
@@ -236,10 +242,13 @@ class Common:
             with self._lock:
                 self._doubts.pop(key, None)
 
-    def are_own(self, key: bytes, payload: bytes, values: list[Any]) -> bool:
-        """Return whether each value is `payload`, or comes from a put with an unknown outcome."""
-        own = self._doubts.get(key)
-        return own is not None and all(held in (payload, *own) for _, held, *_ in values)
+    def are_own(self, key: bytes, caller: Memory, payload: bytes, values: list[Any]) -> bool:
+        """Return whether each value is `payload`, or one of this caller's unknown outcomes."""
+        doubts = self._doubts.get(key)
+        if doubts is None:
+            return False
+        own = [payload, *(sent for scope, sent in doubts if scope == caller.scope())]
+        return all(held in own for _, held, *_ in values)
 
 
 class Own(Memory):
@@ -255,6 +264,10 @@ class Own(Memory):
         self._overflow = None
         self._seen: dict[bytes, Seen] = {}
         self._seen_max = SEEN_MIN
+
+    def scope(self) -> int:
+        """See `Memory.scope`."""
+        return SHARED
 
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
         """Return the entry on which this caller's next put is based."""
