@@ -1,7 +1,7 @@
 """The cost of watch on three local nodes: `python -m bench.micro.watch`.
 
 latency   from the return of a put to the watcher's entry, compared with a get
-idle      node CPU with many watchers on unchanged keys, compared with none
+idle      node CPU with many watchers on unchanged keys and groups, compared with none
 puts      node CPU per put while another key is watched, compared with a ring without watchers
 """
 
@@ -13,14 +13,16 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Any
 
 import dynamo
 from dynamo.embedded.ring import Ring
 
 GROUP_KEYS = 10_000
+IDLE_GROUP_KEYS = 20
 PUT_KEYS = 500
 
 
@@ -49,8 +51,9 @@ async def latency(ring: Ring, rounds: int, grouped: bool) -> None:
         watch = other.group("g").watch() if grouped else other.watch("k")
         if grouped:
             await writer.put_many(dict.fromkeys(range(GROUP_KEYS), "row"), raise_on_error=True)
-        while await watch.poll(0.5):
-            pass
+        for _ in range(GROUP_KEYS if grouped else 1):
+            await anext(watch)
+        await watch.poll(1)
         gets, delays = [], []
         for number in range(rounds):
             arrived = asyncio.create_task(arrival(watch, number))
@@ -65,22 +68,30 @@ async def latency(ring: Ring, rounds: int, grouped: bool) -> None:
     what = f"a group of {GROUP_KEYS:,} keys" if grouped else "one key"
     print(
         f"latency, {what}: median {median(delays) * 1e3:.2f} ms, get {median(gets) * 1e3:.2f} ms, "
-        f"ratio {median(delays) / median(gets):.1f} (target: at most 3)"
+        f"ratio {median(delays) / median(gets):.1f} (target: at most 3); "
+        f"slowest {max(delays) * 1e3:.1f} ms"
     )
 
 
 @asynccontextmanager
 async def watchers(ring: Ring, count: int, clients: int) -> AsyncIterator[None]:
-    """Keep `count` watchers waiting, each on its own key."""
+    """Keep `count` watchers waiting, each on its own key or, for every second one, group."""
     async with AsyncExitStack() as stack:
-        kvs = [await stack.enter_async_context(ring.async_client()) for _ in range(clients)]
-        tasks = []
+        connect = partial(ring.async_client, timeout=10)
+        kvs = [await stack.enter_async_context(connect()) for _ in range(clients)]
+        tasks, targets = [], []
         for number in range(count):
-            watch = kvs[number % clients].watch(f"idle:{number}")
+            kv, key = kvs[number % clients], f"idle:{number}"
+            bucket = kv.group(key) if number % 2 else kv
+            if number % 2:
+                await bucket.put_many(dict.fromkeys(range(IDLE_GROUP_KEYS), 0), raise_on_error=True)
+            watch = bucket.watch(None if number % 2 else key)
             await anext(watch)
             tasks.append(asyncio.create_task(arrival(watch, "done")))
+            targets.append((bucket, key))
         yield
-        await kvs[0].put_many({f"idle:{number}": "done" for number in range(count)}, timeout=10)
+        for bucket, key in targets:
+            await bucket.put(key, "done")
         await asyncio.wait_for(asyncio.gather(*tasks), 30)  # all of them were still watching
 
 
@@ -90,6 +101,7 @@ async def idle(ring: Ring, count: int, clients: int, seconds: float) -> None:
         await asyncio.sleep(seconds)
         return (cpu_s(children()) - before) / seconds
 
+    await asyncio.to_thread(ring.wait_converged, 120)
     without = await load(seconds / 6)
     async with watchers(ring, count, clients):
         print(
@@ -111,7 +123,11 @@ async def puts(ring: Ring, rounds: int) -> None:
         async with ring.async_client() as a, other.async_client() as b, watchers(other, 1, 1):
             pairs = [(await cost_us(a, plain), await cost_us(b, watched)) for _ in range(rounds)]
     without, beside = map(median, zip(*pairs, strict=True))
-    print(f"puts: {without:.1f} us of CPU per node, {beside:.1f} us while another key is watched")
+    low, middle, high = quantiles([b / a for a, b in pairs], n=4)
+    print(
+        f"puts: {without:.1f} us of CPU per node, {beside:.1f} us while another key is watched; "
+        f"paired ratio {middle:.2f}, quartiles {low:.2f} to {high:.2f}"
+    )
 
 
 def main() -> None:
@@ -134,7 +150,7 @@ def main() -> None:
             elif part == "idle":
                 asyncio.run(idle(ring, args.watchers, args.clients, args.seconds))
             else:
-                asyncio.run(puts(ring, 1 + args.rounds // 5))
+                asyncio.run(puts(ring, 2 + args.rounds // 5))
 
 
 if __name__ == "__main__":
