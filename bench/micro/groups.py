@@ -1,7 +1,8 @@
 """Range read latency and repair cost of ordered groups: `python -m bench.micro.groups`.
 
-Three nodes on disk hold one group. A range of 20 keys alternates with a `get_many` of 20, before
-and after other keys are added. Repair is counted on a simulated ring where a replica lacks a row.
+Two rings of three nodes on disk hold the same group, and one also holds many other keys. A range of
+20 keys alternates with a `get_many` of 20 on both. Repair is counted on a simulated ring where a
+replica lacks a row.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from statistics import median
+from typing import Any
 
 import dynamo
 from dynamo.core.base import groups, sort_keys
@@ -23,41 +26,59 @@ from dynamo.sim import Ring
 PAGE = 20
 VALUE = bytes(100)
 CHUNK = 50_000
+Group = dynamo.Bucket[bytes]
+CALLS: dict[str, Callable[[Group, int], list[Any]]] = {
+    "get_many": lambda group, at: list(group.get_many(range(at, at + PAGE)).found),
+    "range": lambda group, at: [entry.key for entry in group.range(at, limit=PAGE)],
+    "reverse": lambda group, at: [
+        entry.key for entry in group.range(stop=at + PAGE, reverse=True, limit=PAGE)
+    ],
+}
 
 
-def latencies(group: dynamo.Bucket[bytes], rows: int, rounds: int) -> str:
-    """Time each call on random runs of keys, in turn, and report the medians."""
-    calls: dict[str, Callable[[int], list[int]]] = {
-        "get_many": lambda at: list(group.get_many(range(at, at + PAGE)).found),
-        "range": lambda at: [entry.key for entry in group.range(at, limit=PAGE)],
-        "reverse": lambda at: [
-            e.key for e in group.range(stop=at + PAGE, reverse=True, limit=PAGE)
-        ],
-    }
+def compare(clients: dict[str, dynamo.Client], rows: int, rounds: int) -> None:
+    """Time each call on each ring in turn, on random runs of keys, and print the medians."""
+    views = {label: kv.bucket("orders").group("ada") for label, kv in clients.items()}
     rng = random.Random(1)
-    samples: dict[str, list[float]] = {name: [] for name in calls}
+    samples: dict[tuple[str, str], list[float]] = {(x, name): [] for x in views for name in CALLS}
     for _ in range(rounds):
-        for name, call in calls.items():
+        for label, name in rng.sample(list(samples), len(samples)):
             at, began = rng.randrange(rows - PAGE), time.perf_counter()
-            found = call(at)
-            samples[name].append(1000 * (time.perf_counter() - began))
+            found = CALLS[name](views[label], at)
+            samples[label, name].append(1000 * (time.perf_counter() - began))
             assert sorted(found) == list(range(at, at + PAGE)), name
-    ms = {name: median(taken) for name, taken in samples.items()}
-    return ", ".join(f"{name} {ms[name]:.2f} ms ({ms[name] / ms['get_many']:.2f}x)" for name in ms)
+    for label in views:
+        ms = {name: median(samples[label, name]) for name in CALLS}
+        results = (f"{name} {ms[name]:.2f} ms ({ms[name] / ms['get_many']:.2f}x)" for name in ms)
+        print(f"{PAGE} of {rows:,} rows, {label}: {', '.join(results)}")
+
+
+def load_group(kv: dynamo.Client, rows: int) -> None:
+    kv.bucket("orders").group("ada").put_many(dict.fromkeys(range(rows), VALUE), w="all").check()
+
+
+def load_others(kv: dynamo.Client, numbers: range) -> None:
+    for first in numbers[::CHUNK]:
+        chunk = range(first, min(first + CHUNK, numbers.stop))
+        kv.put_many({f"k{i}": VALUE for i in chunk}, context=None).check()
+        print(f"  loaded {chunk.stop:,} other keys", end="\r", flush=True)
+    print()
 
 
 def measure_reads(rows: int, others: int, rounds: int) -> None:
-    with dynamo.local(3, durability="interval") as ring, ring.client(timeout=10) as kv:
-        group = kv.bucket("orders").group("ada")
-        group.put_many(dict.fromkeys(range(rows), VALUE), w="all").check()
-        print(f"{PAGE} of {rows:,} rows: {latencies(group, rows, rounds)}", flush=True)
-        with ring.client(timeout=10) as loader:
-            for first in range(0, others, CHUNK):
-                numbers = range(first, min(first + CHUNK, others))
-                loader.put_many({f"k{i}": VALUE for i in numbers}, context=None).check()
-                print(f"  loaded {numbers.stop:,} other keys", end="\r", flush=True)
-        ring.wait_converged(timeout=300)
-        print(f"with {others:,} other keys: {latencies(group, rows, rounds)}")
+    local = partial(dynamo.local, 3, durability="interval")
+    with (
+        local() as empty,
+        local() as full,
+        empty.client(timeout=10) as a,
+        full.client(timeout=10) as b,
+    ):
+        load_group(a, rows)
+        load_group(b, rows)
+        with full.client(timeout=10) as loader:
+            load_others(loader, range(others))
+        full.wait_converged(timeout=300)
+        compare({"no other keys": a, f"{others:,} other keys": b}, rows, rounds)
 
 
 def repair_cost(keys: list[bytes]) -> str:
