@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import json
 import shlex
+import subprocess
+import sys
 import time
 from base64 import b64encode
 from datetime import UTC, datetime
@@ -194,6 +196,12 @@ def test_a_value_that_would_expire_is_not_already_present(kv, load):
     assert "1 already present" in load([{"key": "a", "value": 1}])
 
 
+def test_the_newest_exported_sibling_wins_in_a_last_write_wins_bucket(kv, load):
+    kv.set_properties(conflicts="newest")
+    load([{"key": "a", "siblings": ["newest", "oldest"]}])
+    assert kv["a"] == "newest"
+
+
 def test_a_key_prefix_applies_to_the_name_of_a_group(kv, load):
     load([{"key": {"group": "ada", "sort": 7}, "siblings": [1]}], "--key-prefix old:")
     assert kv.group("old:ada")[7] == 1
@@ -311,3 +319,23 @@ def test_get_shows_dict_keys_that_collide_in_json(kv, capsys):
 
 def test_a_ttl_cannot_be_set_and_reset_at_once(kv, capsys):
     run_text(capsys, "bucket", "set", "b", "--ttl", "30s", "--default", "ttl", code=exits.USAGE)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1_800)
+def test_memory_does_not_grow_with_the_number_of_records(tmp_path):
+    peaks = []
+    for size in (100_000, 1_000_000):
+        with open(tmp_path / "f.csv", "w") as file:
+            file.write("key,value\n")
+            file.writelines(f"user:{at},name number {at}\n" for at in range(size))
+        with dynamo.local(nodes=1, durability="memory") as ring:
+            # ru_maxrss would include the peak of this process, which the child inherits.
+            script = (
+                "import sys; from dynamo.cli.main import main; assert main(sys.argv[1:]) == 0; "
+                "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
+            )
+            command = sys.executable, "-c", script, "import", tmp_path / "f.csv", "--url", ring.url
+            peaks.append(int(subprocess.check_output(command)))
+    print(f"peak memory in KiB: {peaks}")
+    assert peaks[1] < peaks[0] * 1.25

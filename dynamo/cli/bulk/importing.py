@@ -262,7 +262,7 @@ class Load:
                 return THERE
             self._doubt(item, "not restored, because the ring has newer data")
             return KEPT
-        for payload in missing:
+        for payload in reversed(missing):  # oldest first, which keeps the order of siblings
             yield from self._put(item, payload)
         if not stored:
             return WRITTEN
