@@ -63,6 +63,8 @@ def test_no_class_outside_inherits_from_a_compiled_one() -> None:
         for made in classes(path)
         for base in made.bases
         if ast.unparse(base).rpartition(".")[2] in compiled - {x.name for x in classes(path)}
+        # `uvicorn.Server`, for example, is not our `Server`.
+        if f"\nimport {ast.unparse(base).partition('.')[0]}\n" not in path.read_text("utf-8")
     ]
     assert heirs == []
 
@@ -118,11 +120,11 @@ class TestInstalled:
 
     def test_the_simulator_says_that_it_comes_too_late(self, site: Path) -> None:
         late = "import dynamo; dynamo.connect; import dynamo.sim"
-        assert "import dynamo.sim before that, or set DYNAMO_COMPILED=0" in python(site, "-c", late)
+        assert "import dynamo.sim first, or set DYNAMO_COMPILED=0" in python(site, "-c", late)
         assert python(site, "-c", late, DYNAMO_COMPILED="0") == ""
 
     def test_the_command_of_the_simulator_runs_the_sources(self, site: Path) -> None:
-        assert "every promise was kept" in python(
+        assert "no invariant was violated" in python(
             site, "-m", "dynamo", "sim", "run", "--seeds", "7..7"
         )
 

@@ -216,7 +216,7 @@ def test_a_kernel_that_tells_no_mounts_leaves_no_doubt(monkeypatch: pytest.Monke
 def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Hand:
     """Of a put that A mints, b hears and A's disk does not; the next one b does not hear."""
     stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
-    monkeypatch.setattr("hand.MemoryStore", lambda: next(stores))
+    monkeypatch.setattr("tests.support.hand.MemoryStore", lambda: next(stores))
     hand = Hand(exchange_ms=1_000_000)
     a, b, _ = hand.owners()
     assert a == "n1"

@@ -117,7 +117,7 @@ def test_writes_go_on_while_an_arc_moves_and_reads_see_them():
 
 def test_a_goal_that_is_reached_and_an_arc_without_one_make_no_work():
     hand = Ring()
-    hand.go(hand.c, hand.a, hand.b)
+    hand.go(hand.a, hand.c, hand.b)  # the same replicas and the same primary
     hand.run(300)
     kinds = {type(msg) for _, _, msg in hand.sent}
     assert not kinds & {m.Promise, m.Register, m.Vote}
