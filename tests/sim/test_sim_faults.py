@@ -32,7 +32,7 @@ from dynamo.sim.failures.faults import KINDS, LOSSES, Fault, links_of, schedule
 from dynamo.sim.failures.limits import Limits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
-from dynamo.sim.hardware.network import Network, Weather
+from dynamo.sim.hardware.network import Frame, Network, Weather
 from dynamo.sim.promises.oracle import Oracle
 from dynamo.sim.runs.endure import Endure
 from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
@@ -243,7 +243,8 @@ def test_a_corrupted_frame_is_dropped_and_counted_and_the_ring_goes_on() -> None
 
 def test_frames_that_do_not_travel_as_bytes_are_not_corrupted() -> None:
     network = Network(random.Random(1), Weather(corrupt=1.0))
-    assert network.send(0, "a", "b", ("a", 0, 0, []))[0][3] == ("a", 0, 0, [])
+    frame = Frame("a", 0, 0, [])
+    assert network.send(0, "a", "b", frame)[0][3] == frame
 
 
 # --- Processes and clocks -----------------------------------------------------------------------
@@ -397,7 +398,7 @@ def test_a_power_cut_loses_what_was_not_synced_and_the_store_says_so() -> None:
     cluster.put()
     assert cluster.holds("n2")
     assert disk.unsynced > 0
-    incarnation = cluster.world.hosts["n2"].node.replica._incarnation  # type: ignore[union-attr]
+    incarnation = cluster.world.hosts["n2"].node.replica.identity._incarnation
     cluster.world.lose_power("n2", 0)
     assert not cluster.holds("n2")
     assert disk.get(OBJECTS, ring.storage_key(ring.full_key(b"sim", b"before"), 4)) is not None
@@ -406,7 +407,7 @@ def test_a_power_cut_loses_what_was_not_synced_and_the_store_says_so() -> None:
     node = cluster.world.hosts["n2"].node
     assert node is not None
     assert not node.ready
-    assert node.replica._incarnation != incarnation
+    assert node.replica.identity._incarnation != incarnation
     cluster.run(1_500)
     assert cluster.holds("n2")
     assert cluster.world.unsettled() == ("", "")

@@ -122,11 +122,11 @@ def modules() -> Iterator[ModuleType]:
 
 
 def contents() -> dict[tuple[str, str], Any]:
-    """Every function and every attribute of every class that a mistake could have replaced."""
+    """Every function, constant and class attribute that a mistake could have replaced."""
     found: dict[tuple[str, str], Any] = {}
     for module in modules():
         for name, value in vars(module).items():
-            if callable(value):
+            if callable(value) or name.isupper():
                 found[module.__name__, name] = value
             if isinstance(value, type) and value.__module__ == module.__name__:
                 owner = f"{module.__name__}.{name}"

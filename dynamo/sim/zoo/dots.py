@@ -196,6 +196,7 @@ def context_newer_than_its_values(plant: Plant) -> None:
 def nothing_superseded(plant: Plant) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
     plant.set(dvv, "discard", lambda clock, context: clock)
+    plant.set(Replica, "_follow", lambda self, arc, clock, context: b"")  # it bypasses `discard`
 
 
 @mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)

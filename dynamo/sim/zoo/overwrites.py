@@ -78,8 +78,8 @@ def changed_anew_though_it_may_be_stored(plant: Plant) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
     real = writing._sent
 
-    def sent(view: Any, full: bytes, op: Op) -> Any:
-        answer = yield from real(view, full, op)
+    def sent(view: Any, op: Op, memory: Any) -> Any:
+        answer = yield from real(view, op, memory)
         if isinstance(answer, m.Conflict):
             op.uncertain = False
         return answer
