@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from functools import partial
+from operator import itemgetter
 from typing import NamedTuple
 
 from dynamo.client.calls.batch import Flow
@@ -231,7 +232,10 @@ class Observers:
         ]
 
     def _stored(self, key: bytes) -> list[list[str]]:
-        """The live values on each replica's disk."""
+        """The live values on each replica's disk, also without those that have expired before.
+
+        If most clocks go back, replicas show an expired value again, but a watch must not.
+        """
         world, found = self._world, []
         skey = ring.storage_key(key, world.config.partitions)
         for name in world.table.owners(ring.arc_of(key, world.config.partitions)):
@@ -243,5 +247,14 @@ class Observers:
             ):
                 continue
             live = node.visibility.shown(dvv.decode(record[CHECK_BYTES:]))
-            found.append(sorted(uid_of(payload) for *_, payload in live))
+            overdue = sorted(filter(self._is_overdue, live), key=itemgetter(dvv.EXPIRES_MS))
+            for count in range(len(overdue) + 1):
+                shown = [value for value in live if value not in overdue[:count]]
+                found.append(sorted(uid_of(payload) for *_, payload in shown))
         return found
+
+    def _is_overdue(self, value: dvv.Value) -> bool:
+        """Whether a value has outlived its ttl in true time."""
+        _, _, stamp_ms, expires_ms, payload = value
+        age_ms = self._world.now_ms - self._world.oracle.writes[uid_of(payload)].begun_ms
+        return bool(expires_ms) and age_ms > expires_ms - stamp_ms
