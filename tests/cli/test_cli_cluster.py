@@ -559,6 +559,12 @@ def test_nodes_that_know_different_rings_are_not_healthy(ring: FakeRing, capsys:
     assert "NOT CONVERGED" in said(capsys, "gossip")
 
 
+def test_routine_gossip_does_not_affect_health(ring: FakeRing, capsys: Out) -> None:
+    ring.nodes["n3"].stable_hash, ring.nodes["n3"].hash = ring.nodes["n3"].hash, "44aa" * 4
+    assert "HEALTHY" in said(capsys, "health")
+    assert "NOT CONVERGED" in said(capsys, "gossip")
+
+
 def test_a_member_that_refuses_requests_is_trouble(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n2"].closed = "n2 is being drained"
     text = said(capsys, "health", code=exits.UNHEALTHY)

@@ -185,6 +185,18 @@ def test_a_node_that_moves_with_other_settings_is_reported_until_it_is_corrected
     assert world.nodes["a"].inspection.status()["refused_settings"] == {}
 
 
+def test_writes_do_not_make_nodes_appear_to_disagree_on_the_ring() -> None:
+    world = started()
+    world.run(5_000)
+    world.partition(["a", "b"], ["c"])
+    for number in range(3):
+        assert put(world, "a", f"k{number}")
+        world.run(8_000)
+    views: Any = {pod: node.inspection.answers["members"]() for pod, node in world.nodes.items()}
+    assert views["a"]["hash"] != views["c"]["hash"], "a has raised its boot number"
+    assert views["a"]["stable_hash"] == views["c"]["stable_hash"]
+
+
 # --- name reuse -----------------------------------------------------------------------------------
 
 

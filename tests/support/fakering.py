@@ -30,6 +30,7 @@ class FakeNode:
         self.state = "up"
         self.hints: dict[str, int] = {}
         self.hash = "9f3a21c40b77d015"
+        self.stable_hash = ""  # the same as `hash`, unless set
         self.closed = ""
 
 
@@ -130,6 +131,7 @@ class FakeRing:
         ]
         mine = self.nodes[name]
         head = {"node": name, "ring": 37, "hash": mine.hash, "closed": mine.closed}
+        head["stable_hash"] = mine.stable_hash or mine.hash
         return head | {"members": told, "staged": self.staged}
 
     def _table(self, name: str) -> dict[str, Any]:

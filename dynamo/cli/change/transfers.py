@@ -135,10 +135,10 @@ def gossip(shell: Shell) -> None:
     answers = ask_those(shell, found, reports.GOSSIP)
     known = membership(shell, found)
     if shell.json:
-        views = known.sides()
+        views = known.sides(exact=True)
         shell.emit({"views": views, "nodes": list(answers.values()), "silent": found.silent})
         return
-    sides = known.sides()
+    sides = known.sides(exact=True)
     rows = list(_gossip_rows(found, answers, sides))
     columns = ("NODE", "STATE", "VIEW", ">ROUNDS", ">ACCEPTED", ">REFUSED", "LAST EXCHANGES")
     shell.print(show.table(columns, rows, spare=("ACCEPTED",)))

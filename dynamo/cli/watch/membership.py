@@ -54,11 +54,16 @@ class Membership:
         ]
         return sorted(found, key=show.rank)
 
-    def sides(self) -> list[list[str]]:
-        """Group responding nodes by ring state hash, largest group first."""
+    def sides(self, exact: bool = False) -> list[list[str]]:
+        """Group responding nodes by ring state hash, largest group first.
+
+        Unless `exact`, this ignores the items that are always being gossiped under load.
+        """
         groups: dict[str, list[str]] = {}
+        stable = not exact and all("stable_hash" in view for view in self.views.values())
         for name in sorted(self.views, key=show.rank):
-            groups.setdefault(self.views[name]["hash"], []).append(name)
+            view = self.views[name]
+            groups.setdefault(view["stable_hash"] if stable else view["hash"], []).append(name)
         return sorted(groups.values(), key=lambda group: (-len(group), show.rank(group[0])))
 
     @cached_property

@@ -64,6 +64,7 @@ class RingView:
         return {
             **self._head(),
             "hash": f"{cluster.hash:016x}",
+            "stable_hash": f"{cluster.stable_hash:016x}",
             "closed": cluster.closed[1] if cluster.closed else "",
             "members": told,
             "staged": [verb.shown() for verb in staged(cluster)[0]],

@@ -309,6 +309,7 @@ class Members(RingVersion, Staged):
     """A node's view of the membership. `closed` is why it refuses clients, or empty."""
 
     hash: str
+    stable_hash: NotRequired[str]  # without boot numbers and tombstone purge marks
     closed: str
     members: list[Member]
 

@@ -117,6 +117,7 @@ class ClusterState:
         "people",
         "properties",
         "records",
+        "stable_hash",
         "staged",
         "stats",
         "store",
@@ -165,6 +166,7 @@ class ClusterState:
         self.tasks: dict[int, Task] = {}
         self.goals = [NO_GOAL] * config.partitions
         self.hash = 0
+        self.stable_hash = 0  # without the items that writes and deletes routinely change
         self._buckets: dict[int, int] = {}
         self.news: dict[str, None] = {}  # keys of what changed here; whoever spreads it clears it
         self.moved: dict[int, None] = {}  # arcs whose register or goal changed; `moves` clears it
@@ -572,6 +574,8 @@ class ClusterState:
     def _toggle(self, key: str, value: bytes) -> None:
         digest = int.from_bytes(_digest(key.encode() + b"=" + value)[:8], "big") >> 1
         self.hash ^= digest
+        if key[0] not in "lc":
+            self.stable_hash ^= digest
         bucket = bucket_of(key)
         self._buckets[bucket] = self._buckets.get(bucket, 0) ^ digest
 
