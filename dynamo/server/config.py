@@ -498,7 +498,7 @@ def _check_name(what: str, name: str) -> None:
         raise ConfigError(
             f"{what} must be 1 to 64 letters, digits, '.', '_' or '-', not {name!r}"
             if name
-            else f"{what} is missing: set the name that identifies the node in the ring"
+            else f"{what} is missing: set it to 1 to 64 letters, digits, '.', '_' or '-'"
         )
 
 

@@ -13,6 +13,8 @@ log = logging.getLogger("dynamo.server")
 
 CHECK_MS = 250
 DRAIN_MS_MIN = 1_000  # clients need time to switch to other nodes
+ALONE_MS, ALONE_REPEAT_MS = 10_000, 60_000  # when a node reports that it has found no other node
+SEEDS_SHOWN = 3
 
 
 class Lifecycle:
@@ -24,6 +26,7 @@ class Lifecycle:
         self._discovery = discovery
         self._address = address
         self._due_ms = 0
+        self._alone_due_ms = -1
         self._drain_began_ms = -1
         self.stopped = False
         self.moved = False  # the node has a new IP address, and must bind its ports again
@@ -45,6 +48,7 @@ class Lifecycle:
             self._due_ms = now_ms + CHECK_MS
             self.moved = self._discovery.own_address(self._address) not in ("", self._address)
             self.update_seeds()
+            self._report_if_alone(now_ms)
         return self.stopped or self.moved or self._node.duplicates.is_over(now_ms)
 
     def update_seeds(self) -> None:
@@ -54,6 +58,24 @@ class Lifecycle:
             own = Address(self._address, self._settings.peer.port)
             self._node.gossip.set_seeds([str(seed) for seed in seeds if seed != own])
             self._node.bootstrap.resolving = bool(self._settings.seeds) and not seeds
+
+    def _report_if_alone(self, now_ms: int) -> None:
+        """A peer with another secret closes the connection without a reason, so suggest one."""
+        cluster = self._node.cluster
+        if self._alone_due_ms < 0:
+            self._alone_due_ms = now_ms + ALONE_MS
+        if now_ms < self._alone_due_ms or cluster.confirmed or cluster.peers():
+            return
+        self._alone_due_ms = now_ms + ALONE_REPEAT_MS
+        names = ", ".join(self._settings.seeds[:SEEDS_SHOWN])
+        if found := self._discovery.seeds():
+            log.warning(
+                f"no other node has responded at {names}: check that one is running and reachable, "
+                "and has the same cluster name and secret file",
+                extra={"data": {"addresses": ",".join(map(str, found[:SEEDS_SHOWN]))}},
+            )
+        else:
+            log.warning(f"no seed resolves to an IPv4 address yet: {names}")
 
     def _is_drained(self, elapsed_ms: int) -> bool:
         node = self._node

@@ -50,7 +50,7 @@ def recover(pods: Pods) -> None:
 def scale(pods: Pods, verb: str) -> None:
     for pod in EXTRA:
         pods.wait(lambda pod=pod: passes(pods, pod, "startupProbe"))
-        pods.dynamo(f"cluster {verb} {pod}")
+        pods.dynamo(f"cluster {verb} {pod} --timeout 20s")
     pods.dynamo("cluster commit --yes --wait")
 
 
@@ -60,11 +60,12 @@ def test_the_statefulset_survives_rescheduling_and_scaling(tmp_path: Path) -> No
         pods.wait(lambda: "for dynamo-1 to bootstrap" in pods.log("dynamo-0"))
         pods.wait(lambda: passes(pods, "dynamo-0", "livenessProbe"))
         assert not passes(pods, "dynamo-0", "readinessProbe")
-        assert "is waiting for" in pods.dynamo("status", code=3)
+        assert "is waiting for" in pods.dynamo("status --timeout 10s", code=3)
         pods.start("dynamo-1")
         assert pods.healthy() == pods.addresses
         pods.wait(lambda: passes(pods, "dynamo-0", "readinessProbe"))
-        assert {x["door"] for x in json.loads(pods.dynamo("status --json"))["nodes"]} == {"keys"}
+        nodes = json.loads(pods.dynamo("status --json --timeout 10s"))["nodes"]
+        assert {node["door"] for node in nodes} == {"keys"}
         start_load(pods)
 
         for pod in FOUNDERS:
@@ -127,6 +128,7 @@ def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_p
         (check,) = re.findall(r"^ +CMD (.*)", (DEPLOY / "Dockerfile").read_text(), re.M)
         assert not pods.execute("dynamo-0", sys.executable, *json.loads(check)[1:]).returncode
 
+        assert "node.key_file" in pods.dynamo("keys rotate nodes")
         pods.dynamo("backup /var/lib/dynamo/saved")
         pods.stop("dynamo-0")
         pods.dynamo("restore /var/lib/dynamo/saved/dynamo-0", pod="dynamo-0")
@@ -145,10 +147,10 @@ def test_doctor_reports_a_sole_founder_edited_settings_and_a_second_ring(tmp_pat
     with running(tmp_path, manifest) as pods:
         pods.start("dynamo-0", "dynamo-1")
         pods.healthy()
-        assert "only initial member" not in pods.dynamo("doctor --json", code=5)
-        pods.dynamo("cluster join dynamo-1")
+        assert "only initial member" not in pods.dynamo("doctor --json --timeout 10s", code=5)
+        pods.dynamo("cluster join dynamo-1 --timeout 20s")
         pods.dynamo("cluster commit --yes --wait")
-        assert "only initial member" in pods.dynamo("doctor --json", code=5)
+        assert "only initial member" in pods.dynamo("doctor --json --timeout 10s", code=5)
 
         pods.stop("dynamo-0", crash=True)
         pods.renumber("dynamo-0")
@@ -176,5 +178,5 @@ def test_doctor_reports_a_sole_founder_edited_settings_and_a_second_ring(tmp_pat
         pods.start("dynamo-1")
         pods.wait(lambda: all("a separate ring" in pods.log(pod) for pod in pods.processes))
         for pod in pods.processes:
-            findings = pods.dynamo(f"doctor --json --url dynamo://{pod}", code=5)
+            findings = pods.dynamo(f"doctor --json --url dynamo://{pod} --timeout 5s", code=5)
             assert "two separate rings" in findings

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -16,8 +17,10 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Member, Table
+from dynamo.core.node import Node
 from dynamo.server import discovery
 from dynamo.server.config import DEFAULT_FILE, ConfigError, load
+from dynamo.server.lifecycle import Lifecycle
 from dynamo.storage import MemoryStore, open_store
 from tests.support.commands import Out, run_json
 
@@ -79,6 +82,28 @@ def test_a_host_name_that_the_machine_maps_to_loopback_stays_reachable(
             time.sleep(0.001)
         placed = found.settings_at(address)
     assert (placed.bound(placed.peer).host, placed.me.host) == (listens, host)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "message"), [(["127.0.0.9"], "same cluster name and secret"), ([], "no seed")]
+)
+def test_a_node_that_finds_no_other_node_logs_why(
+    environ: dict[str, str],
+    addresses: list[str],
+    message: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(discovery, "_resolve", lambda host: addresses)
+    settings = load(DEFAULT_FILE, environ | {"DYNAMO_NODE_CLIENT": "127.0.0.1:7001"})
+    node = Node(settings.config, settings.me, [], settings.cluster, MemoryStore(), Random(1))
+    with closing(discovery.Discovery(settings)) as found:
+        while len(found.seeds()) < len(addresses):
+            time.sleep(0.001)
+        lifecycle = Lifecycle(settings, node, found, "127.0.0.1")
+        for now_ms in range(0, 60_000, 1_000):
+            lifecycle.is_over(now_ms)
+    assert caplog.text.count(message) == 1
 
 
 @pytest.mark.parametrize(("name", "value"), [("n", "5"), ("n", "2"), ("partitions", "64")])

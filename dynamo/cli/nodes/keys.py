@@ -116,6 +116,9 @@ def _give(shell: Shell, name: str, out: Path | None, body: dict[str, Any]) -> No
     if shell.json:
         shell.emit({"file": str(path), **told})
         return
+    if any(role == "node" for role, *_ in told["allow"]):
+        shell.print(f"Wrote {path}. Replace node.key_file with it, and restart one node at a time.")
+        return
     shell.print(f"Wrote {path}. Share it only with {name}, and set DYNAMO_KEY to its path there.")
 
 
