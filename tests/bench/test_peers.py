@@ -108,7 +108,10 @@ def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     assert [(cell["workload"], cell["in_flight"]) for cell in result["cells"]] == [
         ("get", 1), ("put", 1),
     ]  # fmt: skip
-    assert "one at a time" in capsys.readouterr().out
+    assert all("one at a time" in cell["marks"] for cell in result["cells"])
+    (table,) = command.report_of(result).tables  # a terminal may wrap the printed cells
+    assert all("one at a time" in row[-1] for row in table.rows)
+    assert "RocksDB local" in capsys.readouterr().out
     assert command.main(["verify", str(tmp_path)]) == command.FINE
 
 
