@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter, deque
 from typing import Any
 
 import pytest
 
-from dynamo.client.calls.batch import BATCH_OPS, stream
+import dynamo
+from dynamo.client.calls.batch import BATCH_OPS, SLICE_OPS, stream
+from dynamo.client.deadlines import now_ms as clock_ms
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.recent_writes import KEYS_MAX, RECENT_MS, RecentWrites
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.server.admission import WAIT_MS
-from tests.support.client_fakes import TAG, ring_is
+from tests.support.client_fakes import TAG, FakeRing, ring_is
 
 MEMBERS = [(f"n{i}", "127.0.0.1", i) for i in (1, 2, 3)]
 PRIMARY = "127.0.0.1:1"
@@ -84,3 +87,27 @@ def test_a_batch_does_not_overload_a_slow_node(put_ms: float) -> None:
 @pytest.mark.parametrize("link_ms", [1, 100])
 def test_a_batch_uses_the_full_window_on_a_fast_node_at_any_distance(link_ms: int) -> None:
     assert queue_of_batch(0.02, link_ms)[1] == BATCH_OPS
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_batch_sends_after_each_slice_of_finished_operations(blocking: bool) -> None:
+    def flow(engine: Engine) -> Any:
+        pauses = [Op(PAUSE, b"", 0, ()) for _ in range(2 * SLICE_OPS + 1)]  # they end together
+        assert (yield pauses) == pauses[:SLICE_OPS]
+        sent = engine._outbox.sent
+        put = Op(m.Put, KEYS[0], clock_ms() + 60_000, PUT)
+        assert (yield [put]) == pauses[SLICE_OPS:-1]
+        assert engine._outbox.sent > sent
+        assert (yield [])[0] is pauses[-1]
+
+    async def in_a_loop() -> None:
+        async with dynamo.connect_async(ring.url, wait=30) as kv:
+            await kv._core.run_batch(flow(kv._core.engine))
+
+    with FakeRing() as ring:
+        if blocking:
+            with dynamo.connect(ring.url, wait=30) as kv:
+                kv._core.run_batch(flow(kv._core.engine))
+        else:
+            asyncio.run(in_a_loop())

@@ -34,6 +34,9 @@ GROWS_EVERY = 32
 WRITE_OPS, WRITE_OPS_MIN = 100, 64
 QUEUED_MS = 25
 WRITE_STEP = 0.25  # per response, so the window changes by a quarter per round trip
+# Drivers resume this many operations at a time, and send their successors before taking more. If a
+# whole window travelled together, the client, coordinator and replicas would take turns to idle.
+SLICE_OPS = 128
 PROGRESS_KEYS = 100  # are done between two calls of `progress`
 MISSING: Any = object()  # what a get in a batch returns for a key without a value
 
@@ -104,6 +107,13 @@ class _Batch:
         if fastest_ms is None or took_ms < fastest_ms:
             self._fastest_ms[put.coordinator] = fastest_ms = took_ms
         return took_ms > fastest_ms + QUEUED_MS
+
+
+def take_slice(finished: list[Op]) -> list[Op]:
+    """Remove and return the oldest finished operations. Another thread may be appending more."""
+    taken = finished[:SLICE_OPS]
+    del finished[: len(taken)]
+    return taken
 
 
 def stream(

@@ -21,7 +21,7 @@ from threading import get_ident
 from typing import TypeVar, cast
 
 from dynamo.client import origin
-from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
 from dynamo.client.drivers.thread_driver import end, loosely
@@ -182,10 +182,12 @@ class AsyncCore:
                     op.waiter = group
                     self.engine.submit(now, op)
                 self._schedule()
-                if not group.done:
+                if group.done:
+                    await asyncio.sleep(0)  # lets the flush run
+                else:
                     group.future = loop.create_future()
                     await group.future
-                done, group.done = group.done, []
+                done = take_slice(group.done)
                 for op in done:
                     del under_way[op]
                 ops = flow.send(done)

@@ -37,7 +37,7 @@ from typing import Any, TypeVar, cast
 from weakref import WeakMethod
 
 from dynamo.client import origin
-from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
 from dynamo.client.drivers.wires import Discover, Wires, read_key
@@ -205,7 +205,7 @@ class Core:
                         end(op, error)
                         waiter.done.append(op)
                 begun = True
-                done, waiter.done = waiter.done, []
+                done = take_slice(waiter.done)
                 for op in done:
                     del under_way[op]
                 ops = flow.send(done)
