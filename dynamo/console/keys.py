@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 
-from dynamo.cli.common import show, suggest
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.common.survey import Survey
 from dynamo.cli.values import explain, keyview
@@ -125,7 +125,6 @@ def inspect(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> d
     """Return what `dynamo explain` shows."""
     full = _full_key(shell, found, bucket, group, key)
     view = explain.inspect(shell, found, full)
-    command = suggest.command("explain", key, bucket=bucket, group=group or None)
     replicas = [holding for holding in view.holdings if holding.is_owner]
     return {
         "label": _entry(full)["label"],
@@ -135,7 +134,7 @@ def inspect(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> d
         "values": [_value(view, value) for value in view.values],
         "nodes": [_holding(view, holding) for holding in view.holdings if holding.role],
         "notes": [note for note in explain.notes(view, found.sides()) if note],
-        "next": explain.next_command(view, command.removeprefix("dynamo explain ")),
+        "next": explain.next_step(view, key, bucket=bucket, group=group or None).splitlines()[0],
     }
 
 

@@ -11,6 +11,7 @@ from dynamo.cli.watch.findings import CRITICAL, DEGRADED
 from dynamo.console.snapshot import Problem
 
 EVENTS_MAX = 500
+BRIEF_S = 3.0  # a finding that clears within this time gets one event at most
 
 
 @dataclass(frozen=True)
@@ -30,6 +31,7 @@ class Timeline:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._uptimes_ms: dict[str, int] = {}
         self._open: dict[tuple[str, ...], list[Problem]] = {}
+        self._first: dict[tuple[str, ...], Event] = {}  # the event that opened each subject
         self._lost = False
 
     def lose(self, now_s: float) -> None:
@@ -81,8 +83,18 @@ class Timeline:
             if all(finding.fix != old.finding.fix for old in before.get(subject, ())):
                 kind = "bad" if finding.level in (DEGRADED, CRITICAL) else "warn"
                 self.events.append(Event(now_s, kind, finding.what, problem.nodes))
+                self._first.setdefault(subject, self.events[-1])
         for subject, (old, *_) in before.items():
+            if subject not in self._open:
+                self._clear(now_s, self._first.pop(subject), old)
+
+    def _clear(self, now_s: float, first: Event, last: Problem) -> None:
+        is_brief = now_s - first.at < BRIEF_S and first.text == last.finding.what
+        if not is_brief or first not in self.events:
             # A node that stops responding also stops reporting its problems, so this does not
             # claim that the cause was fixed.
-            if subject not in self._open:
-                self.events.append(Event(now_s, "good", f"Cleared: {old.finding.what}", old.nodes))
+            self.events.append(Event(now_s, "good", f"Cleared: {last.finding.what}", last.nodes))
+            return
+        self.events.remove(first)
+        if not last.finding.passes:
+            self.events.append(Event(first.at, "warn", f"Briefly: {first.text}", first.nodes))

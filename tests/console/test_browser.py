@@ -146,6 +146,7 @@ def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page,
         ring.kill(name)
     expect(page.get_by_role("alert")).to_contain_text("Lost contact with the ring")
     expect(page.get_by_role("banner")).to_contain_text("disconnected")
+    expect(region(page, "Health").locator("h1")).to_have_text("unknown")
     ring.start("n1")
     expect(page.get_by_role("alert")).to_be_empty()
     expect(region(page, "Health")).to_contain_text("1 of 5")

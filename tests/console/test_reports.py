@@ -1,6 +1,7 @@
 """Metrics, events and snapshots, derived from scripted replies."""
 
 import math
+from itertools import count
 
 import pytest
 
@@ -58,12 +59,12 @@ def test_quantile_of_an_empty_or_overflowing_histogram(counts, expected):
 
 
 def test_the_timeline_reports_each_change_once():
-    ring, timeline = Troubled(), Timeline()
+    ring, timeline, clock = Troubled(), Timeline(), count(0, 10)
 
     def poll():
         facts = facts_of(ring)
         timeline.events.clear()
-        timeline.record(0, facts.found, problems(facts))
+        timeline.record(next(clock), facts.found, problems(facts))
         return [event.text for event in timeline.events]
 
     assert poll() == ["Started monitoring 3 nodes"]
@@ -74,6 +75,15 @@ def test_the_timeline_reports_each_change_once():
     ring.nodes["n3"].state, ring.says["n3"]["up_ms"] = "up", 10
     timeline.lose(0)
     assert poll() == ["Reconnected to the ring", "n3 restarted", "Cleared: n3 is down"]
+
+
+def test_a_brief_finding_is_one_event_and_a_harmless_one_is_none():
+    ring, timeline = Troubled(), Timeline()
+    for now_s, (state, hints) in enumerate([("up", {}), ("down", {"n3": 5}), ("up", {})]):
+        ring.nodes["n3"].state, ring.nodes["n1"].hints = state, hints
+        facts = facts_of(ring)
+        timeline.record(now_s, facts.found, problems(facts))
+    assert [(x.at, x.text) for x in timeline.events][1:] == [(1, "Briefly: n3 is down")]
 
 
 def test_a_truncated_matrix_keeps_the_node_that_is_down():

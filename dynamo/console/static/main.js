@@ -1,7 +1,7 @@
 // The page frame, routing and polling.
 //
-// A view exports `render({state, params, data})`. It may export `load(state, params, data)`, whose
-// result becomes `data` and which is called after every poll.
+// A view exports `render({state, params, data, lost})`. It may export `load(state, params, data)`,
+// whose result becomes `data` and which is called after every poll.
 
 import { api, href, route, takeToken } from "./api.js";
 import { h, patch } from "./dom.js";
@@ -73,7 +73,9 @@ function outage() {
 }
 
 function banner([title, text, detail]) {
-  return h("div.banner.bad", h("strong", title), " ", text, detail && h("p", detail));
+  const parts = detail?.split("`").map((part, i) => (i % 2 ? h("code", part) : part));
+  return h("div.banner.bad", h("strong", title), " ", text,
+    parts && h("details", h("summary", "Details"), h("p", parts)));
 }
 
 function draw() {
@@ -90,7 +92,7 @@ function draw() {
     h("div.alerts", { role: "alert" },
       lost ? banner(lost) : page.error && banner(["Request failed:", page.error])),
     h("main", { class: lost && "stale", "data-key": page.view.title },
-      state ? page.view.render({ ...page, state }) : !lost && empty("Loading…")),
+      state ? page.view.render({ ...page, state, lost }) : !lost && empty("Loading…")),
     h("footer", state && `Updated ${timestamp(state.updated)}`)));
 }
 

@@ -48,7 +48,8 @@ export function render({ state, params, data }) {
   return [
     heading(title),
     h("div.card.flush", usage?.buckets ? bucketTable(usage) : empty(usage?.error ?? "Loading…")),
-    card("Keys", data && `${plural(data.keys.size, "key")} in ${percent(data.searched)} of the ring`,
+    card("Keys", data && plural(data.keys.size, "key") +
+      (data.searched < 1 ? ` in ${percent(data.searched)} of the ring` : ""),
       searchForm("buckets", "List keys",
         ["bucket", "Bucket", params.bucket ?? state.bucket],
         ["prefix", "Key prefix", params.prefix, "All keys"]),

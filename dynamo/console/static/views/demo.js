@@ -34,7 +34,7 @@ export function render(demo, data) {
       "aria-disabled": Boolean(action.blocker),
       title: action.blocker,
       onclick: () => start(action),
-    }, h("span.step", { "aria-hidden": true }, i + 1), action.label))),
+    }, h("span.step", { "aria-hidden": true }, i + 1), h("span.label", action.label)))),
     h("div.story",
       h("div.narration", { "aria-live": "polite" }, h("h1", step.title), h("p", step.text)),
       network(demo, data?.cart),

@@ -14,24 +14,25 @@ const EVENTS_SHOWN = 6;
 export const title = "Overview";
 export const load = (state) => state.demo && demo.load(state.demo);
 
-export function render({ state, data }) {
+export function render({ state, data, lost }) {
   const pictures = h("div.columns", ring(state), matrix(state));
   return [
     state.demo
-      ? [demo.render(state.demo, data), pictures, health(state), findings(state)]
-      : [health(state), findings(state), pictures],
+      ? [demo.render(state.demo, data), pictures, health(state, lost), findings(state)]
+      : [health(state, lost), findings(state), pictures],
     h("div.optional", state.transfers.length > 0 && transfers(state)),
     card("Recent events", h("a", { href: href("events") }, "All events"),
       eventList(state.events.slice(0, EVENTS_SHOWN))),
   ];
 }
 
-function health({ verdict, message, nodes, metrics, hints, under_replicated: under }) {
+function health({ verdict, message, nodes, metrics, hints, under_replicated: under }, lost) {
   const up = nodes.filter(({ answers }) => answers).length;
   return h("section.card.health", { "aria-label": "Health" },
-    h("div.verdict", h("h1", swatch(LEVELS[verdict]), verdict), h("p.muted", message)),
+    h("div.verdict", h("h1", swatch(LEVELS[verdict]), lost ? "unknown" : verdict),
+      h("p.muted", lost ? `Last known state: ${verdict}; ${message}` : message)),
     stats(
-      ["Nodes responding", `${up} of ${nodes.length}`, up < nodes.length && "bad"],
+      ["Nodes responding", lost ? "–" : `${up} of ${nodes.length}`, up < nodes.length && "bad"],
       ["Under-replicated partitions", number(under), under && "bad"],
       ["Pending hints", number(hints), hints && "warn"],
       ["Requests/s", number(metrics.requests)],
