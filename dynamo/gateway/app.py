@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import resource
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -99,4 +101,11 @@ class Settings:
             self.tokens,
             self.hosts,
         )
+        # Each waiting request holds a descriptor, and the usual soft limit is only 1,024.
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < hard:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        # Requests free what they allocate, so frequent collections would find almost nothing.
+        gc.freeze()
+        gc.set_threshold(20_000)
         serve(gateway.app, listener, on_shutdown=gateway.worker.stopping.set, **self.tls)

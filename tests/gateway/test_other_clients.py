@@ -65,6 +65,10 @@ SCHEMATHESIS = """
 [parameters]
 "query.wait" = "10ms"
 "query.timeout" = "10s"
+"query.r" = "quorum"
+"query.pr" = "one"
+"query.w" = "all"
+"query.pw" = "1"
 """
 
 
