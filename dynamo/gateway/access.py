@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.client.api.aio import AsyncClient
-from dynamo.client.causality.memory import Common
 from dynamo.client.drivers.wires import read_key
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError
@@ -32,7 +31,7 @@ Connect = Callable[[str | None], AsyncClient]
 
 def read_tokens(path: Path) -> Tokens:
     """Parse lines of the form `TOKEN KEY_FILE`. Errors never quote a line, which is a secret."""
-    read_secret(path, ())  # checks that only the owner has access
+    read_secret(path, ("tokens",))  # only for its check of the permissions: the file is not JSON
     try:
         lines = decode_text(path.read_bytes()).splitlines()
     except ValueError:
@@ -65,7 +64,7 @@ class Clients:
     def __init__(self, connect: Connect, tokens: Tokens | None) -> None:
         self._tokens = tokens
         keys: set[str | None] = {None} if tokens is None else {*tokens.values()}
-        self._clients = {key: _prepared(connect(key)) for key in keys}
+        self._clients = {key: _undecoded(connect(key)) for key in keys}
 
     def authenticate(self, token: bytes) -> AsyncClient:
         """Return the client for a request's bearer token."""
@@ -95,20 +94,6 @@ class _Payloads(Coder):
         return payload
 
 
-class _Stateless(Common):
-    """Does not remember writes whose outcome is unknown.
-
-    A client normally lets its next put replace a sibling that equals such a write. Here, the caller
-    may have repeated that write successfully through another worker, and it must not be lost.
-    """
-
-    __slots__ = ()
-
-    def doubt(self, key: bytes, payload: bytes) -> None:
-        pass
-
-
-def _prepared(client: AsyncClient) -> AsyncClient:
+def _undecoded(client: AsyncClient) -> AsyncClient:
     client._coder = _Payloads()
-    client._core.callers.common.__class__ = _Stateless
     return client
