@@ -27,6 +27,8 @@ def test_the_statefulset_matches_the_kubernetes_schema(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not shutil.which("docker-compose"), reason="docker-compose is not installed")
 def test_the_compose_file_gives_every_node_the_same_environment() -> None:
+    if subprocess.check_output(["docker-compose", "version", "--short"]).startswith(b"1."):
+        pytest.skip("the file needs Compose 2 or later")
     argv = ["docker-compose", "-f", DEPLOY / "compose.yaml", "--profile", "five", "config"]
     services = json.loads(subprocess.check_output([*argv, "--format", "json"]))["services"]
     for number in range(5):
