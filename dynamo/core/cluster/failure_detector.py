@@ -241,7 +241,8 @@ class FailureDetector:
             self.doubts -= 1
             self.came_up.append(name)
             self._turn.awake = True
-            self._report("up", name)
+            if not self.muted:
+                self._events.append(("up", name))
             if len(self._peers) > PROBES_MAX:  # no suspect any more: it has turns again
                 peer.probe_due_ms = self._slot(now_ms + self._config.probe_ms, len(self._peers))
 
@@ -324,7 +325,8 @@ class FailureDetector:
             self._suspect(name, peer)
         if peer.state is SUSPECT and now_ms >= self._down_ms(peer):
             peer.state = DOWN
-            self._report("down", name)
+            if not self.muted:
+                self._events.append(("down", name))
         if 0 <= peer.ask_due_ms <= now_ms:
             peer.ask_due_ms = -1
             if peer.state is SUSPECT and peer.probed_ms >= 0:
@@ -389,11 +391,8 @@ class FailureDetector:
         # In a large ring its next turn may be far off, and one probe is no evidence.
         peer.probe_due_ms = min(peer.probe_due_ms, peer.sent_ms + self._config.probe_ms)
         self.doubts += 1
-        self._report("suspect", name)
-
-    def _report(self, event: str, name: str) -> None:
         if not self.muted:
-            self._events.append((event, name))
+            self._events.append(("suspect", name))
 
     def _set_timer(self, name: str, peer: _Peer, due_ms: int) -> None:
         self._ordinal += 1
