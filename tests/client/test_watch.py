@@ -11,7 +11,7 @@ import pytest
 
 import dynamo
 from dynamo.client.protocol.waits import Limit
-from dynamo.client.watching import watcher
+from dynamo.client.watching import subscriptions, watcher
 from dynamo.client.watching.versions import Version
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import waiters
@@ -136,6 +136,38 @@ def test_a_group_is_reread_when_more_keys_change_than_a_node_remembers(store, mo
     assert watch.poll(SOON) is None
     group.put_many(dict.fromkeys(range(6), 1))
     assert drain(watch) == [(number, 1) for number in range(6)]
+
+
+def test_a_slow_initial_load_is_not_repeated(ring, monkeypatch):
+    monkeypatch.setattr(watcher, "PAGE_KEYS", 2)
+    group = ring.client().group("ada")
+    group.put_many(dict.fromkeys(range(8), 1), w="all")
+    watch = group.watch()
+    for _ in range(8):
+        next(watch)
+        ring.advance(5)
+    assert watch.poll(SOON) is None
+    assert group.metrics()["requests"]["range"] == {"ok": 1}
+
+
+def test_a_reread_that_outlasts_the_subscriptions_does_not_cause_another(ring, monkeypatch):
+    for module, name, value in (
+        (watcher, "PAGE_KEYS", 1),
+        (watcher, "POLL_MS", 100),
+        (waiters, "TOPIC_KEYS_MAX", 1),
+        (subscriptions, "HOLD_MS", 100),
+        (subscriptions, "RESPONSE_MS", 300),
+    ):
+        monkeypatch.setattr(module, name, value)
+    group = ring.client().group("ada")
+    group.put_many(dict.fromkeys(range(200), 1), w="all")
+    watch = group.watch()
+    drain(watch)
+    group.put_many({0: 2, 1: 2}, w="all")
+    assert drain(watch, 5) == [(0, 2), (1, 2)]
+    before = reads(group)
+    assert watch.poll(2) is None
+    assert reads(group) == before
 
 
 def test_a_deadline_block_ends_the_wait(store):

@@ -57,12 +57,15 @@ class Subscriptions:
         for each in self._all:
             each.op = None
 
-    def renew(self, now_ms: int) -> list[Wait]:
-        """Return a request for each replica that has none in flight."""
+    def renew(self, now_ms: int, hold: bool = True) -> list[Wait]:
+        """Return a request for each replica that has none in flight.
+
+        Without `hold`, return only those that keep a subscription from lapsing.
+        """
         ops = []
         for index, each in enumerate(self._all):
-            if each.op is None and each.retry_ms <= now_ms:
-                hold_ms = max(0, each.live_until_ms - RESPONSE_MS - now_ms)
+            hold_ms = max(0, each.live_until_ms - RESPONSE_MS - now_ms)
+            if each.op is None and each.retry_ms <= now_ms and (hold or not hold_ms):
                 deadline_ms = now_ms + hold_ms + RESPONSE_MS
                 each.op = Wait(self._topic, index, each.last, hold_ms, deadline_ms)
                 ops.append(each.op)

@@ -100,6 +100,7 @@ class Watcher:
         # group, the topic itself stands for its listing.
         self._dirty: dict[bytes, int] = {topic: 0}
         self._events = 0
+        self._listed = 0  # keys in the last listing, which bounds `_dirty`
         self._page_keys = PAGE_KEYS
         self._largest = 0  # the largest value size seen since the last listing began
         self._round_trip_ms = 0
@@ -128,7 +129,7 @@ class Watcher:
         # A WAIT that is cancelled before it can be answered would hide a change from every poll.
         grace_ms = self._view._now() + min(2 * self._round_trip_ms + 2, GRACE_MS_MAX)
         limit: list[Op] = [] if until_ms is None else [Limit(max(until_ms, grace_ms))]
-        connect_ms = self._view._now() + CONNECT_MS
+        connect_ms = grace_ms + CONNECT_MS
         while not self.ready and not self.closed:
             if self._error is not None:
                 error, self._error = self._error, None
@@ -141,7 +142,10 @@ class Watcher:
                 due_ms = self._mark_due(now_ms)
                 if self._dirty and now_ms >= self._not_before_ms:
                     last = self._timed_out
-                    yield from self._alongside(self._read_dirty(), limit)
+                    # Subscriptions that lapse during a long reread would cause the next one.
+                    backlog = len(self._dirty) > self._listed + PAGE_KEYS
+                    waits = [] if backlog else subscriptions.renew(now_ms, hold=False)
+                    yield from self._alongside(self._read_dirty(), [*limit, *waits])
                     limit = []
                     if last and self._error is None:
                         return
@@ -274,7 +278,7 @@ class Watcher:
         except DynamoError as error:
             self._failed(self._topic, error)
             return
-        self._largest = walk.largest
+        self._listed, self._largest = len(keys), walk.largest
         if not self._started:  # the initial state is delivered in key order
             keys += [full for full in self._dirty if full != self._topic]
             self._dirty = {self._topic: self._dirty[self._topic]}
