@@ -6,8 +6,10 @@ import asyncio
 import gc
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 import dynamo
 from dynamo.client.protocol.waits import Limit
@@ -303,6 +305,22 @@ def test_a_slower_clock_does_not_bring_an_expired_value_back():
     responses = [m.GetOk(0, context, values, []) for values in ([value], [], [value])]
     changes = [version.accept(version.without_expired(x, 2_000)) for x in responses]
     assert changes == [True, True, False]
+
+
+def test_an_expiry_arrives_after_a_replica_has_briefly_reported_a_wrong_time(ring, monkeypatch):
+    def send(self, client, response):
+        hour_ahead = self._turn.wall_ms + 3_600_000
+        self._replies.reply(client, replace(response, wall_ms=hour_ahead))
+
+    kv = ring.client()
+    kv.put("k", 1, ttl=8, w="all")
+    watch = kv.watch("k")
+    with monkeypatch.context() as patch:
+        for host in ring.world.hosts.values():
+            watching = host.node.watching
+            patch.setattr(watching.waiters, "_send", partial(send, watching))
+        assert next(watch).value == 1
+    assert not watch.poll(9).exists
 
 
 def test_a_sibling_hidden_by_last_write_wins_is_not_taken_for_expired():

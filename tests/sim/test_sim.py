@@ -427,7 +427,7 @@ def test_a_failing_seed_tells_its_draw_the_story_of_the_key_and_how_to_replay_it
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", [*range(6), 4_200_007, 4_400_344])
+@pytest.mark.parametrize("number", [*range(6), 4_200_007, 4_400_344, 4_500_039])
 def test_range_reads_and_watches_hold_under_faults(number: int) -> None:
     report = run(PROFILES["groups"](number))
     assert not report.violations, report.story()

@@ -96,6 +96,7 @@ class Watcher:
         self._subscriptions = Subscriptions(topic)
         self._versions: dict[bytes, Version] = {}
         self._expiries: dict[bytes, int] = {}  # when to reread each expiring key, in ring time
+        self._overdue_ms = 0  # no expiring key is reread before this time, on the client's clock
         # Keys to read, in order, each with the number of the last event that made it dirty. For a
         # group, the topic itself stands for its listing.
         self._dirty: dict[bytes, int] = {topic: 0}
@@ -192,7 +193,7 @@ class Watcher:
                 self._mark(full)
         offset_ms = self._subscriptions.clock_offset_ms
         if self._expiries and offset_ms is not None:
-            first_ms = min(self._expiries.values()) - offset_ms
+            first_ms = max(min(self._expiries.values()) - offset_ms, self._overdue_ms)
             due_ms = min(due_ms, first_ms)
             if first_ms <= now_ms:
                 for full in [k for k, ms in self._expiries.items() if ms - offset_ms <= now_ms]:
@@ -327,9 +328,9 @@ class Watcher:
             del self._versions[full]
         self._expiries.pop(full, None)
         if expires_ms := version.expires_ms:
-            # If the value is overdue, the node that was read has a slower clock: back off.
-            delay_ms = min(ring_ms - expires_ms + 1, POLL_MS)
-            self._expiries[full] = max(expires_ms, ring_ms + delay_ms)
+            self._expiries[full] = expires_ms
+            if ring_ms >= expires_ms:  # the node that was read has a slower clock: back off
+                self._overdue_ms = op.ended_ms + min(ring_ms - expires_ms + 1, POLL_MS)
 
     def _succeeded(self, full: bytes, event: int) -> None:
         self._started = True
