@@ -16,7 +16,7 @@ TTL_S_MAX = 2**53 // 1000  # the client's limit
 LEVEL_MAX = 255  # the largest replication factor
 
 REQUESTS_MAX = 2_000
-WAITS_MAX = 10_000
+WAITS_MAX = 2_000
 BUFFERED_BYTES_MAX = 256 << 20
 
 

@@ -3,6 +3,7 @@ tests; `.ci/run` takes the second one from README word for word."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -46,8 +47,9 @@ def test_the_first_commands_set_up_and_the_second_ones_test(readme: str) -> None
 
 def test_ci_takes_the_test_command_from_readme_and_has_none_of_its_own() -> None:
     script = (ROOT / ".ci" / "run").read_text("utf-8")
-    installs = [line for line in script.splitlines() if "pip install" in line]
-    assert [line.split()[-1] for line in installs] == ["uwsgi"], "only uWSGI needs a compiler"
+    before, after = script.split('step "tests" ')
+    assert "pip install" not in before, "README's command must install all that it needs"
+    assert re.findall(r"pip install -q (.*)", after) == ["uwsgi '.[test-thorough]'"]
     assert f"^```({'|'.join(COMMANDS)})$" in script
 
 
