@@ -4,6 +4,9 @@ While writes continue, RocksDB's own compactions bound the obsolete data. This m
 set that shrinks: it compacts once the stored bytes or rows are well below their peak since the
 previous compaction. The row count also covers partitions that moved to another node, and tombstones
 from before a restart.
+
+On a nearly full disk, the store pauses RocksDB's own compactions. This module then also compacts
+when the files grow faster than the data, because overwrites leave obsolete data too.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ class Compactable(Protocol):
 
     def free_ok(self) -> bool: ...
 
+    def is_cramped(self) -> bool: ...
+
     def compact(self) -> Job: ...
 
 
@@ -61,6 +66,8 @@ class Reclaimer:
         self._was_full = False
         self._sample_ms = self._check_ms = self._began_ms = self._resume_ms = 0
         self._bytes_before = 0
+        # The size on disk beyond `Volume.size` after the previous compaction.
+        self._overhead = self._store.disk_bytes() - self._peak.size if self._store else 0
         self._finished = 0
         self._error = ""
 
@@ -92,10 +99,17 @@ class Reclaimer:
             if self._job.running:
                 return
             self._finish(store, self._job.error, now_ms)
-        if self._requested or (now_ms >= self._resume_ms and self._is_due(store, volume)):
+        urgent = self._requested or self._is_bloated(store, volume)
+        if urgent or (now_ms >= self._resume_ms and self._is_due(store, volume)):
             self._requested = False
             self._peak, self._began_ms, self._bytes_before = volume, now_ms, store.disk_bytes()
             self._job = store.compact()
+
+    def _is_bloated(self, store: Compactable, volume: Volume) -> bool:
+        if not store.is_cramped():
+            return False
+        size = store.disk_bytes()
+        return size - volume.size - self._overhead >= max(OBSOLETE_BYTES_MIN, size * OBSOLETE_SHARE)
 
     def _is_due(self, store: Compactable, volume: Volume) -> bool:
         peak, full = self._peak, not store.free_ok()
@@ -109,14 +123,17 @@ class Reclaimer:
         size = store.disk_bytes()
         by_rows = size * (peak.rows - volume.rows) / max(peak.rows, 1)
         obsolete = max(peak.size - volume.size, by_rows)
-        return obsolete >= max(OBSOLETE_BYTES_MIN, size * OBSOLETE_SHARE)
+        share = 0 if self._error else OBSOLETE_SHARE  # a failed compaction left its share behind
+        return obsolete >= max(OBSOLETE_BYTES_MIN, size * share)
 
     def _finish(self, store: Compactable, error: str, now_ms: int) -> None:
         self._job, self._error = None, error
         self._finished += 1
+        size = store.disk_bytes()
+        self._overhead = size - self._volume().size
         self._resume_ms = now_ms + PAUSE_FACTOR * (now_ms - self._began_ms)
         if error:
             log.warning("compaction failed", extra={"data": {"why": error}})
         else:
-            sizes = {"bytes_before": self._bytes_before, "bytes_after": store.disk_bytes()}
+            sizes = {"bytes_before": self._bytes_before, "bytes_after": size}
             log.info("compaction finished", extra={"data": sizes})

@@ -4,13 +4,11 @@ RocksDB compacts in response to the volume of writes. Deletes are small, so with
 compaction the values they replace can stay on disk indefinitely.
 
 A compaction writes its output before it deletes its input, and running out of space would stop the
-node. It therefore starts only if the output is known to fit.
+node. It therefore starts only if the output is known to fit, and keeps puts out of that space.
 """
 
 from __future__ import annotations
 
-import contextlib
-import os
 import shutil
 import time
 from pathlib import Path
@@ -18,29 +16,30 @@ from threading import Thread
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, ReadOptions
 
-from dynamo.storage.database import COMPACTION_BYTES_MAX
+from dynamo.storage.database import can_compact, disk_bytes
 
 SPARE_BYTES = 1 << 20  # for the manifest, the logs and concurrent deletes
 ROW_OVERHEAD_BYTES = 16
 _ROWS_PER_PAUSE = 256
 
 
-def disk_bytes(path: Path) -> int:
-    """Return the size of a database's tables and write-ahead logs."""
-    total = 0
-    with contextlib.suppress(OSError), os.scandir(path) as files:
-        for file in files:
-            if file.name[0].isdigit() and file.name.endswith((".sst", ".log")):
-                with contextlib.suppress(FileNotFoundError):  # deleted by a compaction
-                    total += file.stat().st_size
-    return total
+def stored_bytes(database: Rdict) -> tuple[int, int]:
+    """Return the size of the tables in use, and of the memtables that have yet to be flushed."""
+    return (
+        database.property_int_value("rocksdb.live-sst-files-size") or 0,
+        database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0,
+    )
 
 
 class Compaction:
-    """One compaction, started on construction. If it fails, `error` says why."""
+    """One compaction, started on construction. If it fails, `error` says why.
+
+    While it runs, the database can grow to `size_max` without taking the space for its output.
+    """
 
     def __init__(self, database: Rdict, path: Path) -> None:
         self.error = ""
+        self.size_max: int | None = None
         self._database = database
         self._path = path
         self._cancelled = False
@@ -60,13 +59,15 @@ class Compaction:
 
     def _run(self) -> None:
         try:
-            free = shutil.disk_usage(self._path).free
-            if not self._fits(free - SPARE_BYTES):
-                self.error = (
-                    f"the remaining data does not fit into the {free >> 20} MiB of free disk "
-                    "space: delete more keys, or free other space on the disk"
-                )
-                return
+            size, free = sum(stored_bytes(self._database)), shutil.disk_usage(self._path).free
+            if not can_compact(disk_bytes(self._path), free):
+                if (left := self._room_left(free - SPARE_BYTES)) < 0:
+                    self.error = (
+                        f"the remaining data does not fit into the {free >> 20} MiB of free disk "
+                        "space: delete more keys, or free other space on the disk"
+                    )
+                    return
+                self.size_max = size + left
             options = CompactOptions()
             options.set_exclusive_manual_compaction(False)
             options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
@@ -76,14 +77,14 @@ class Compaction:
                 self.error = f"RocksDB did not complete it; see {self._path / 'LOG'}"
         except Exception as error:
             self.error = str(error)
+        finally:
+            self.size_max = None
 
     def _errors(self) -> int:
         return self._database.property_int_value("rocksdb.background-errors") or 0
 
-    def _fits(self, room: int) -> bool:
-        """Whether `room` bytes can hold one compaction job, or else all live rows."""
-        if room >= min(disk_bytes(self._path), COMPACTION_BYTES_MAX * 3 // 2):
-            return True
+    def _room_left(self, room: int) -> int:
+        """Subtract the size of the live rows from `room`, stopping once it is negative."""
         options = ReadOptions()
         options.fill_cache(False)  # type: ignore[call-arg]  # the stub omits the argument
         rows = self._database.iter(options)
@@ -96,4 +97,4 @@ class Compaction:
             if count % _ROWS_PER_PAUSE == 0:
                 time.sleep(0.001)  # yield the GIL to the event loop
         rows.status()
-        return room >= 0
+        return room

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from rocksdict import (
@@ -31,6 +32,8 @@ BLOCK_CACHE_BYTES = 32 << 20
 OPEN_FILES_MAX = 512
 # The input of one compaction job. Its output must fit into the store's free-space reserve.
 COMPACTION_BYTES_MAX = 512 << 20
+# Below this size, preallocating a log or table could use up the reserve of the disk.
+SMALL_DISK_BYTES = 4 << 30
 
 # As many tables of the newest level as RocksDB takes writes with, at its usual pace.
 _NEW_TABLES_MAX = 20
@@ -42,6 +45,7 @@ _UNCOUNTED = """
   options_file_version=1.1
 [DBOptions]
   compaction_verify_record_count=false
+  allow_fallocate={preallocate}
 [CFOptions "default"]
 [TableOptions/BlockBasedTable "default"]
 """
@@ -54,7 +58,9 @@ PAST_FAULTS = DBRecoveryMode.skip_any_corrupted_record()
 
 def connect(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -> Rdict:
     """Open or create the database in `path`. Exceptions from rocksdict propagate."""
-    options = tuned()
+    total, free = disk_of(path)
+    options = tuned(preallocate=total >= SMALL_DISK_BYTES)
+    options.set_disable_auto_compactions(not can_compact(disk_bytes(path), free - log_bytes(path)))
     options.set_wal_recovery_mode(log)
     # The families' options are passed by name: otherwise rocksdict takes those which it finds in
     # the directory, and a changed setting would never reach an existing store.
@@ -67,6 +73,40 @@ def connect(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -
             {"level0_slowdown_writes_trigger": never, "level0_stop_writes_trigger": never}
         )
     return database
+
+
+def can_compact(size: int, free: int) -> bool:
+    """Whether any compaction job of a database of this size fits, along with concurrent writes."""
+    return free >= min(size, COMPACTION_BYTES_MAX) * 3 // 2 + MEMTABLE_BYTES
+
+
+def disk_of(path: Path) -> tuple[int, int]:
+    """Return the size and free space of a database's disk, or ample values if they are unknown."""
+    try:
+        disk = shutil.disk_usage(path if path.exists() else path.parent)
+    except OSError:
+        return SMALL_DISK_BYTES, SMALL_DISK_BYTES
+    return disk.total, disk.free
+
+
+def disk_bytes(path: Path) -> int:
+    """Return the size of a database's tables and write-ahead logs."""
+    return _size(path, (".sst", ".log"))
+
+
+def log_bytes(path: Path) -> int:
+    """Return the size of the write-ahead logs, which a flush or a restart rewrites as tables."""
+    return _size(path, (".log",))
+
+
+def _size(path: Path, suffixes: tuple[str, ...]) -> int:
+    total = 0
+    with suppress(OSError), os.scandir(path) as files:
+        for file in files:
+            if file.name[0].isdigit() and file.name.endswith(suffixes):
+                with suppress(FileNotFoundError):  # deleted by a flush or compaction
+                    total += file.stat().st_size
+    return total
 
 
 def is_free(path: Path) -> bool:
@@ -109,9 +149,9 @@ def view(path: Path, instead: Mapping[str, Path] | None = None) -> Iterator[Rdic
             database.close()
 
 
-def tuned() -> Options:
+def tuned(preallocate: bool = True) -> Options:
     """The options of every database."""
-    options = _uncounted()
+    options = _uncounted(preallocate)
     options.create_if_missing(True)
     options.set_write_buffer_size(MEMTABLE_BYTES)
     options.set_max_write_buffer_number(3)
@@ -134,14 +174,16 @@ def tuned() -> Options:
     return options
 
 
-def _uncounted() -> Options:
+def _uncounted(preallocate: bool) -> Options:
     """Options with which a compaction does not compare how many entries a table says it has.
 
     A mended table (`mending`) says what it had before. rocksdict has a call for most options of
     RocksDB, and none for this one; but it reads the files in which RocksDB notes them.
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
-        Path(folder, "OPTIONS-000001").write_text(_UNCOUNTED)
+        Path(folder, "OPTIONS-000001").write_text(
+            _UNCOUNTED.format(preallocate=str(preallocate).lower())
+        )
         Path(folder, _CONFIG).write_text('{"raw_mode": true, "prefix_extractors": {}}')
         options, _ = Options.load_latest(folder)
     return options

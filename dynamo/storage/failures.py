@@ -31,6 +31,7 @@ NOTES_MAX = 100
 
 # How long a full disk may be full before that ends a store.
 ROOM_S = 1.0
+SPARE_BYTES = 2 << 20  # needed for reopening, in addition to the space for flushing the logs
 
 
 def begin(path: Path) -> dict[str, Any]:
@@ -73,7 +74,7 @@ def is_over(why: str, path: Path) -> bool:
     if "While appending" not in why or os.strerror(errno.ENOSPC) not in why:
         return False
     until_s = time.monotonic() + ROOM_S
-    while shutil.disk_usage(path).free < 3 * database.MEMTABLE_BYTES:  # it writes them all first
+    while shutil.disk_usage(path).free < database.log_bytes(path) + SPARE_BYTES:
         if time.monotonic() > until_s:
             return False
         time.sleep(0.02)

@@ -36,7 +36,7 @@ from rocksdict import Checkpoint, Rdict, ReadOptions, WriteBatch, WriteOptions
 
 from dynamo.core.base import groups, spaces
 from dynamo.storage import failures
-from dynamo.storage.compaction import Compaction, disk_bytes
+from dynamo.storage.compaction import Compaction, stored_bytes
 from dynamo.storage.contract import (
     PAGE_BYTES,
     Page,
@@ -47,6 +47,7 @@ from dynamo.storage.contract import (
     check_range,
     pages,
 )
+from dynamo.storage.database import can_compact, disk_bytes, disk_of
 from dynamo.storage.directory import Opened, open_again, open_database, opening_error
 from dynamo.storage.losses import Losses, ranges
 from dynamo.storage.mending import Gap, Unmendable, damaged_table, put_in_place
@@ -124,6 +125,8 @@ class RocksStore:
 
     def _attach(self, database: Rdict) -> None:
         self._db = database
+        # Whether RocksDB's own compactions are paused; None if `connect` may have paused them.
+        self._paused: bool | None = False if disk_of(self._path)[1] > 2 * RESERVE_BYTES else None
         # The handle of the family saves looking its name up in each get, 1 us of 6.
         self._rows = database.get_column_family("default")
 
@@ -437,9 +440,28 @@ class RocksStore:
             disk = shutil.disk_usage(self._path)
         except OSError:
             return False
-        if self._reserve_bytes is not None:
-            return disk.free >= self._reserve_bytes
-        return disk.free >= min(RESERVE_BYTES, int(disk.total * RESERVE_SHARE))
+        reserve = self._reserve_bytes
+        if reserve is None:
+            reserve = min(RESERVE_BYTES, int(disk.total * RESERVE_SHARE))
+        if not self._open or (disk.free >= reserve + RESERVE_BYTES and self._paused is False):
+            return disk.free >= reserve
+        tables, unflushed = stored_bytes(self._db)
+        # Without space to flush the memtables, the store could neither continue nor reopen.
+        size, free = tables + unflushed, disk.free - unflushed
+        self._pause(not can_compact(size, free))
+        size_max = self._compaction.size_max if self._compaction else None
+        return free >= reserve and (size_max is None or size + unflushed <= size_max)
+
+    def _pause(self, paused: bool) -> None:
+        if paused is not self._paused:
+            self._paused = paused
+            with contextlib.suppress(Exception):  # the option applies even if it cannot be saved
+                self._db.set_options({"disable_auto_compactions": str(paused).lower()})
+
+    def is_cramped(self) -> bool:
+        """Whether RocksDB's own compactions are paused, because they could fill the disk."""
+        self._free = self._has_room()
+        return bool(self._paused)
 
     # --- Damage ----------------------------------------------------------------------------------
 

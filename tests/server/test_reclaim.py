@@ -1,8 +1,11 @@
 """Disk space returns after deletes: the policy, the compaction, and real nodes."""
 
 import os
+import shutil
 import subprocess
 import time
+from contextlib import suppress
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -17,20 +20,24 @@ from tests.support.commands import run_json, run_text
 MIB = 1 << 20
 
 
-def wait_until(condition):
+def wait_until(condition, pause=0.05):
     deadline = time.monotonic() + 100
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.05)
+        time.sleep(pause)
 
 
 class FakeStore:
     def __init__(self):
         self.volume, self.has_space, self.jobs = Volume(0, 1000), True, []
+        self.size, self.cramped = 100 * MIB, False
         self.reclaimer = Reclaimer(self, lambda: self.volume)
 
     def disk_bytes(self):
-        return 100 * MIB
+        return self.size
+
+    def is_cramped(self):
+        return self.cramped
 
     def free_ok(self):
         return self.has_space
@@ -85,6 +92,25 @@ def test_a_full_disk_is_compacted_once_and_then_after_any_delete():
     store.jobs[0].running = False
     assert [store.started_by(second) for second in (1, 100)] == [1, 1]
     store.volume = Volume(-10, 1000)
+    assert store.started_by(101) == 2
+
+
+@pytest.mark.parametrize(
+    ("cramped", "added", "started"), [(True, 0, 1), (True, 40 * MIB, 0), (False, 0, 0)]
+)
+def test_a_cramped_store_is_compacted_after_overwrites(cramped, added, started):
+    store = FakeStore()
+    store.cramped, store.size, store.volume = cramped, 140 * MIB, Volume(added, 1000)
+    assert store.started_by(0) == started
+
+
+def test_a_failed_compaction_is_retried_after_more_deletes():
+    store = FakeStore()
+    store.volume = Volume(-30 * MIB, 1000)
+    store.started_by(0)
+    store.jobs[0].running, store.jobs[0].error = False, "does not fit"
+    assert [store.started_by(second) for second in (1, 100)] == [1, 1]
+    store.volume = Volume(-34 * MIB, 1000)
     assert store.started_by(101) == 2
 
 
@@ -186,3 +212,30 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
         kv.delete_all()
         wait_until(writable)
         assert (ring.path / "n1/node.pid").read_text() == pid
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_disk):
+    value = os.urandom(MIB)
+
+    def put(key):
+        with suppress(dynamo.DiskFull):
+            kv[key] = value
+            return True
+        return False
+
+    def is_full():
+        put(f"k{next(numbers)}")
+        return shutil.disk_usage(small_disk).free < 100 * MIB and not put(f"k{next(numbers)}")
+
+    numbers = count()
+    with dynamo.local(1, small_disk / "ring") as ring, ring.client(timeout=30) as kv:
+        pid = (ring.path / "n1/node.pid").read_text()
+        wait_until(is_full, pause=0)
+        assert (ring.path / "n1/node.pid").read_text() == pid
+        ring.kill("n1")
+        ring.start("n1")
+        assert kv.delete_all() > 250
+        wait_until(lambda: shutil.disk_usage(small_disk).free > 350 * MIB)
+        assert put("again")
