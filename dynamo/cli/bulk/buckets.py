@@ -12,7 +12,6 @@ from dynamo.cli.common.changing import YES, change, confirm, contact
 from dynamo.cli.common.shared import DURATION, GROUP, UNITS_S, Level, Shell, command, group
 from dynamo.cli.common.usage import bucket_usage
 from dynamo.client.calls.clearing import RATE
-from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
 
 Properties = Mapping[str, Any]
@@ -269,7 +268,7 @@ def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: b
             count = target.delete_all(
                 prefix or "", rate=rate, progress=lambda done: bar.advance(done - bar.done)
             )
-    except (KeyboardInterrupt, DynamoError):
+    except KeyboardInterrupt:
         deleted = show.plural(bar.done, "key")
         shell.say(f"Stopped after deleting at least {deleted}. To finish:\n  {suggest.again()}")
         raise

@@ -202,6 +202,8 @@ class _Run:
             bucket = groups.split(load.outdated).bucket.decode(errors="surrogateescape")
             undo = suggest.command("rollback", self._file, bucket=bucket)
             shell.say(f"Import keeps newer data. To replace it with the saved values: {undo}")
+        if code == exits.INTERRUPTED:
+            shell.say("Writes that were in flight are not counted, but may have been stored.")
         if stopped:
             piped = ", with the same input on stdin" if self._file == "-" else ""
             shell.say(f"{show.escaped(stopped).rstrip('.')}. To resume{piped}:\n  {again}")

@@ -192,9 +192,8 @@ def _apply(shell: Shell, run: Rollback, total: int, delete_new: bool) -> int:
         with shell.progress(None, "keys verified") as bar:
             return _changes(run.compare(bar.advance, EXPIRY_SLACK_MS), delete_new)
     except (KeyboardInterrupt, DynamoError) as error:
-        shell.say(
-            f"Stopped after {run.changed:,} of {total:,} keys. To finish:\n  {suggest.again()}"
-        )
+        done = f"at least {run.changed:,} of {show.plural(total, 'key')}"  # others were in flight
+        shell.say(f"Stopped after {done}. To finish:\n  {suggest.again()}")
         if isinstance(error, DynamoError):
             error.hint = None  # it describes the Python API
             error.maybe_applied = error.maybe_applied or run.changed > 0

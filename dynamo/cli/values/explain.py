@@ -318,8 +318,3 @@ def next_step(view: KeyView, key: str, **where: object) -> str:
     if view.shown:
         return suggest.command("get", key, **where)
     return suggest.command("put", key, "VALUE", **where)
-
-
-def next_command(view: KeyView, arguments: str) -> str:
-    """Return the command of `next_step` for arguments that are already quoted."""
-    return next_step(view, "KEY").splitlines()[0].replace("KEY", arguments, 1)
