@@ -212,7 +212,7 @@ class Kill:
         rocks._stopped.clear()  # another process
         if not self.where:
             return self._path
-        shutil.rmtree(self._path)
+        shutil.rmtree(self._path, ignore_errors=True)  # an abandoned database may be compacting
         return self._kept
 
 
@@ -459,7 +459,7 @@ def test_who_is_killed_while_he_mends_knows_of_it_at_the_next_start(
     killed: damaged_store.Rows, tmp_path: Path, harm: Callable[[Path], None]
 ) -> None:
     for after in range(20, 260, 30):
-        path = killed.copy(tmp_path / "n1")
+        path = killed.copy(tmp_path / f"n1-{after}")
         harm(path)
         store = None
         with Kill(path, after) as kill:
