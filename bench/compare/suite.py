@@ -149,7 +149,11 @@ def judge(a: Samples, b: Samples, *, relevant: float, paired: bool) -> Json:
         rows.append(row | {"verdict": stats.sentence(row, higher, relevant)})
         if row["real"] and (change > 0) != higher and abs(change) >= relevant:
             worse[name] = change
-    noisy = [row["name"] for row in rows if max(1 - row["low"], row["high"] - 1) > relevant]
+    noisy = [
+        row["name"]
+        for row in rows
+        if (1 - row["low"] if row["higher_is_better"] else row["high"] - 1) > relevant
+    ]
     if worse:
         most = max(worse, key=lambda name: abs(worse[name]))
         text = f"B is worse in {len(worse)} of {len(rows)} metrics; {most}: {worse[most]:+.1%}."

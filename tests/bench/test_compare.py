@@ -63,6 +63,7 @@ def test_a_speedup_is_not_a_regression() -> None:
     found = verdict(1, 1.1)
     assert not found["worse"]
     assert "better" in found["figures"][0]["verdict"]
+    assert "could hide" not in found["sentence"]
 
 
 def test_equal_sides_are_hardly_ever_called_different(monkeypatch: pytest.MonkeyPatch) -> None:
