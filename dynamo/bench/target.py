@@ -23,6 +23,9 @@ from dynamo.embedded.shape import KNOBS, LOCAL
 PRODUCTION: Json = {name: KNOBS[name] for name in LOCAL}
 PROBE_S, PROBE_WARM_UP_S = 2.0, 0.3
 STALL_SHARE = 0.25  # a probe with fewer misses may have hit a single stall, not an overload
+# An overload leaves its hot keys with large version vectors, which would slow every later step of
+# a search. Each step therefore rotates the keys by this share, whose multiples spread evenly.
+KEY_SHIFT = 0.381966
 TTL_MARGIN_S = 3_600
 LOAD_RATE_MIN = 200  # keys per second, to estimate how long the keys must live
 CHECKED_KEYS = 5_000
@@ -51,7 +54,8 @@ class Benchmark:
         specs = [spec | {"r": 1} if workload.any_replica else spec] * settings.processes
 
         def passes(rate: float, is_probe: bool) -> bool:
-            step = replace(settings, rate=rate, seed=settings.seed + len(steps))
+            shift = round(len(steps) * KEY_SHIFT * workload.count)
+            step = replace(settings, rate=rate, seed=settings.seed + len(steps), key_shift=shift)
             if is_probe:
                 seconds = min(PROBE_S, step.seconds)
                 step = replace(step, seconds=seconds, warm_up_s=PROBE_WARM_UP_S, log="")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import statistics
 import sys
 import time
 
@@ -114,6 +115,16 @@ def test_every_workload_writes_only_expiring_keys_to_its_bucket(
     found = asyncio.run(ttls())
     assert len(found) == len(set(executor.writes.key))
     assert all(found)
+
+
+def test_a_key_shift_moves_the_hot_key() -> None:
+    def hottest(shift: int) -> int:
+        executor = Executor(files.load("hot-key"), Noop(), 0, 1)
+        executor.key_shift = shift
+        asyncio.run(Load(executor.execute, executor.choose).closed(1, count=200))
+        return statistics.mode(executor.writes.key)
+
+    assert hottest(1_382) == (hottest(0) + 382) % files.load("hot-key").count
 
 
 def test_a_corrupt_value_aborts_the_run() -> None:

@@ -31,6 +31,7 @@ class Executor:
     def __init__(self, workload: Workload, driver: Driver, writer: int, seed: int) -> None:
         self.writes, self.reads = Writes(), Reads()
         self.errors: Counter[str] = Counter()
+        self.key_shift = 0  # rotates the loaded keys, so that other ones are hot
         self._workload, self._driver, self._writer = workload, driver, writer
         self._rng = random.Random(f"{seed} worker {writer}")
         self._keys = workload.choose(self._rng, seed)
@@ -47,8 +48,9 @@ class Executor:
     async def execute(self, kind: int) -> int:
         """Run one operation and return its outcome. Raises Corrupt."""
         key, loaded = self._keys.next(), self._workload.count
+        key = (key + self.key_shift) % loaded if key < loaded else self._inserted[key - loaded]
         try:
-            await self._calls[kind](key if key < loaded else self._inserted[key - loaded])
+            await self._calls[kind](key)
         except Corrupt:
             raise
         except Exception as error:

@@ -41,6 +41,7 @@ class Settings:
     seed: int = 1
     timeout_s: float = 2.0
     p99_s: float = 0.0  # the latency goal, or 0 for none
+    key_shift: int = 0  # see `Executor`
     log: str = ""  # the folder for operation logs
 
 
@@ -134,6 +135,7 @@ class Worker:
         plan, began, end = self._plan, start - settings.warm_up_s, start + settings.seconds
         load = self._load = Load(executor.execute, executor.choose, settings.timeout_s)
         executor.errors.clear()
+        executor.key_shift = settings.key_shift
         gc.collect()
         gc.freeze()
         # CPU time is sampled at the start and end of the measurement. A driver that blocks the
