@@ -52,6 +52,15 @@ def test_reads_use_all_replicas_except_just_after_a_write(r: int) -> None:
     assert list(later.values()) == pytest.approx([200 * r] * 3, rel=0.2)
 
 
+def test_a_put_that_was_not_applied_does_not_send_reads_to_the_primary() -> None:
+    engine = Engine([PRIMARY], random.Random(1))
+    requests(engine, 1, m.Get, (1, 0, m.SLOPPY))
+    for key in KEYS:
+        engine.submit(2, Op(m.Put, key, 2, PUT))  # fails at once: its deadline has passed
+    reads = requests(engine, 3, m.Get, (1, 0, m.SLOPPY))
+    assert list(reads.values()) == pytest.approx([200] * 3, rel=0.2)
+
+
 def test_recent_writes_are_bounded() -> None:
     recent, keys = RecentWrites(), [b"%d" % i for i in range(2 * KEYS_MAX + 1)]
     for key in keys:

@@ -446,9 +446,11 @@ class Engine:
     ) -> None:
         assert not op.done  # CL1
         if op.kind is m.Put:
-            self._written.add(op.key, now_ms)
             if op.open:
                 op.uncertain = op.maybe_applied
+            # Following a rejected put would send even more requests to an overloaded primary.
+            if answer is not None or op.uncertain:
+                self._written.add(op.key, now_ms)
         op.done = True
         op.answer = answer
         op.error = error
