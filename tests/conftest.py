@@ -34,7 +34,8 @@ for _name in ("COLUMNS", "LINES"):
 # Signals that are ignored here, as after `nohup ... &`, would be ignored by all children.
 for _number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
     if signal.getsignal(_number) is signal.SIG_IGN:
-        signal.signal(_number, lambda *_: None)
+        _is_ctrl_c = _number == signal.SIGINT  # some tests interrupt this process
+        signal.signal(_number, signal.default_int_handler if _is_ctrl_c else lambda *_: None)
 
 import dynamo  # noqa: E402
 
