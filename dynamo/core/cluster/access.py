@@ -94,7 +94,7 @@ class Rights:
         elif isinstance(message, m.Scan):
             role, full = READ, message.match
         elif isinstance(message, m.Ring) or asked == "buckets":
-            return ""  # how buckets are served is every client's business
+            return ""  # every client may read bucket properties
         elif asked.startswith("key "):
             role, full = READ, _from_hex(asked[4:])
         elif asked.partition(" ")[0] in ("top", "hot"):
@@ -135,7 +135,7 @@ class Access:
         return not self._cluster.confirmed or (holder is not None and holder.may(NODE))
 
     def speaks_for(self, public: str, sender: str) -> bool:
-        """Whether the holder of a key may speak as the node `sender` (A1)."""
+        """Return whether the holder of a key may send messages as the node `sender` (A1)."""
         holder = self.holder(public)
         if holder is None:
             return not self._cluster.confirmed
@@ -176,7 +176,8 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
             "the name of an access key must consist of letters, digits, '.', '_' or '-', not "
             f"{name!r}"
         )
-    if not cluster.keys:  # the first ones come from the files of all nodes, or nobody is let in
+    # The first keys must be in every node's configuration file, or all access would be denied.
+    if not cluster.keys:
         raise Refusal("this ring does not use authentication", "dynamo config init DIR --secure")
     held = cluster.keys.get(name)
     publics: tuple[str, ...]
@@ -204,7 +205,7 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
 def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:
     if held is not None and held.publics:
         raise Refusal(f"{name} already has an access key", f"dynamo keys rotate {name}")
-    if held is None and len(cluster.keys) >= NODES_MAX:  # those that were revoked are kept
+    if held is None and len(cluster.keys) >= NODES_MAX:  # revoked keys are kept
         raise Refusal(
             f"the limit of {NODES_MAX:,} access key names has been reached: reuse the name of a "
             "revoked key",
@@ -213,7 +214,7 @@ def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:
 
 
 def _check_name(cluster: ClusterState, name: str, allow: tuple[Grant, ...]) -> None:
-    """No client under the name of a node; and a node's key is good for nothing else."""
+    """Reject a client key that has a node's name, and a node key that has other roles."""
     is_node = any(role == NODE for role, _, _ in allow)
     if is_node and len(allow) > 1:
         raise Refusal(

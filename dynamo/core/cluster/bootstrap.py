@@ -36,7 +36,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.lineage import Lineage
 
 KEY = b"disk id"  # in RING
-ROUNDS = 4  # of gossip
+ROUNDS = 4  # gossip rounds
 FOUNDERS_MAX = 9  # each adds 9 bytes to every frame between nodes
 
 

@@ -31,13 +31,13 @@ from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.values import convergent
 
-# That people may give properties to; fewer than a cluster state takes in, so that what was given on
-# two sides of a split finds room.
+# Maximum number of buckets with properties. It is below the cluster state's limit, so that buckets
+# configured on both sides of a network partition still fit after the merge.
 BUCKETS_MAX = 1_000
 TTL_MS_MAX = 1 << 47
 
 Body = dict[str, Any]
-Known = Mapping[str, Properties]  # by the name of the bucket, in hex
+Known = Mapping[str, Properties]  # by hex-encoded bucket name
 _CONFLICTS = {"siblings": SIBLINGS, "newest": NEWEST}
 _TYPES = {name: kind for kind, name in convergent.NAMES.items()}
 _LEVELS = {"one": 1, "quorum": QUORUM, "all": ALL}
@@ -133,9 +133,9 @@ def change_bucket(cluster: ClusterState, n: int, body: Body) -> reports.Bucket:
 
 
 def changed(known: Known, n: int, body: Body) -> tuple[str, Properties]:
-    """The bucket and its properties after {"bucket": hex, "set": {property: value}}.
+    """Return the bucket and its properties after {"bucket": hex, "set": {property: value}}.
 
-    None sets one back to its default.
+    A value of None resets a property to its default.
     """
     name, wanted = _name(body.get("bucket")), body.get("set")
     if type(wanted) is not dict:
@@ -197,7 +197,7 @@ _READ: dict[str, Callable[[str, Any, int], int]] = {
 
 
 def _check_together(made: Properties) -> None:
-    """Refuse what has no meaning together."""
+    """Reject incompatible combinations of properties."""
     kind = convergent.NAMES.get(made.type)
     if kind and made.conflicts == NEWEST:
         raise Refusal(

@@ -73,8 +73,8 @@ from dynamo.core.cluster.items import (
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import DONE, FIRST_VER, STABLE, Member, Register, Table, legacy_owners
 
-# One claim or two are memories of where this node was before it lost its disk. Whoever goes on
-# claiming is another process, started from a copy of this one's file.
+# One or two conflicting claims can be old records from before this node lost its disk. Repeated
+# claims come from another process, started from a copy of this node's configuration file.
 TWIN_CLAIMS = 4
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -139,9 +139,9 @@ class ClusterState:
         keys: Mapping[str, Key] | None = None,
         turn: Turn | None = None,
     ) -> None:
-        """`founders`: the members of a ring that is new; none for a node that wants to join one.
+        """`founders` are the initial members of a new ring, and empty for a joining node.
 
-        They matter only to a store that holds no ring, and `keys` to one that holds no keys.
+        They apply only if the store has no ring, and `keys` only if it has no access keys.
         """
         self._config = config
         self._founders = founders
@@ -155,10 +155,10 @@ class ClusterState:
         self.wishes: dict[str, Wish] = {}
         self.staged: dict[str, Staged] = {}
         self.keys: dict[str, Key] = {}
-        self.keys_seen = 0  # grows whenever one is given, changed or revoked
+        self.keys_seen = 0  # incremented when an access key is created, changed or revoked
         self.lives: dict[str, Life] = {}
-        self.collected: dict[str, Mark] = {}  # by the number of the arc
-        self.properties: dict[str, Properties] = {}  # by the name of the bucket, in hex
+        self.collected: dict[str, Mark] = {}  # by partition number
+        self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
         self._named: dict[str, dict[str, Any]] = {
             "n": self.records, "w": self.wishes, "s": self.staged, "l": self.lives,
             "c": self.collected, "k": self.keys, "p": self.properties,
@@ -168,23 +168,24 @@ class ClusterState:
         self.hash = 0
         self.stable_hash = 0  # without the items that writes and deletes routinely change
         self._buckets: dict[int, int] = {}
-        self.news: dict[str, None] = {}  # keys of what changed here; whoever spreads it clears it
-        self.moved: dict[int, None] = {}  # arcs whose register or goal changed; `moves` clears it
-        self.newly_collected: dict[int, None] = {}  # arcs newly collected; `marks` clears it
-        self.people = 0  # grows whenever a node comes, goes, or changes its address
+        self.news: dict[str, None] = {}  # keys of changed items; `gossip` clears it
+        # Partitions whose register or goal changed; `moves` clears it.
+        self.moved: dict[int, None] = {}
+        self.newly_collected: dict[int, None] = {}  # newly collected partitions; `marks` clears it
+        self.people = 0  # incremented when a node joins, leaves or changes its address
         # Why requests are refused, as (code, text): None while this node serves.
         self.closed: tuple[int, str] | None = None
-        self.draining = False  # people want to stop this node
-        # Why the ring will have nothing of this process, by who has found out; see `bar`.
+        self.draining = False  # an operator is about to stop this node
+        # Reasons why the ring rejects this process, by the component that found each; see `bar`.
         self.bars: dict[str, str] = {}
-        self.vouched = True  # the others have no later life of this node in mind (see `rollback`)
+        self.vouched = True  # no peer knows of a later boot of this node (see `rollback`)
         self.table = Table((), config.n, config.partitions, [UNKNOWN] * config.partitions)
         self._unknown_arcs = config.partitions
-        self._owned: Counter[str] = Counter()  # arcs of which a node is an owner, or is to be one
-        # Who is out of the ring and owns arcs: a join was taken back, and not all of them are.
+        self._owned: Counter[str] = Counter()  # current and future partitions per node
+        # Non-members that still own partitions, because an aborted join is not fully undone.
         self._returning: frozenset[str] = frozenset()
-        self._unsettled = False  # an arc came to such a node, or left it
-        self.inside: frozenset[str] = frozenset()  # who belongs to the ring
+        self._unsettled = False  # such a node gained or lost a partition
+        self.inside: frozenset[str] = frozenset()  # the members of the ring
         self.confirmed = store.get(RING, b"confirmed") is not None
         # Departed names under which a node with an empty disk is running -> when it was last heard.
         self.applicants: dict[str, int] = {}
@@ -197,16 +198,17 @@ class ClusterState:
         if not self.keys:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
-        # Only a store that has heard of no ring at all: half of a ring is no reason to found one.
+        # Bootstrap only if the store has no ring state at all. Partial state means a ring exists.
         if founders and not self.wishes and self._unknown_arcs == self._config.partitions:
             self._found(founders)
         for founder in founders:
-            if self.status(founder.name) == OUT:  # people expect it to join by being listed
+            # Operators may expect that listing a node joins it.
+            if self.status(founder.name) == OUT:
                 self.events.append(("listed and no member", founder.name))
         self._introduce()
         self._settle()
 
-    # --- from the disk, or from nothing -----------------------------------------------------------
+    # --- loading and bootstrapping ----------------------------------------------------------------
 
     def _load(self) -> None:
         if self.confirmed and self.store.get(RING, fixed_settings.KEY) is None:
@@ -227,9 +229,9 @@ class ClusterState:
         first = Table(founders, self._config.n, self._config.partitions)
         for arc, register in enumerate(first.registers):
             self._set(f"r/{arc}", register)
-        self.news.clear()  # every founder computes the same
+        self.news.clear()  # every initial member computes the same items
         if [member.name for member in founders] == [self.name]:
-            self._confirm()  # there is nobody to be told by
+            self._confirm()  # there is no other node to hear from
 
     def found(self, founders: Sequence[Member]) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
@@ -246,9 +248,9 @@ class ClusterState:
         self.closed = self._why_closed()
 
     def _introduce(self) -> None:
-        """Write the own record, under a higher incarnation if anything in it is new."""
+        """Write this node's record, with a higher incarnation if it has changed."""
         known = self.records.get(self.name)
-        # Where this disk was last a node, in the words of `gossip`; "" for nowhere.
+        # This disk's previous peer address, in the format of `gossip`; "" if there is none.
         self.last_place = f"@{known.host}:{known.peer_port}" if known is not None else ""
         mine = Record(0, self.me.host, self.me.client_port, self.me.peer_port, self.me.zone)
         if known is None:
@@ -270,8 +272,8 @@ class ClusterState:
 
     def _confirm(self) -> None:
         self.confirmed = True
-        # Has `moves` look at all arcs again: a node that lost its disk hears of its arcs first, and
-        # last that this was all, and no other node may drive them.
+        # Makes `moves` check all partitions again. A node that lost its disk learns of its
+        # partitions before it is confirmed, and may be the only node that can drive them.
         self.people += 1
         self.store.put(RING, b"confirmed", b"")
         self.store.put(RING, fixed_settings.KEY, fixed_settings.encode(self._config))
@@ -294,7 +296,7 @@ class ClusterState:
         self.vouched = vouched
         self.closed = self._why_closed()
 
-    # --- what follows from the items --------------------------------------------------------------
+    # --- derived state ----------------------------------------------------------------------------
 
     def status(self, name: str) -> int:
         """OUT, IN, LEAVING, LEFT or REMOVED."""
@@ -344,7 +346,7 @@ class ClusterState:
         return [name for name in sorted(self.records) if name != self.name and not self.gone(name)]
 
     def member(self, name: str) -> Member | None:
-        """A node's address, zone and weight; None if nothing is known of it."""
+        """Return a node's address, zone and weight, or None if the node is unknown."""
         record = self.records.get(name)
         if record is None:
             return None
@@ -360,7 +362,7 @@ class ClusterState:
         }
 
     def _settle(self) -> None:
-        """Make the table's members, and whether this node serves, follow from the items."""
+        """Update the table's members, and whether this node serves requests, from the items."""
         self._unsettled = False
         self._returning = frozenset(
             name for name, arcs in self._owned.items() if arcs and self.status(name) == OUT
@@ -504,7 +506,7 @@ class ClusterState:
         return True
 
     def _parsed(self, key: Any, item: Any) -> Any:
-        """The item as its kind, checked in every field (G3)."""
+        """Parse an item and validate every field (G3)."""
         if type(key) is not str or key[1:2] != "/" or key[0] not in KINDS or len(key) > KEY_MAX:
             raise Malformed("cluster state item has an unknown key")
         kind, rest = KINDS[key[0]], key[2:]
@@ -522,7 +524,7 @@ class ClusterState:
         held = self.item(key)
         try:
             if held is not None and _encode(item) == _encode(held):
-                return held  # like most of what gossip brings while many arcs move
+                return held  # the usual case while many partitions are moving
             new = kind.parse(item)
         except (TypeError, ValueError, LookupError, AttributeError, OverflowError):
             raise Malformed(f"malformed cluster state item of kind {key[0]}") from None
@@ -602,7 +604,7 @@ class ClusterState:
     # --- for gossip -------------------------------------------------------------------------------
 
     def item(self, key: str) -> Any:
-        """The item held under a key, None for none."""
+        """Return the item stored under a key, or None."""
         rest = key[2:]
         if key[0] == "r":
             register = self.table.registers[int(rest)]
@@ -615,7 +617,7 @@ class ClusterState:
         return self._named[key[0]].get(rest)
 
     def buckets(self) -> list[list[int]]:
-        """[bucket, hash] of every bucket that holds anything."""
+        """Return [bucket, hash] for every non-empty gossip bucket."""
         return [[bucket, found] for bucket, found in sorted(self._buckets.items()) if found]
 
     def bucket_hashes(self) -> dict[int, int]:
@@ -630,7 +632,7 @@ class ClusterState:
         return 0 <= bucket < arcs or OTHERS <= bucket < OTHERS + OTHER_BUCKETS
 
     def keys_in(self, bucket: int) -> list[str]:
-        """The keys of everything that a bucket holds."""
+        """Return the keys of all items in a gossip bucket."""
         if bucket < OTHERS:
             first = bucket * BUCKET_ARCS
             arcs = range(first, min(first + BUCKET_ARCS, self._config.partitions))
@@ -641,7 +643,7 @@ class ClusterState:
         return [key for key in keys if bucket_of(key) == bucket]
 
     def check(self) -> None:
-        """Assert that hashes and table follow from the items (G1)."""
+        """Assert that the hashes and the table are consistent with the items (G1)."""
         self.table.check()
         owned = Counter(
             n for arc in range(self._config.partitions) for n in self.table.writers(arc)

@@ -43,23 +43,23 @@ from dynamo.core.cluster.verbs import wishes as wishes_of
 
 _encode = msgspec.msgpack.Encoder().encode
 
-# Entries of `Task.verbs` that are no verb of people:
-FOR = "for"  # digests of the members, and of their zones and N: for whom this was planned
-OVER = "over"  # tasks whose unfinished arcs this one takes over
+# Entries of `Task.verbs` that are not operator commands:
+FOR = "for"  # digests of the members, and of their zones and N, that the plan was made for
+OVER = "over"  # tasks whose unfinished partitions this one takes over
 ABORT = "abort"  # the task that is undone
-REPLAN = "replan"  # why this was decided without anybody asking
-REBALANCE = "rebalance"  # people asked for nothing but balance
+REPLAN = "replan"  # why this task was planned automatically
+REBALANCE = "rebalance"  # the operator requested only a rebalance
 
 
 class Decision(NamedTuple):
     """A planned change that is ready to commit."""
 
-    id: str  # hash of everything that people decided, for this or before it
-    wishes: dict[str, Wish]  # those that change
-    members: dict[str, tuple[str, int]]  # that are to stay: name -> (zone, weight)
+    id: str  # hash of all operator decisions, in this change and before it
+    wishes: dict[str, Wish]  # only the changed ones
+    members: dict[str, tuple[str, int]]  # the remaining members: name -> (zone, weight)
     before: list[Owners]  # present owners
-    owners: list[Owners]  # and who shall own
-    goals: dict[int, Owners]  # of the arcs whose goal changes
+    owners: list[Owners]  # target owners
+    goals: dict[int, Owners]  # only for partitions whose goal changes
 
     @property
     def arcs(self) -> list[int]:
@@ -137,8 +137,8 @@ def _decide(
             owners[arc] = old[arc]
         elif names != old[arc]:
             goals[arc] = names
-    # The progress of moves towards goals that are known is not in it: it goes on all the time, and
-    # while it does nobody could commit anything.
+    # The progress of running moves is excluded. It changes constantly, so including it would make
+    # every commit fail during rebalancing.
     basis = [
         old,
         sorted(cluster.wishes.items()),
@@ -177,7 +177,7 @@ def signature(members: Mapping[str, tuple[str, int]], n: int) -> tuple[str, str,
     return FOR, _digest(weights), _digest([n, sorted(members.items())])
 
 
-# --- when two changes have met ------------------------------------------------------------------
+# --- concurrent changes -------------------------------------------------------------------------
 
 
 def fits(cluster: ClusterState, config: Config) -> bool:
@@ -213,7 +213,7 @@ def siblings(cluster: ClusterState) -> list[int]:
     return [n for n in sorted(cluster.tasks) if rounds.count(n >> BALLOT_BITS) > 1]
 
 
-# --- how far a task is --------------------------------------------------------------------------
+# --- task progress ------------------------------------------------------------------------------
 
 
 class Standing(NamedTuple):
@@ -222,11 +222,11 @@ class Standing(NamedTuple):
     arcs: list[int]
     open: list[int]
     state: str  # running, done, aborted, superseded
-    heir: int  # who has taken over, 0 for nobody
+    heir: int  # the task that superseded this one, or 0
 
 
 def standings(cluster: ClusterState) -> dict[int, Standing]:
-    """Every task that is remembered, oldest first."""
+    """Return the progress of every retained task, oldest first."""
     arcs: dict[int, list[int]] = {number: [] for number in sorted(cluster.tasks)}
     for arc, goal in enumerate(cluster.goals):
         if goal.ver in arcs:

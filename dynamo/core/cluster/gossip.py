@@ -56,16 +56,16 @@ from dynamo.core.cluster.releases import GROUPS, LEVEL, Releases
 NEWS, PART, LAST = range(3)
 
 MESSAGE_BYTES = 32 << 10
-ITEMS_MAX = 20_000  # in one message, of whatever size
-NEWS_PEERS = 3  # whom a node tells what is new to it
-# More news than this are no news but another state of the ring: comparing tells it cheaper.
+ITEMS_MAX = 20_000  # per message, regardless of size
+NEWS_PEERS = 3  # peers to which each change is pushed
+# With more changed items than this, comparing hashes is cheaper than pushing them.
 NEWS_MAX = 512
-NEWS_MS = 100  # news leave no oftener, or ten times a round where rounds are quick
-FIRST_PEERS = 16  # whom a node asks at once that nobody has told of the ring
+NEWS_MS = 100  # minimum interval between pushes; a tenth of a round if that is shorter
+FIRST_PEERS = 16  # peers queried at once by a node that has no cluster state yet
 FIRST_RETRY_MS = 50
 HURRIED_MAX = 4
-DOUBTED_EVERY = 8  # a round in so many goes to a peer that is not up, one to a seed
-GONE_ROUNDS = 10  # a node that is gone for good speaks up so much more rarely
+DOUBTED_EVERY = 8  # one round in this many goes to a peer that is not up, and one to a seed
+GONE_ROUNDS = 10  # a departed node gossips this many times less often
 REFUSED_MS = 15_000  # how long a node with different settings is reported after its last message
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -80,9 +80,9 @@ class _Met:
         self.heard_ms = -1
         self.life = 0
         self.same = False
-        self.promise: list[Any] = []  # the one it gave, if it is another
-        self.refused_ms = -1  # when it last gave another one
-        self.told_ms = -1  # when it was last told that it is gone
+        self.promise: list[Any] = []  # the peer's ring settings, if they differ
+        self.refused_ms = -1  # when it last sent different settings
+        self.told_ms = -1  # when it was last notified that it is out of the ring
 
 
 class Gossip:
@@ -145,7 +145,7 @@ class Gossip:
         self._met: dict[str, _Met] = {}
         self._peers: list[str] = []
         self._people = -1
-        # While this node asks everybody what they know of it (`rollback`), and who has told all.
+        # Whether this node is querying all peers (see `rollback`), and which have fully replied.
         self.asking = False
         self.told: dict[str, None] = {}
 
@@ -169,7 +169,7 @@ class Gossip:
             self._tell_news()
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do next."""
+        """Return when `run` is next due."""
         if self._cluster.news or self._hurried:
             return min(self._due_ms, self._news_due_ms)
         return self._due_ms
@@ -202,7 +202,7 @@ class Gossip:
         if len(peers) > FIRST_PEERS:
             peers = self._rng.sample(peers, FIRST_PEERS)
         seeds = self._seeds
-        if len(seeds) > FIRST_PEERS:  # others next time: the first ones may all be gone
+        if len(seeds) > FIRST_PEERS:  # sample, because the first ones may all be down
             seeds = self._rng.sample(seeds, FIRST_PEERS)
         for receiver in (*peers, *seeds):
             self._introduce(receiver)
@@ -212,7 +212,7 @@ class Gossip:
         wait_ms = self._config.gossip_ms
         if self._cluster.gone(self._cluster.name):
             wait_ms *= GONE_ROUNDS
-        # Rounds of different nodes must not fall into step, or one node answers all at once.
+        # Jitter keeps the nodes' rounds from synchronising and hitting one node at once.
         self._due_ms = now_ms + max(1, wait_ms * self._rng.randrange(75, 126) // 100)
         if self._discovers and (self._detector.doubts or not self.rounds % DOUBTED_EVERY):
             for seed in self.unreached_seeds():  # a peer may have moved there
@@ -239,7 +239,7 @@ class Gossip:
         if not peers:
             return ""
         if up or self._detector.doubts:
-            for _ in range(4):  # in most rings the first one will do
+            for _ in range(4):  # the first attempt usually succeeds
                 name = self._rng.choice(peers)
                 if (self._detector.state(name) is UP) == up:
                     return name
@@ -268,16 +268,16 @@ class Gossip:
         return [key, self._cluster.item(key)]
 
     def _tell_news(self) -> None:
-        """Pass on what changed here, as far as one message takes it; the rest comes next time."""
+        """Push as many local changes as fit in one message. The rest are sent next time."""
         cluster, news = self._cluster, self._cluster.news
         if not cluster.confirmed or len(news) > NEWS_MAX:
-            # What a newcomer learns, all others know. Its own record went ahead of its questions.
+            # Peers already know what a new node learns. It sent its record before its queries.
             self.stats["gossip_news_left_to_rounds"] += len(news)
             news.clear()
             return
         receivers = self._some_up(NEWS_PEERS)
         if not receivers and self._known_peers():
-            return  # it can wait until somebody is heard
+            return  # keep the changes until a peer is up
         items: list[list[Any]] = []
         size = 0
         for key in list(news):
@@ -298,7 +298,7 @@ class Gossip:
             peers = [name for name in peers if self._detector.state(name) is UP]
         return peers if len(peers) <= count else self._rng.sample(peers, count)
 
-    # --- what others say --------------------------------------------------------------------------
+    # --- incoming messages ------------------------------------------------------------------------
 
     def on_gossip(self, sender: str, message: m.Gossip, born_ms: int) -> None:
         if not self._listens_to(sender, message.promise, message.life, message.level):
@@ -330,7 +330,7 @@ class Gossip:
             items += found
             sent.append([bucket, mine.get(bucket, 0)])
         whole = len(sent) == len(differing)
-        if not whole:  # a newcomer cannot go on before it knows where this node is
+        if not whole:  # a new node needs this node's address to continue
             items.append(self._own_record())
         self._send_items(sender, LAST if whole else PART, items, sent)
 
@@ -353,7 +353,7 @@ class Gossip:
             self._check_address(sender, items)
         goes_on = message.step == PART and learnt > 0
         if wanted:
-            # One side goes on, not both: else each exchange would beget two.
+            # Only one side continues. Otherwise, each exchange would start two more.
             self._send_back(sender, wanted, items, NEWS if goes_on else message.step)
         if goes_on:
             self._send_hashes(sender)
@@ -367,7 +367,7 @@ class Gossip:
     def _send_back(
         self, sender: str, wanted: dict[int, int], items: list[list[Any]], step: int
     ) -> None:
-        """What the sender lacks of the buckets that it sent whole."""
+        """Send the items that the sender lacks from the buckets that it sent in full."""
         cluster = self._cluster
         sent = {key: item for key, item in items if type(key) is str}
         lacking: list[list[Any]] = []
@@ -386,7 +386,7 @@ class Gossip:
                 raise Malformed("gossip bucket is out of range for this ring")
         return dict(buckets)
 
-    # --- whom to listen to ------------------------------------------------------------------------
+    # --- sender validation ------------------------------------------------------------------------
 
     def _listens_to(
         self,
@@ -396,7 +396,7 @@ class Gossip:
         level: int,
         items: Sequence[list[Any]] = (),
     ) -> bool:
-        """Whether what the sender says of the ring is heard at all."""
+        """Return whether to accept cluster state from the sender."""
         met = self._meet(sender)
         if promise != self._promise:
             self._refuse_promise(sender, met, promise)
@@ -413,7 +413,7 @@ class Gossip:
         self.releases.heard(sender, level)
         if not self._cluster.gone(sender):
             return True
-        # Two nodes may each know the other as gone, after a split: so both are told.
+        # After a network partition, two nodes may each consider the other gone. Notify both.
         mine = "w/" + self._cluster.name
         allowed = [x for x in items if x[0] == "n/" + sender]
         for wish in [_read("w", item) for key, item in items if key == mine]:
@@ -487,8 +487,8 @@ class Gossip:
             met.told_ms = self.now_ms
             self.stats["gossip_gone_told"] += 1
             self.send_status(sender, sender)
-            # Nothing of it is taken, but it is told: it has rows to hand over, and must hear who
-            # owns them. By the registers that are on its disk it may own them still.
+            # Its state is ignored, but it needs ours to find the owners of the rows that it must
+            # hand off. The registers on its disk may still list it as an owner.
             self._send_hashes(sender)
 
     def send_status(self, name: str, receiver: str) -> None:
@@ -500,10 +500,10 @@ class Gossip:
         """Handle a request from a node that is not a known member."""
         if self._cluster.gone(sender):
             self.tell(sender)
-        else:  # it may have joined, and the news not be here yet
+        else:  # it may have joined without this node knowing yet
             self.hurry([sender])
 
-    # --- out --------------------------------------------------------------------------------------
+    # --- outgoing messages ------------------------------------------------------------------------
 
     def _send_items(
         self, receiver: str, step: int, items: list[list[Any]], buckets: list[list[int]]
@@ -546,7 +546,7 @@ def _is_pair(entry: Any) -> bool:
 
 
 def _read(kind: str, item: Any) -> Any:
-    """An item as its kind, None if it is none: `cluster_state` has refused it then."""
+    """Parse an item. Return None if it is invalid, in which case `cluster_state` rejected it."""
     try:
         return KINDS[kind].parse(tuple(item))
     except (TypeError, ValueError):

@@ -34,40 +34,40 @@ from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Register
 from dynamo.core.values import convergent
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-# The name of a bucket of keys, in hex.
+# A hex-encoded bucket name.
 BUCKET = re.compile(rf"(?:[0-9a-f]{{2}}){{1,{BUCKET_BYTES_MAX}}}")
-KEY_MAX = 2 + 2 * BUCKET_BYTES_MAX  # characters of an item's key
-# By which a counter may exceed the one known here. A node that knows nothing yet counts from 0, so
-# no ring may get there: the fastest counters grow by one in 6 to 10 s, and reach 2^20 in months.
+KEY_MAX = 2 + 2 * BUCKET_BYTES_MAX  # maximum length of an item's key
+# How far a counter may exceed the locally known one. A new node counts from 0, so no ring may ever
+# reach this value. The fastest counters grow by one every 6 to 10 s and take months to reach 2^20.
 JUMP_MAX = 1 << 28
 COUNTER_MAX = 1 << 48
-NODES_MAX = 4_096  # names, of whatever state
+NODES_MAX = 4_096  # node names in any state
 TASKS_MAX = 32  # the latest ones are kept
-TASK_BYTES_MAX = 256 << 10  # a change of all the nodes there may be
+TASK_BYTES_MAX = 256 << 10  # enough for a change that involves NODES_MAX nodes
 ARGS_MAX = 8
 
 BUCKET_ARCS = 32
-OTHERS = 1 << 16  # buckets from here on hold what is not of an arc
+OTHERS = 1 << 16  # gossip buckets from here on hold the items that are not per partition
 OTHER_BUCKETS = 16
 
 # Wish.status
 OUT, IN, LEAVING, LEFT, REMOVED = range(5)
 STATUS_NAMES = ("out", "in", "leaving", "left", "removed")
 # Wish.flags
-FORCED = 1  # its copies are given up: it counts for no quorum of a ring change any more
-DISCARD = 2  # should it come back, its rows are not wanted
+FORCED = 1  # its replicas are abandoned and no longer count toward any move quorum
+DISCARD = 2  # its rows are discarded if it returns
 GENERATION_SHIFT = 8  # the higher bits count how often the name has been reused
 
 RUNNING, ABORTED = range(2)  # Task.state
 
-EPOCH_BITS = 8  # of Life.number: below them lives are counted of which others may not have heard
-CONTESTED = 1 << LIFE_BITS  # Life.ident: there were two lives of this number
+EPOCH_BITS = 8  # the low bits of Life.number count boots that peers may not have heard of
+CONTESTED = 1 << LIFE_BITS  # Life.ident: two different boots had this number
 
-# Of Key.allow. The first three are given for buckets or beginnings of keys, the others for all.
+# Roles in Key.allow. The first three can be limited to a bucket or key prefix.
 READ, WRITE, DELETE, ADMIN, METRICS, NODE = "read", "write", "delete", "admin", "metrics", "node"
 SCOPED = (READ, WRITE, DELETE)
 ROLES = (*SCOPED, ADMIN, METRICS, NODE)
-PUBLIC_CHARS = 40  # of a public key of CURVE, in Z85
+PUBLIC_CHARS = 40  # length of a CURVE public key in Z85
 GRANTS_MAX = 64
 
 SIBLINGS, NEWEST = range(2)  # Properties.conflicts
@@ -127,7 +127,7 @@ class Mark(NamedTuple):
 
 
 class Task(NamedTuple):
-    """A committed change: what it consists of, as (verb, node, args...), and what it replaced."""
+    """A committed change: its operations, as (verb, node, args...), and the state it replaced."""
 
     state: int
     started_wall_ms: int
@@ -160,7 +160,7 @@ class Properties(NamedTuple):
 
     ver: int = 0
     conflicts: int = SIBLINGS  # or NEWEST, see `newest`
-    type: int = 0  # of `convergent`: the only one that its keys may have
+    type: int = 0  # the CRDT that every key must be; see `convergent`
     r: int = 0  # as in messages: a count, QUORUM or ALL
     w: int = 0
     ttl_ms: int = 0
@@ -168,12 +168,12 @@ class Properties(NamedTuple):
 
 NO_PROPERTIES = Properties()
 NO_GOAL = Goal(0, 0, ())
-UNKNOWN = Register(0, 0, 0, (), ())  # of an arc, before anything was heard of the ring
+UNKNOWN = Register(0, 0, 0, (), ())  # a partition's register until the ring state is received
 Item = tuple[Any, ...]
 
 
 def bucket_of(key: str) -> int:
-    """Which bucket an item is compared in."""
+    """Return the gossip bucket of an item."""
     if key[0] in "rgc":
         return int(key[2:]) // BUCKET_ARCS
     return OTHERS + mmh3.hash(key, signed=False) % OTHER_BUCKETS
@@ -182,7 +182,7 @@ def bucket_of(key: str) -> int:
 class Kind(NamedTuple):
     """How items of one kind are read and ordered."""
 
-    made: Any  # the type of what is read
+    made: Any  # the parsed type
     read: Callable[[Item], Any]
     order: Callable[[Any], Any]
     counter: Callable[[Any], int]
@@ -275,7 +275,7 @@ def read_register(item: Iterable[Any]) -> Register:
         raise ValueError("register has no owners, or has next owners without a transfer")
     if register.tie != tie_of(register.cur, register.next):
         raise ValueError("tie-breaker does not match the owners")
-    # A version is a ballot of these lists alone; of phase DONE the lists are no longer known.
+    # A version must match the hash of its lists. In phase DONE, those lists are no longer known.
     ballot = register.ver ^ register.tie
     if register.round and register.phase != ring.DONE and ballot & (1 << ring.BALLOT_BITS) - 1:
         raise ValueError("version does not match the owners")
@@ -329,7 +329,7 @@ KINDS: dict[str, Kind] = {
     "l": Kind(Life, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),
     "r": Kind(Register, read_register, lambda x: x[:3], lambda x: x.round, of_arc=True),
-    # Of two changes made on two sides of a split a revocation holds.
+    # If both sides of a network partition change a key, a revocation wins.
     "k": Kind(Key, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
     "p": Kind(Properties, _properties, lambda x: x, lambda x: x.ver),
     "g": Kind(Goal, _goal, lambda x: x, lambda x: x.ver >> ring.BALLOT_BITS, of_arc=True),

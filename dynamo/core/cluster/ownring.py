@@ -20,7 +20,7 @@ from dynamo.core.cluster.items import IN, KINDS, LEAVING, Record, Wish
 from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
-FORGOTTEN = (b"place", b"releases")  # rows of META about the nodes of the other ring
+FORGOTTEN = (b"place", b"releases")  # META rows about the nodes of the original ring
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Any]).decode
@@ -44,7 +44,7 @@ def settle(
     }
     changes |= {key: None for key in (lineage.KEY, fixed_settings.KEY) if key in rows}
     for name, host, client_port, peer_port, zone, weight in members:
-        if name != me:  # its own record is written by each node alone
+        if name != me:  # each node writes its own record
             record = Record(0, host, client_port, peer_port, zone)
             changes[f"n/{name}".encode()] = _encode(record)
         changes[f"w/{name}".encode()] = _encode(Wish(1, IN, weight, 0))

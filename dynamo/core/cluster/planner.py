@@ -49,11 +49,11 @@ Members = Mapping[str, tuple[str, int]]  # name -> (zone, weight)
 
 
 def plan(table: Table, members: Members, n: int) -> list[Owners]:
-    """The owners each arc should have, first choice first.
+    """Return the target owners of each partition, in order of preference.
 
-    `table` has one owner list per arc, all empty to bootstrap. `members` maps name to (zone,
-    weight); what is not in it loses its arcs. Lists are shorter than `n` only while there are
-    fewer members. Raises ValueError if there is no member, `n` is below 1 or a weight is.
+    `table` has one owner list per partition, all empty to bootstrap. `members` maps name to (zone,
+    weight); other nodes lose their partitions. Lists are shorter than `n` only if there are fewer
+    members. Raises ValueError if there are no members, or if `n` or a weight is below 1.
 
     Cost, Python 3.11: about 10 us per replica placed and up to 0.1 ms per replica moved on a join.
     """
@@ -69,22 +69,22 @@ def plan(table: Table, members: Members, n: int) -> list[Owners]:
 
 
 def tie_of(cur: Sequence[str], nxt: Sequence[str]) -> int:
-    """A 63-bit number for two owner lists: equal lists, equal number, on every node.
+    """Return a 63-bit hash of two owner lists that is the same on every node.
 
-    It orders registers that two sides of a split wrote under the same version.
+    It orders registers that two sides of a network partition wrote under the same version.
     """
-    # Lengths first, so that no two pairs of lists spell the same bytes.
+    # Lengths come first, so that different pairs of lists never encode to the same bytes.
     names = [name.encode() for name in (*cur, *nxt)]
     head = ",".join(map(str, (len(cur), len(nxt), *map(len, names))))
     return mmh3.hash64(head.encode() + b";" + b"".join(names), signed=False)[0] >> 1
 
 
 class Quota:
-    """How many replicas each member should hold: exact, by weight, within zones and arcs.
+    """Each member's exact share of replicas, by weight, within the zone and partition limits.
 
-    `share` is scaled by `scale`, a common denominator, so that comparing loads with shares is
-    integer arithmetic. Zones come first: `zone_cap` replicas of an arc at most lie in one zone,
-    the least number that lets every arc find its owners.
+    `share` is scaled by `scale`, a common denominator, so that loads and shares compare as
+    integers. Zones take priority: a zone holds at most `zone_cap` replicas of a partition, the
+    smallest number with which every partition can get all its owners.
     """
 
     __slots__ = ("high", "length", "low", "names", "scale", "share", "zone", "zone_cap")
@@ -115,7 +115,7 @@ class Quota:
         self.high = {name: math.ceil(share) for name, share in exact.items()}
 
     def of_first(self) -> Quota:
-        """The same for the first position of the lists: one of `length` replicas."""
+        """Return the quota for the first position of the lists: 1/`length` of each share."""
         first = Quota.__new__(Quota)
         first.names, first.zone, first.zone_cap = self.names, self.zone, self.zone_cap
         first.length, first.share, first.scale = 1, self.share, self.scale * self.length
@@ -124,7 +124,7 @@ class Quota:
         return first
 
     def excess(self, name: str, load: int) -> int:
-        """By how much a load is above the share, scaled; below 0 if it is under."""
+        """Return how far a load is above the node's share, scaled. It is negative if below."""
         return load * self.scale - self.share[name]
 
     def key(self, name: str, load: int) -> tuple[int, int, str]:
@@ -162,12 +162,12 @@ def split_by_weight(
 
 
 def _scatter(arc: int) -> int:
-    """A fixed shuffle of the arcs, so that work spreads over the ring."""
+    """A fixed shuffle of the partitions, so that work spreads over the ring."""
     return arc * 0x9E3779B1 % (1 << 32)
 
 
 class _Layout:
-    """Owner lists under change. Arcs are numbered in scattered order, so ties go by index."""
+    """Owner lists being planned. Partitions are indexed in scattered order, which breaks ties."""
 
     __slots__ = ("held", "load", "moved", "old", "owners", "quota")
 
@@ -175,8 +175,8 @@ class _Layout:
         self.quota = quota
         self.old = old
         self.owners = [self._kept(owners) for owners in old]
-        self.moved = [0] * len(old)  # newcomers per arc: data that this plan makes travel
-        self.held: dict[str, list[int]] = {name: [] for name in quota.names}  # ascending arcs
+        self.moved = [0] * len(old)  # new owners per partition, each of which needs a transfer
+        self.held: dict[str, list[int]] = {name: [] for name in quota.names}  # sorted partitions
         for arc, owners in enumerate(self.owners):
             for name in owners:
                 self.held[name].append(arc)
@@ -214,11 +214,11 @@ class _Layout:
         return zone[src] == zone[dst] or self.room(owners, dst)
 
     def can_shift(self, src: str, dst: str) -> bool:
-        """Whether some arc of `src` may go to `dst`."""
+        """Return whether any partition of `src` can move to `dst`."""
         return any(self._legal(arc, src, dst) for arc in self.held[src])
 
     def shift(self, src: str, dst: str) -> None:
-        """Hand one arc from `src` to `dst`: one that costs no transfer, else the least moved."""
+        """Move a partition from `src` to `dst`: one that needs no transfer, or the least moved."""
         best, best_moved = -1, self.quota.length + 1
         for arc in self.held[src]:
             old, moved = self.old[arc], self.moved[arc]
@@ -233,14 +233,14 @@ class _Layout:
 
 
 class _Filler:
-    """Gives holes to the nodes furthest below their share, arcs with fewest owners first.
+    """Assigns vacancies to the nodes furthest below their share, emptiest partitions first.
 
-    One heap per zone: an arc passes over a full zone with one look, and over its own owners, of
-    which a zone holds less than its cap. (One heap for all took 11 s for 1,000 nodes.)
+    There is one heap per zone, so a partition skips a full zone in one step, and otherwise skips
+    only its own owners, which are fewer than the cap. (A single heap took 11 s for 1,000 nodes.)
 
-    Among the first `LOOK` nodes that are equally far below, the one that met the owners of this
-    arc least gets it: everyone shares data with as many peers as possible. (Chance alone gave
-    some of 100 nodes 40 peers where 61 were possible.)
+    Among the first `LOOK` nodes that are equally far below, the one that shares the fewest
+    partitions with the existing owners wins, so each node shares data with as many peers as
+    possible. (Random choice gave some of 100 nodes 40 peers where 61 were possible.)
     """
 
     LOOK = 8
@@ -256,7 +256,7 @@ class _Filler:
             self.heaps.setdefault(self.quota.zone[name], []).append(key)
         for heap in self.heaps.values():
             heapify(heap)
-        # How many arcs a node shares with each other node.
+        # How many partitions a node shares with each other node.
         self.met: dict[str, dict[str, int]] = {name: {} for name in self.quota.names}
 
     def fill(self) -> None:
@@ -291,9 +291,9 @@ class _Filler:
         return sum(met.get(owner, 0) for owner in owners)
 
     def _neediest(self, owners: list[str]) -> list[tuple[int, int, str]]:
-        """Take nodes off the heaps of zones with room: up to `LOOK` equally needy, owners besides.
+        """Pop up to `LOOK` equally underloaded nodes from zones with room, plus any owners passed.
 
-        The caller puts them back.
+        The caller pushes them back.
         """
         popped: list[tuple[int, int, str]] = []
         found: list[tuple[int, int, str]] = []
@@ -321,8 +321,8 @@ def _level(
 ) -> None:
     """Shift units until every load is floor or ceil of its share, or no path is left.
 
-    Loads above their ceiling push first, then those below their floor pull. Each path ends where
-    it mends most: at a node past the other bound if one can be reached, else at one with slack.
+    Loads above their ceiling push first, then those below their floor pull. Each path ends where it
+    helps most: at a node past the other bound if one can be reached, otherwise at one with slack.
     """
     for forward in (True, False):
         wanting = _beyond(quota, load, forward)
@@ -334,7 +334,7 @@ def _level(
             )
             for src, dst in path:
                 shift(src, dst)
-            # Without a path this one stays as it is (only first positions can get stuck).
+            # Without a path, this node is left unchanged (only first positions can get stuck).
             stuck = wanting[1:]
             wanting = _beyond(quota, load, forward) if path else stuck
 
@@ -363,11 +363,11 @@ def _path(
     can_shift: Callable[[str, str], bool],
     forward: bool,
 ) -> list[tuple[str, str]]:
-    """The shortest chain of shifts between `start` and a goal, in the order to apply them.
+    """Return the shortest chain of shifts between `start` and a goal, in the order to apply them.
 
-    Forward, units leave `start`; backward, they come to it. Breadth first over the nodes, the
-    most needy first, so a direct shift is found at once. The end nearest the receiving side
-    comes first: each node has given before it gets.
+    Forward, units leave `start`; backward, they move to it. The search is breadth first, most
+    imbalanced nodes first, so a direct shift is found immediately. The chain starts at the
+    receiving end, so each node gives a unit before it gets one.
     """
     if not goals:
         return []
@@ -399,7 +399,7 @@ def _steps(end: str, came: Mapping[str, str], forward: bool) -> list[tuple[str, 
 
 
 def _ordered(layout: _Layout) -> list[Owners]:
-    """Owner lists in order: survivors where they were, newcomers in the gaps."""
+    """Return ordered owner lists: remaining owners keep their positions, new ones fill the gaps."""
     length = layout.quota.length
     seats: list[list[str]] = []
     late: list[list[str]] = []
@@ -420,10 +420,10 @@ def _ordered(layout: _Layout) -> list[Owners]:
 
 
 class _Firsts:
-    """Who comes first, where the first seat is free and several newcomers may take it.
+    """Chooses the first owner where that position is vacant and several new owners could fill it.
 
-    Clients send to the first owner, so at bootstrap, where every list is open, each node is first
-    in its share of the lists.
+    Clients send requests to the first owner. At bootstrap, when every list is empty, each node
+    therefore comes first in its share of the lists.
     """
 
     __slots__ = ("held", "late", "load", "open", "quota")

@@ -54,7 +54,8 @@ class Releases:
         """Record the level that a node reported."""
         level = min(max(level, 0), _LEVEL_MAX)
         records = self._cluster.records
-        if self._levels.get(name) != level and name in records:  # strangers may be any number
+        # Ignoring unknown nodes keeps this bounded.
+        if self._levels.get(name) != level and name in records:
             kept = {other: told for other, told in self._levels.items() if other in records}
             self._levels = kept | {name: level}
             self._store.put(META, _KEY, _encode(self._levels))
@@ -76,7 +77,7 @@ class Releases:
         return sorted([x for x in cluster.inside if x not in self._levels and x != cluster.name])
 
     def lack(self, level: int, what: str) -> str:
-        """Why the ring cannot do `what` yet, in a sentence; "" if it can."""
+        """Return a sentence that says why the ring does not support `what` yet, or ""."""
         behind = self.behind(level)
         if not behind:
             return ""

@@ -51,7 +51,7 @@ _digest = mmh3.mmh3_x64_128_digest
 
 
 class Member(NamedTuple):
-    """One node as the configuration names it. Ports are on `host`; zone spreads replicas."""
+    """A configured node. The ports are on `host`, and replicas are spread across zones."""
 
     name: str
     host: str
@@ -62,7 +62,7 @@ class Member(NamedTuple):
 
 
 STABLE, COPYING, SWITCHED, DONE = range(4)
-FIRST_VER = 1  # of round 0: what the founders computed
+FIRST_VER = 1  # round 0: the table that the initial members computed
 BALLOT_BITS = 16
 
 
@@ -108,7 +108,7 @@ def proposal(number: int, phase: int, cur: Sequence[str], nxt: Sequence[str]) ->
 
 
 def advanced(register: Register) -> Register:
-    """The same version one phase on: COPYING to SWITCHED to DONE."""
+    """Return the register in its next phase: COPYING to SWITCHED to DONE."""
     if register.phase == COPYING:
         return register._replace(phase=SWITCHED)
     assert register.phase == SWITCHED, "only the register of a moving partition can advance"
@@ -133,22 +133,22 @@ def split_key(full: bytes) -> tuple[bytes, bytes]:
 
 
 def arc_of(full: bytes, partitions: int) -> int:
-    """The arc, 0..partitions-1, that holds this full key."""
+    """Return the partition, 0..partitions-1, that holds this full key."""
     digest = _digest(groups.prefix_of(full) if full and not full[0] else full)
     return ((digest[0] << 8) | digest[1]) * partitions >> 16
 
 
 def storage_key(full: bytes, partitions: int) -> bytes:
-    """Where the key lies in a store: arc, leaf, full key."""
+    """Return the key under which a row is stored: partition, leaf, full key."""
     digest = _digest(groups.prefix_of(full) if full and not full[0] else full)
-    # The arc of `arc_of`, in the upper half.
+    # The same partition as `arc_of`, in the upper 16 bits.
     arc = (digest[0] << 8 | digest[1]) * partitions & 0xFFFF_0000
     return (arc | digest[2] << 4 | digest[3] >> 4).to_bytes(4, "big") + full
 
 
 def arc_range(arc: int) -> tuple[bytes, bytes]:
-    """First storage key of an arc, and the first one beyond it."""
-    # A leaf has 12 bits, so the third byte of a storage key is below 16: b"\xff" ends the last arc.
+    """Return the first storage key of a partition, and the first one after it."""
+    # A leaf has 12 bits, so a storage key's third byte is below 16: b"\xff" ends the last range.
     end = (arc + 1).to_bytes(2, "big") if arc < 0xFFFF else b"\xff\xff\xff"
     return arc.to_bytes(2, "big"), end
 
@@ -157,8 +157,11 @@ def arc_range(arc: int) -> tuple[bytes, bytes]:
 def _first_registers(
     shape: tuple[tuple[str, str, int], ...], n: int, partitions: int
 ) -> tuple[Register, ...]:
-    """What every arc begins with. Kept, because a process that holds many nodes asks for the same
-    one at each start: a simulated ring whose nodes die often spent a third of its time here."""
+    """Return the initial register of every partition.
+
+    The result is cached, because a process with many nodes needs the same one at each start. A
+    simulated ring with frequent crashes spent a third of its time here.
+    """
     members = {name: (zone, weight) for name, zone, weight in shape}
     owners = primaries.assign(planner.plan([()] * partitions, members, n), members)
     return tuple(Register(FIRST_VER, STABLE, planner.tie_of(cur, ()), cur, ()) for cur in owners)
@@ -198,13 +201,13 @@ class Table:
         partitions: int,
         registers: Sequence[Register] | None = None,
     ) -> None:
-        """`registers` as they were stored; without, those of a ring founded by `members`."""
+        """`registers` are the stored ones, or by default those of a new ring of `members`."""
         assert len({m.name for m in members}) == len(members), "member names must be unique"
-        self.replicas = n  # as configured; `n` is what the members make of it
+        self.replicas = n  # as configured; `n` is capped by the number of members
         self.partitions = partitions
-        self.changes = 0  # grows with whatever changes here: a cheap way to notice
+        self.changes = 0  # incremented on every change, so that changes are cheap to detect
         self._others: dict[int, tuple[Register, list[str]]] = {}
-        self._walks: dict[int, list[str]] = {}  # arc -> the nodes beyond its owners, in order
+        self._walks: dict[int, list[str]] = {}  # partition -> its non-owners, in fallback order
         self.set_members(members)
         if registers is None:
             shape = tuple((m.name, m.zone, m.weight) for m in self.members.values())
@@ -213,8 +216,8 @@ class Table:
         assert len(self.registers) == partitions, "each partition must have one register"
         self._readers = [register.readers for register in self.registers]
         self._writers = [_union(register) for register in self.registers]
-        # A number for people and clients: how many steps the ring has made. It grows whenever a
-        # register does, and equal tables have equal ones.
+        # The ring version shown to operators and clients: the total steps of all registers. It
+        # grows whenever a register advances, and equal tables have equal versions.
         self.version = 1 + sum(_steps(register) for register in self.registers)
 
     def set_members(self, members: Sequence[Member]) -> None:
@@ -286,16 +289,16 @@ class Table:
             seen.update(dict.fromkeys(self._readers[(arc + step) % self.partitions]))
             if len(seen) >= len(self.members) and all(name in seen for name in self.members):
                 break
-        # A member that owns nothing yet, or nothing any more, comes last.
+        # Members that own no partitions come last.
         seen.update(dict.fromkeys(self.names))
         return [name for name in list(seen)[len(own) :] if name in self.members]
 
     def arcs_of(self, name: str) -> list[int]:
-        """The arcs that a node owns, or is about to."""
+        """Return the partitions that a node owns or is about to own."""
         return [arc for arc, writers in enumerate(self._writers) if name in writers]
 
     def packed_owners(self) -> tuple[list[str], bytes]:
-        """Owner lists as clients get them: names, and per arc a count byte and u16 indices."""
+        """Encode the owner lists for clients: names, and a count byte and u16 indices per list."""
         names = list(dict.fromkeys((*self.names, *(n for r in self._readers for n in r))))
         index = {name: i.to_bytes(2, "big") for i, name in enumerate(names)}
         return names, b"".join(

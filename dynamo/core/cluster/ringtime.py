@@ -35,7 +35,7 @@ class RingTime:
 
     def __init__(self) -> None:
         self._offsets: dict[str, int] = {}
-        # Between which the median of all clocks lies, whatever this node's own says.
+        # Bounds on the median of all clocks, whatever this node's own clock reads.
         self._low_ms, self._high_ms = -_FAR_MS, _FAR_MS
 
     def __contains__(self, peer: str) -> bool:
@@ -47,7 +47,7 @@ class RingTime:
         self._decide()
 
     def told(self, peer: str, wall_ms: int, born_ms: int) -> None:
-        """A peer's wall clock showed `wall_ms` when this node's monotonic one showed `born_ms`."""
+        """Record that a peer's wall clock read `wall_ms` at local monotonic time `born_ms`."""
         if wall_ms < SET_MS:
             self._offsets.pop(peer, None)
         else:
@@ -68,7 +68,7 @@ class RingTime:
         return now_ms + self._median_ms(now_ms, wall_ms)
 
     def ahead_ms(self, now_ms: int, wall_ms: int) -> int | None:
-        """How far the wall clock is ahead of the median; None if no peer has told its own."""
+        """Return how far the wall clock is ahead of the median, or None without peer readings."""
         if not self._offsets:
             return None
         return wall_ms - now_ms - self._median_ms(now_ms, wall_ms)

@@ -59,10 +59,10 @@ class Verb(NamedTuple):
 
     verb: str
     node: str
-    by: str = ""  # replace: who comes
+    by: str = ""  # replace: the new node
     weight: int = 0  # join, replace, reweight
     flags: int = 0  # remove, replace: FORCED, DISCARD
-    dead: bool = False  # replace: `node` does not answer, so it is removed
+    dead: bool = False  # replace: `node` is unreachable, so it is removed
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -157,7 +157,7 @@ def asked(body: dict[str, Any], cluster: ClusterState, state: State) -> Verb:
     )
 
 
-# --- what makes no sense ------------------------------------------------------------------------
+# --- validation ---------------------------------------------------------------------------------
 
 
 def _known(cluster: ClusterState) -> dict[str, None]:
@@ -241,7 +241,7 @@ def _check_remove(verb: Verb, cluster: ClusterState) -> None:
     node, status = verb.node, cluster.status(verb.node)
     if status == LEFT:
         raise Refusal(f"{node} has already left the ring")
-    # That the copies of a removed node are given up may turn out to be necessary later on.
+    # An operator may need to abandon a node's replicas after it was removed.
     late = bool(verb.flags & FORCED) and not cluster.forced(node)
     if status == REMOVED and not late:
         raise Refusal(f"{node} was already removed", f"dynamo cluster remove {node} --force")
@@ -299,7 +299,7 @@ def _check_state(verb: Verb, state: State) -> None:
         )
 
 
-# --- what is staged, and what it comes to -------------------------------------------------------
+# --- staged operations and their effects --------------------------------------------------------
 
 
 def staged(cluster: ClusterState) -> tuple[list[Verb], list[str]]:
@@ -309,7 +309,7 @@ def staged(cluster: ClusterState) -> tuple[list[Verb], list[str]]:
     """
     good: list[Verb] = []
     stale: list[str] = []
-    taken: dict[str, str] = {}  # newcomer -> whom it replaces
+    taken: dict[str, str] = {}  # new node -> the node that it replaces
     for node, item in sorted(cluster.staged.items()):
         if not item.verb:
             continue
@@ -375,7 +375,7 @@ def wishes(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, Wish]:
 
 
 def _effects(verb: Verb) -> list[tuple[str, int | None, int, int]]:
-    """(name, status, weight, flags) of each wish; None and 0: as it was."""
+    """Return (name, status, weight, flags) for each wish. None and 0 mean unchanged."""
     if verb.verb == "join":
         return [(verb.node, IN, verb.weight, 0)]
     if verb.verb == "leave":
