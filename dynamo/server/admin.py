@@ -24,20 +24,21 @@ from dynamo.storage.names import is_name, shared
 from dynamo.storage.secretfile import ClientKey
 
 REQ = 1
-AGAIN_S, REFUSED_S = 1.0, 0.05  # until a node is told again, after silence or a refusal
-# How often a host name that is being looked up is asked for, and how old an answer may be.
+AGAIN_S, REFUSED_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
+# How often a pending host name lookup is polled, and the maximum age of a cached result.
 NAMES_MS, NAMES_AGE_MS = 10, 10_000
 NO_TAG = bytes(8)
 
 
-_contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}  # process id -> its own; forks differ
+# By process id, so that each fork has its own.
+_contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
 
 
 def _context() -> zmq.Context[zmq.Socket[bytes]]:
-    """The one context of this process for questions, which is never ended.
+    """Return this process's ZeroMQ context for admin requests. It is never terminated.
 
-    Its end would wait for all its sockets, also for one that was made just before a signal came,
-    and not yet noted for closing.
+    Termination would wait for all its sockets, including one that was created just before a signal
+    arrived and is not yet registered for closing.
     """
     mine = os.getpid()
     return _contexts.get(mine) or _contexts.setdefault(mine, zmq.Context())
@@ -165,7 +166,7 @@ class Admin:
         enough: int = 0,
     ) -> dict[str, Message]:
         sockets: dict[zmq.Socket[bytes], str] = {}
-        left = {name: str(address) for name, address in nodes.items()}  # nobody to ask there yet
+        left = {name: str(address) for name, address in nodes.items()}  # not connected yet
         found: dict[str, Message] = {}
         poller, deadline = zmq.Poller(), time.monotonic() + timeout
         try:
@@ -213,12 +214,13 @@ def _ms(timeout: float) -> int:
 
 
 def _frame(message: Message) -> bytes:
-    # A sender of its own per frame: the age of a frame is judged by earlier ones of its sender.
+    # Use a new sender id for each frame, because a frame's age is estimated from its sender's
+    # earlier frames.
     return encode_frame(NO_TAG, os.urandom(8).hex(), 0, time.monotonic_ns() // 1_000_000, [message])
 
 
 def _places(left: dict[str, str]) -> dict[str, str]:
-    """Where host names lead, of those of which that is known by now; "" where they do not exist."""
+    """Remove the finished lookups from `left` and return their addresses ("" if not found)."""
     known = {}
     for name, address in list(left.items()):
         place, done = address, True

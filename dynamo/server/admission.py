@@ -36,16 +36,16 @@ from dynamo.core.base import messages as m
 # nodes, which must fit well within the replica timeout.
 TURN_MS, TURN_MS_MAX = 3, 12
 TURN_BATCH = 512
-# Well below a client's patience with its first try, a third of its timeout; and below the age at
-# which a put has to ask others whether they know it (`writes.LATE_SHARE`).
+# Well below the time a client waits for its first attempt, a third of its timeout, and below the
+# age at which a put must ask other replicas whether they applied it (`writes.LATE_SHARE`).
 WAIT_MS = 40
-# Who has waited for so long all the same has been given up, or soon will be.
+# A request that has still waited this long has been abandoned by its client, or soon will be.
 LATE_MS = 2 * WAIT_MS
-ROOM_MIN = 4  # requests of clients in a turn, whatever peers have sent
-RESERVED = 64  # questions of people and about the ring that pass by the queue in one turn
-MEASURED_MIN = 32  # messages; what a turn with fewer costs is not theirs
-BURST_MS = 50  # a limit set by people holds over so much time
-PAUSE_MS = 5  # between turns where it holds clients back: they go in small batches
+ROOM_MIN = 4  # client requests per turn, regardless of peer traffic
+RESERVED = 64  # admin and ring requests that may bypass the queue in one turn
+MEASURED_MIN = 32  # messages; the cost of a smaller turn is mostly fixed overhead
+BURST_MS = 50  # the window over which the operator's rate limit applies
+PAUSE_MS = 5  # between turns while the rate limit is holding clients back, to form small batches
 WAITING_BYTES_MAX = 64 << 20
 TURN_BYTES = 8 << 20
 
@@ -75,13 +75,13 @@ class Admission:
         """`per_s` is the maximum number of requests admitted per second, or 0 for no limit."""
         self._per_s = per_s
         self._credit = per_s * BURST_MS  # thousandths of a request
-        self._waiting: deque[tuple[int, Request]] = deque()  # since when, what
-        self._held: dict[Any, int] = {}  # client -> how many of its requests wait
+        self._waiting: deque[tuple[int, Request]] = deque()  # (enqueue time, request)
+        self._held: dict[Any, int] = {}  # client -> its number of queued requests
         self._bytes = 0
-        self._cost_us = 50.0  # of a message
+        self._cost_us = 50.0  # per message
         self._capacity = _capacity(self._cost_us)
-        self._pace = per_s / 1_000 or 10.0  # requests taken up per ms while others wait
-        self._peers = 0.0  # messages of other nodes in a turn, a moving average
+        self._pace = per_s / 1_000 or 10.0  # requests admitted per ms while others are queued
+        self._peers = 0.0  # moving average of peer messages per turn
         self._ran_ms = now_ms
         self.refused: list[Request] = []
 
@@ -91,7 +91,7 @@ class Admission:
     def measure(self, cpu_us: float, messages: int) -> None:
         """Record the CPU time of a turn and the number of messages it handled."""
         if messages >= MEASURED_MIN:
-            # At most twice as much as before: now and then a turn does something else, too.
+            # Cap the sample at twice the estimate, because a turn occasionally does other work.
             cost_us = min(cpu_us / messages, 2 * self._cost_us)
             self._cost_us += (cost_us - self._cost_us) / 8
             self._capacity = _capacity(self._cost_us)
@@ -118,8 +118,8 @@ class Admission:
         `peers` is the number of peer messages in the same turn.
         """
         passed_ms, self._ran_ms = now_ms - self._ran_ms, now_ms
-        # The average: each request has peers send about three messages in later turns, and a room
-        # that went by those of one turn would be full and empty in turn.
+        # Use the average. Each request causes about three peer messages in later turns, so a limit
+        # based on a single turn would oscillate.
         self._peers += (peers - self._peers) / 8
         room = max(ROOM_MIN, int(self._capacity - self._peers))
         if self._per_s:
@@ -146,12 +146,12 @@ class Admission:
         return taken + waits
 
     def _line_up(self, requests: list[Request], room: int) -> None:
-        """Have them wait behind the others; refuse those who would wait for too long."""
+        """Queue the requests, and reject those that would wait too long."""
         held = self._held
         places = room + int(self._pace * WAIT_MS)
-        # Each client has its own, whatever others ask for: half as many as there are, shared out.
-        # Measured with two clients that flooded a ring: of a third one's 1,200 calls 20 tries were
-        # refused and not 374, and its p99 was 108 ms and not 183.
+        # Half of the places are reserved, in equal shares per client. Measured with two clients
+        # flooding a ring: a third client's 1,200 calls had 20 attempts rejected instead of 374, and
+        # its p99 was 108 ms instead of 183.
         kept = places // (2 * len(held.keys() | {request[0] for request in requests}) or 1)
         places -= len(self._waiting)
         for request in requests:
@@ -165,7 +165,7 @@ class Admission:
                 self.refused.append(request)
 
     def _serve(self, taken: list[Request], room: int, now_ms: int) -> int:
-        """Take up those who have waited longest; how many."""
+        """Admit the oldest queued requests, and return how many."""
         waiting, held, bytes_left, count = self._waiting, self._held, TURN_BYTES, 0
         while waiting and count < room and bytes_left > 0:
             since_ms, request = waiting.popleft()

@@ -45,8 +45,8 @@ from dynamo.storage.synced import sync, write_synced
 log = logging.getLogger("dynamo.server")
 
 NOTE, DATA, FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
-LEFT = "backup.part"  # in the data directory of a node that writes one
-PART = ".part"  # behind the name of what is not whole yet
+LEFT = "backup.part"  # in the node's data directory while a backup is being written
+PART = ".part"  # suffix of an incomplete directory
 
 
 class BackupError(Exception):
@@ -60,7 +60,7 @@ def secret_of(file: Path) -> Path:
     return file.resolve().parent / named
 
 
-# --- made by the node -----------------------------------------------------------------------------
+# --- backing up -----------------------------------------------------------------------------------
 
 
 Finish = Callable[[], reports.Backup]
@@ -83,7 +83,7 @@ def begin(
     began = time.monotonic()
     near = settings.data_dir / LEFT  # on the file system of the store, so never copied
     try:
-        shutil.rmtree(near, ignore_errors=True)  # of a node that died while it wrote
+        shutil.rmtree(near, ignore_errors=True)  # left by a node that crashed during a backup
         store.checkpoint(near)
     except OSError as error:
         raise _cannot_write(near, error) from None
@@ -105,9 +105,9 @@ def _finish(
     about: reports.BackupContents,
     began: float,
 ) -> reports.Backup:
-    """Bring a checkpoint to where it was wanted, and all else that belongs to it.
+    """Move a checkpoint to its destination, and add the backup's other files.
 
-    The node touches that place nowhere else: it may be a disk that does not answer.
+    The node accesses the destination only here, because that disk may be unresponsive.
     """
     target, draft = folder / settings.name, folder / (settings.name + PART)
     try:
@@ -139,7 +139,7 @@ def _finish(
 
 
 def _bring(near: Path, target: Path) -> None:
-    """Move a checkpoint; to another file system, or another mount, as synced copies."""
+    """Move a checkpoint. Across file systems or mounts, copy and sync its files."""
     try:
         near.rename(target)
         return
@@ -217,7 +217,7 @@ def _write_secret(secret: bytes, target: Path) -> None:
         file.write(secret)
 
 
-# --- taken by whoever restores --------------------------------------------------------------------
+# --- restoring ------------------------------------------------------------------------------------
 
 
 def read_note(backup: Path) -> reports.BackupNote:
@@ -306,7 +306,7 @@ def restore(
         draft.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         draft.mkdir(mode=0o700)
         for file in sorted((backup / DATA).iterdir()):
-            # Never a link: the store goes on writing to some of them.
+            # Copy rather than link, because the store continues to write to some files.
             shutil.copyfile(file, draft / file.name)
             sync(draft / file.name)
             copied(file.stat().st_size)
@@ -343,4 +343,4 @@ def settings_of(file: Path) -> Settings:
         raise ConfigError(
             f"there is no configuration file {file}: you can use the copy in the backup"
         )
-    return load(file, os.environ, make=False, insecure=True)  # nothing listens here
+    return load(file, os.environ, make=False, insecure=True)  # no port is opened

@@ -87,25 +87,25 @@ class Address(NamedTuple):
 
 class NodeSection(msgspec.Struct, forbid_unknown_fields=True):
     name: str = ""
-    # Where the store lives; by default a directory of the node's name beside the file.
+    # The store's directory. The default is named after the node and is next to this file.
     data_dir: str = ""
     client: str = "127.0.0.1:7001"
     peer: str = "127.0.0.1:7101"
-    # Where /healthz and /metrics are, over HTTP; "": nowhere. Nobody is asked for a key there.
+    # The HTTP address of /healthz and /metrics, which has no authentication; "" disables it.
     metrics: str = ""
-    # Whether that may be beyond loopback, where whoever reaches it reads names and figures.
+    # Whether that address may be non-loopback, which exposes node names and metrics.
     open_metrics: bool = False
-    # The node's own key. With one, its ports take nobody whose key the ring does not know.
+    # The node's access key. If set, both ports accept only keys that the ring knows.
     key_file: str = ""
-    # Replicas of a key go to different zones where they can. (How much a node that joins takes is
-    # no setting of the node: `dynamo cluster join --weight`.)
+    # Replicas of a key go to different zones where possible. (A joining node's weight is not a node
+    # setting: use `dynamo cluster join --weight`.)
     zone: str = ""
-    # "fsync": on disk before anything is acknowledged. "interval": synced every interval_ms, a
-    # power cut may take that much from this copy. "memory": gone with the process.
+    # "fsync": synced before any acknowledgement. "interval": synced every interval_ms, so a power
+    # failure may lose that much on this replica. "memory": lost when the process exits.
     durability: str = "fsync"
     interval_ms: int = 1_000
-    # Requests of clients that this node takes up in a second; the others are answered OVERLOADED,
-    # at once. 0: as many as it has time for.
+    # Client requests admitted per second. The rest are rejected immediately with OVERLOADED. 0
+    # means as many as the node can handle.
     requests_per_s: int = 0
     # Whether a client may cut this node off from its peers (`ring.partition` of `local`).
     faults: bool = False
@@ -120,9 +120,9 @@ class NodeSection(msgspec.Struct, forbid_unknown_fields=True):
 class ClusterSection(msgspec.Struct, forbid_unknown_fields=True):
     name: str = "dynamo"
     secret_file: str = "cluster.secret"
-    # Public part of the first key that may give others; read where a ring is founded with keys.
+    # The initial admin key's public key, used when bootstrapping a ring with authentication.
     admin_key: str = ""
-    # Peer addresses, host:port, of nodes of the ring to join; one that answers is enough.
+    # Peer addresses (host:port) of nodes in the ring to join. One reachable seed is enough.
     seeds: list[str] = []
     n: int = 3
     r: int = 0
@@ -138,7 +138,7 @@ class MemberSection(msgspec.Struct, forbid_unknown_fields=True):
     name: str
     client: str
     peer: str
-    key: str = ""  # public part of the node's own
+    key: str = ""  # the node's public key
     zone: str = ""
     weight: int = 1
 
@@ -172,18 +172,18 @@ class Settings:
     faults: bool
     log: str
     log_level: str
-    # This node as it introduces itself, the founders of its ring (none: it joins one), and peer
-    # addresses of others.
+    # This node's identity, the ring's initial members (empty for a joining node), and the peer
+    # addresses of other nodes.
     me: Member
     members: list[Member]
     seeds: list[str]
     config: Config
     cluster: Cluster
-    # This node's own key, None for a node that takes everybody; and the first keys of a new ring.
+    # This node's access key (None without authentication), and a new ring's initial keys.
     key: KeyPair | None
     ring_keys: dict[str, Key]
-    # Name, id and partitions: what a data directory must agree with, as all three decide where
-    # a key lies.
+    # The ring's name, id and partition count. The data directory must match, because all three
+    # determine where a key is stored.
     label: str = field(repr=False)
     founders: tuple[str, ...] = ()
     listen: str = ""
@@ -236,7 +236,7 @@ def load(
             ring_keys = shared_keys(base / node.key_file)
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    # Each machine would make a secret of its own, where those of a ring with keys are copied.
+    # With authentication, the secret must be copied. Otherwise each machine would create its own.
     may_make = make and bool(ring) and key is None
     identity, label = _identity(cluster, base / cluster.secret_file, may_make)
     if make and not identity.secret:
@@ -395,7 +395,7 @@ def _convert(section: str, values: dict[str, Any], kind: Any) -> Any:
 
 
 def _sentence(section: str, values: dict[str, Any], found: str) -> str:
-    """msgspec's "Expected `int`, got `str` - at `$.n`", as a reader of the file would say it."""
+    """Rephrase msgspec's "Expected `int`, got `str` - at `$.n`" in terms of the file."""
     missing = re.search(r"missing required field `(\w+)`", found)
     if missing:
         return f"{section} lacks {missing[1]!r}"
@@ -411,7 +411,7 @@ def _sentence(section: str, values: dict[str, Any], found: str) -> str:
 
 
 def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Member]) -> Member:
-    """This node, as the others are to know it."""
+    """Validate the [node] section, and return this node as its peers will see it."""
     choices = (
         ("durability", DURABILITIES),
         ("log", LOG_FORMATS),
@@ -519,7 +519,7 @@ def parse_address(what: str, text: str, advertised: bool = True) -> Address:
 
 
 def _check_hosts(mine: str, others: Iterable[str]) -> None:
-    """Whoever is on another machine cannot reach a loopback address of this one."""
+    """Reject a mix of loopback and other addresses: remote machines cannot reach loopback."""
     for other in others:
         if _is_ipv4(mine) and _is_ipv4(other) and is_loopback(mine) != is_loopback(other):
             raise ConfigError(
@@ -608,7 +608,7 @@ def _metrics_address(node: NodeSection, taken: Sequence[Address], opened: bool) 
 
 
 def _seeds(given: list[str], members: list[Member], me: Member, bootstraps: bool) -> list[str]:
-    """Peer addresses to ask: those given, or those of the other founders."""
+    """Return the peer addresses to contact: the given seeds, or the other initial members."""
     found = [parse_address("a seed", x if ":" in x else f"{x}:{PEER_PORT}") for x in given]
     found += [Address(m.host, m.peer_port) for m in members if m.name != me.name]
     if len(found) > MEMBERS_MAX:
@@ -643,7 +643,7 @@ def _core_config(cluster: ClusterSection, tuning: Any, members: int) -> Config:
 
 
 def _identity(cluster: ClusterSection, path: Path, make: bool) -> tuple[Cluster, str]:
-    """The cluster's seal, and a label without the secret."""
+    """Return the cluster's name and secret, and a label that omits the secret."""
     _check_name("cluster.name", cluster.name)
     try:
         if not path.exists():

@@ -31,11 +31,11 @@ from dynamo.server.logs import Quiet
 log = logging.getLogger("dynamo.server")
 
 CLIENTS_SHARE, PEERS_SHARE = 1 / 2, 3 / 4
-# Some hundred connections can come in this time.
+# A few hundred connections can arrive in this time.
 LOOK_MS = 20
-# How soon a port that was shut is looked at again. Counting takes a while where there are many.
+# The check interval while a port is blocked. Counting many descriptors is slow.
 AGAIN_MS = 500
-ATTACH_FILTER, DETACH_FILTER = 26, 27  # of Linux's SOL_SOCKET; Python has no names for them
+ATTACH_FILTER, DETACH_FILTER = 26, 27  # Linux SOL_SOCKET options that Python does not define
 
 
 class _Step(ctypes.Structure):
@@ -53,7 +53,7 @@ class _Filter(ctypes.Structure):
     _fields_ = (("length", ctypes.c_ushort), ("steps", ctypes.POINTER(_Step)))
 
 
-_NOTHING = _Step(6, 0, 0, 0)  # BPF_RET | BPF_K: keep no byte of any packet
+_NOTHING = _Step(6, 0, 0, 0)  # BPF_RET | BPF_K: drop every packet
 
 
 class Door:
@@ -130,7 +130,7 @@ class ConnectionLimit:
             return
         try:
             used = open_descriptors()
-        except OSError:  # it takes one to count them
+        except OSError:  # counting needs a free descriptor
             used = limit
         for door in self._doors:
             full = used >= limit * door.share
@@ -150,7 +150,7 @@ class ConnectionLimit:
 
 
 def _lowest_free(limit: int) -> int:
-    """The number that the next descriptor gets: at least so many are in use. Cheaper to learn."""
+    """Return the lowest free descriptor, a cheap lower bound on the number in use."""
     try:
         os.close(number := os.dup(2))
         return number

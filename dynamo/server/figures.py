@@ -32,11 +32,11 @@ from dynamo.server.timing import BOUNDS_MS, Durations, Timing
 Family = tuple[str, str, str, list[list[Any]]]
 
 FRESH_S = 1.0
-# Homes that hints wait for, and nodes that keep tombstones, by name; the others are added up.
+# Maximum hint targets, or nodes blocking a purge, that are named. The rest are summed.
 NAMED_MAX = 20
 OTHERS = "others"
 STATES = ("up", "suspect", "down")
-# Why frames or requests were refused, as the loop, the guard and the core count them.
+# Reasons for rejecting frames or requests, as counted by the loop, the guard and the core.
 REFUSALS = (
     "short",
     "foreign",
@@ -55,7 +55,7 @@ REFUSALS = (
     "keys_of_clients",
     "requests",
 )
-# Counters of the core and the loop that stand for themselves: name -> where it counts, and help.
+# Counters of the core and the loop that are exported directly: name -> (stats key, help text).
 COUNTERS = {
     "hints_created": ("hints_created", "Hints stored for unreachable replicas"),
     "hints_delivered": (
@@ -219,7 +219,7 @@ class Figures:
 
 
 def _links(status: reports.Status) -> Iterable[Family]:
-    """Of each node that is up, or of the worst one where there are many."""
+    """Yield link metrics for each peer that is up, or only the worst value if there are many."""
     up = {
         name: reports.LinkStats(*told)
         for name, told in status["links"].items()
@@ -236,7 +236,7 @@ def _links(status: reports.Status) -> Iterable[Family]:
 
 
 def _worst(label: str, values: dict[str, float]) -> list[list[Any]]:
-    """One sample each, and a single one for all where there are more than may be named."""
+    """Return a sample per name, or only the maximum if there are more than NAMED_MAX."""
     if len(values) > NAMED_MAX:
         return [[{label: OTHERS}, max(values.values())]]
     return [[{label: name}, value] for name, value in sorted(values.items())]
@@ -252,7 +252,7 @@ def _hints(status: reports.Status) -> Iterable[Family]:
 
 
 def _named(label: str, counts: dict[str, int]) -> list[list[Any]]:
-    """One sample for each of the largest, and one for all others."""
+    """Return a sample for each of the largest counts, and one for the sum of the rest."""
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
     samples: list[list[Any]] = [[{label: name}, count] for name, count in ordered[:NAMED_MAX]]
     return [*samples, [{label: OTHERS}, sum(count for _, count in ordered[NAMED_MAX:])]]
@@ -278,7 +278,7 @@ def _tombstones(deleted: reports.Tombstones) -> Iterable[Family]:
 def _disk(path: Path) -> Iterable[Family]:
     try:
         disk = shutil.disk_usage(path)
-    except OSError:  # a node that keeps everything in memory has none
+    except OSError:  # an in-memory node has no data directory
         return
     yield _gauge(
         "disk_free_bytes", "Free space on the file system of the data directory", disk.free
@@ -287,7 +287,7 @@ def _disk(path: Path) -> Iterable[Family]:
 
 
 def _process(began_s: float) -> Iterable[Family]:
-    """What every Prometheus client tells of its process, under the names that all use."""
+    """Yield the standard Prometheus process metrics."""
     yield (
         "process_start_time_seconds",
         "gauge",
@@ -335,7 +335,7 @@ def _samples(value: Any) -> list[list[Any]]:
 
 
 def _spans(labels: dict[str, str], found: Durations) -> list[Any]:
-    """A histogram counts, per upper bound, everything up to it."""
+    """Return a histogram sample with cumulative bucket counts."""
     total, buckets = 0, []
     for bound_ms, count in zip((*BOUNDS_MS, None), found.buckets, strict=True):
         total += count

@@ -15,7 +15,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.server.keyring import check_library, read_key
 from dynamo.storage.secretfile import KeyPair, read_secret
 
-FIRST_ADMIN = "admin"  # who holds the key that a ring is founded with
+FIRST_ADMIN = "admin"  # the name of a ring's initial admin key
 ALL_NODES = "nodes"  # the name of the key that `dynamo keys init` creates for all nodes
 _EVERYTHING = tuple((role, "", "") for role in (ADMIN, WRITE, DELETE))
 

@@ -63,7 +63,7 @@ class Guard:
         self._own = own
         self._ports = {port: port_pair(ring_secret, port) for port in (PEER, CLIENT)}
         self._access = Access(cluster)
-        self.refusals = Refusals(cluster)  # of this node's key, by others
+        self.refusals = Refusals(cluster)  # rejections of this node's key by peers
         self._stats = stats
         self._quiet = Quiet(audit.warning)
         self.zap = context.socket(zmq.REP)
@@ -79,7 +79,7 @@ class Guard:
         socket.setsockopt(zmq.HANDSHAKE_IVL, PEER_RETRY_MS)
         self.refusals.watch(socket, endpoint)
 
-    # --- who may connect --------------------------------------------------------------------------
+    # --- connection authentication ----------------------------------------------------------------
 
     def answer(self, now_ms: int) -> None:
         """Respond to all pending ZAP requests."""
@@ -108,7 +108,7 @@ class Guard:
         holder = self._access.holder(public)
         return domain == CLIENT and holder is not None and holder.is_client
 
-    # --- what a frame may say ---------------------------------------------------------------------
+    # --- frame authorization ----------------------------------------------------------------------
 
     def speaks_for(self, public: str, sender: str, now_ms: int) -> bool:
         """Whether this access key may send frames as the node `sender`."""
@@ -143,7 +143,7 @@ class Guard:
 
     @staticmethod
     def _note(name: str, message: m.Change | m.Faults) -> None:
-        """Who changes the ring, and how. Bodies hold names and public keys, no secret."""
+        """Audit a ring change and its requester. Bodies hold names and public keys, not secrets."""
         if isinstance(message, m.Change):
             verb, body = message.verb[:40], message.body[:300].decode("utf-8", "replace")
         else:

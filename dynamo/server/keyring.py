@@ -27,14 +27,14 @@ from dynamo.storage.secretfile import (
     write_secret,
 )
 
-ID_BYTES, SECRET_BYTES = 8, 32  # of what is in the file of a ring
-PEER, CLIENT = "peer", "client"  # the two ports, and domains of keys
+ID_BYTES, SECRET_BYTES = 8, 32  # field sizes in a ring's secret file
+PEER, CLIENT = "peer", "client"  # the two ports, which are also the ZAP domains
 
 
 def check_library() -> None:
     """Raise ValueError if the installed ZeroMQ cannot authenticate securely."""
-    # Before 4.3.3 a server could be overrun by whoever connects, CURVE or not: CVE-2019-13132,
-    # CVE-2020-15166.
+    # Before 4.3.3, any connecting peer could crash or block a server, even with CURVE:
+    # CVE-2019-13132, CVE-2020-15166.
     if zmq.zmq_version_info() < (4, 3, 3) or not zmq.has("curve"):
         raise ValueError(
             f"authentication needs libzmq 4.3.3 or later with CURVE, but {zmq.zmq_version()} is "

@@ -18,7 +18,7 @@ from dynamo.storage.names import is_name, shared
 
 OPEN, REFUSED, SILENT, NAMELESS = "open", "refused", "silent", "nameless"
 
-AT_ONCE_MAX = 64  # the others stay unknown
+AT_ONCE_MAX = 64  # further addresses are not tried
 NAMES_AGE_MS = 10_000
 
 

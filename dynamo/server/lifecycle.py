@@ -60,7 +60,10 @@ class Lifecycle:
             self._node.bootstrap.resolving = bool(self._settings.seeds) and not seeds
 
     def _report_if_alone(self, now_ms: int) -> None:
-        """A peer with another secret closes the connection without a reason, so suggest one."""
+        """Warn if no peer has responded, and suggest causes.
+
+        A peer with a different secret closes the connection without giving a reason.
+        """
         cluster = self._node.cluster
         if self._alone_due_ms < 0:
             self._alone_due_ms = now_ms + ALONE_MS

@@ -16,7 +16,7 @@ from dynamo.core.cluster.items import IN, LEAVING, LEFT, OUT, REMOVED
 
 INFO, WARNING = logging.INFO, logging.WARNING
 
-# event -> level, sentence, the name of what it is about
+# event -> (level, message, field name for the event's arguments)
 SENTENCES: dict[str, tuple[int, str, str]] = {
     "up": (INFO, "peer is up", "peer"),
     "suspect": (WARNING, "peer is suspect: it is not responding", "peer"),
@@ -122,7 +122,7 @@ class LogEvents:
         self._cluster = cluster
         self._people = -1
         self._closed: tuple[int, str] | None = None
-        # name -> status and address, as they were said. At the start all is as it was.
+        # name -> (status, address) as last logged. The state at startup is not logged.
         self._known = self._look()
 
     def _look(self) -> dict[str, tuple[int, str]]:

@@ -87,7 +87,7 @@ class _Json(logging.Formatter):
 
 
 def _plain(value: object) -> str:
-    # A name that came over the wire may hold anything; quoting keeps one record on one line.
+    # A name received over the network may contain anything. Quoting keeps a record on one line.
     text = str(value)
     return text if text.isprintable() and " " not in text and text else json.dumps(text)
 

@@ -65,9 +65,9 @@ from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_sto
 
 log = logging.getLogger("dynamo.server")
 
-# Answers of the last step get this long to leave.
+# Time allowed for sending the last step's responses.
 LINGER_MS = 100
-# What RocksDB puts behind the name of a checkpoint until it is whole.
+# RocksDB's suffix for an incomplete checkpoint.
 UNFINISHED = ".tmp"
 ADDRESS_POLL_S, ADDRESS_LOG_S = 0.02, 30.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -95,7 +95,7 @@ def start(
         settings = load(path, os.environ, True, join, insecure, open_metrics)
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
-        # Whoever holds stdin hears at once that a port is taken, and may choose another one.
+        # A parent that holds stdin is told immediately if a port is in use, and can pick another.
         code = _serve(settings, path, wake, exit_with_stdin, 1 if exit_with_stdin else ports.TRIES)
         if code == STOPPED and exit_with_stdin and (run_file := os.environ.get("DYNAMO_RUN_FILE")):
             Path(run_file).unlink(missing_ok=True)  # tells `dynamo.local` that this was no crash
@@ -145,7 +145,7 @@ def _run(
     settings = discovery.settings_at(address)
     _raise_descriptor_limit()
     if settings.key is not None:
-        os.umask(0o077)  # nobody else on this machine reads the store or the audit log
+        os.umask(0o077)  # keep the store and audit log private to this user
     scrapes = Scrapes(settings.name, settings.metrics) if settings.metrics is not None else None
     store = memory or open_store(
         settings.data_dir,
@@ -275,14 +275,14 @@ def _announce(settings: Settings) -> None:
     if settings.metrics is not None:
         addresses["metrics"] = str(settings.metrics)
     line = {"ready": True, "node": settings.name, **addresses, "pid": os.getpid()}
-    with suppress(OSError):  # nobody listens any more: not a reason to stop serving
+    with suppress(OSError):  # a closed stdout is no reason to stop serving
         print(json.dumps(line), flush=True)
     _tell_manager("READY=1")
     log.info("serving", extra={"data": {**addresses, "durability": settings.durability}})
 
 
 def _tell_manager(state: str) -> None:
-    """systemd, where it wants to know (Type=notify): see sd_notify(3)."""
+    """Notify systemd if it asked for notifications (Type=notify); see sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET")
     if address:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -290,9 +290,9 @@ def _tell_manager(state: str) -> None:
 
 
 def _catch_signals() -> int:
-    """A descriptor that becomes readable with the first stop signal.
+    """Return a descriptor that becomes readable on the first stop signal.
 
-    A byte, not a flag: a flag set between its test and the poll would be seen a poll later.
+    A flag would be noticed a poll late if it were set between its test and the poll.
     """
     reader, writer = os.pipe()
     os.set_blocking(reader, False)
@@ -304,7 +304,7 @@ def _catch_signals() -> int:
 
 
 def _noted(number: int, frame: FrameType | None) -> None:
-    """The byte in the pipe says it all."""
+    """Do nothing: the signal is reported through the wakeup pipe."""
 
 
 def _stop(lifecycle: Lifecycle, descriptor: int) -> None:
@@ -315,17 +315,17 @@ def _stop(lifecycle: Lifecycle, descriptor: int) -> None:
 def _told_to_stop(descriptor: int) -> bool:
     with suppress(BlockingIOError):
         told = os.read(descriptor, 4096)
-        # Text on stdin is none of our business; its end is. Nor are other signals than those that
-        # stop: a profiler's timer writes into the pipe as well.
+        # On stdin, only end of file matters. In the signal pipe, only stop signals do, because a
+        # profiler's timer writes to it as well.
         return not told if descriptor == 0 else any(number in STOP_SIGNALS for number in told)
     return False
 
 
 def _settle_memory() -> None:
-    """Keep the collector away from what lives as long as the process.
+    """Exclude long-lived objects from garbage collection, and collect less often.
 
-    A request makes about as many containers as it frees, so few collections find anything, and a
-    full one walks every table of the ring.
+    A request frees about as many containers as it creates, so few collections find anything, and a
+    full collection traverses every table of the ring.
     """
     gc.collect()
     gc.freeze()
@@ -333,7 +333,7 @@ def _settle_memory() -> None:
 
 
 def _raise_descriptor_limit() -> None:
-    """The usual soft limit, 1024, means fewer clients than that: the store has files open too."""
+    """Raise the soft limit. The usual 1024 allows even fewer clients, as the store uses some."""
     with suppress(ImportError, ValueError, OSError):
         import resource
 
@@ -344,7 +344,7 @@ def _raise_descriptor_limit() -> None:
 
 
 def _end(error: Exception, where: Path) -> int:
-    """Say why the node cannot start, and return the exit code; if it ran, end the process here."""
+    """Report a startup error and return the exit code. After a runtime error, exit here."""
     trouble = disk_trouble(error)
     if isinstance(error, StoreFailed):
         _die(
@@ -357,7 +357,7 @@ def _end(error: Exception, where: Path) -> int:
     if not isinstance(error, ConfigError | StartError | StoreError):
         bug = "internal error (a bug): exiting because the node's state is unknown"
         _die("the node cannot continue" if trouble else bug, error, where, trouble)
-    if trouble and not isinstance(error, StoreError):  # it names its own file or port
+    if trouble and not isinstance(error, StoreError):  # the error names its file or port
         return _refuse(f"{error} ({trouble})", exit_code(error))
     return _refuse(f"cannot use {where}: {trouble}" if trouble else str(error), exit_code(error))
 
@@ -368,7 +368,7 @@ def _refuse(sentence: str, code: int = REFUSED) -> int:
 
 
 def _die(sentence: str, error: BaseException, where: Path, trouble: str) -> NoReturn:
-    if trouble:  # where people know what to do, a traceback only hides it
+    if trouble:  # a traceback would only obscure the advice
         log.critical(f"{sentence}. {where}: {trouble}")
     else:
         log.critical(sentence, exc_info=error)

@@ -41,20 +41,20 @@ VISIT_MS = 10_000
 STRANGERS_MAX = 256
 
 PEER_BACKLOG_BYTES = 64 << 20
-# How long a frame waits for a peer that cannot be reached. Long enough for a reconnect, shorter
-# than a request's usual deadline.
+# How long a frame is queued for an unreachable peer: long enough for a reconnect, and shorter than
+# a typical request deadline.
 PEER_HOLD_MS = 1_000
 
 REOPEN_MS = 5_000
 LOOK_MS = 1_000
-SEARCH_MS = 1_000  # how old it may be what is known of a host name
+SEARCH_MS = 1_000  # maximum age of a cached host name lookup
 
 OUT = int(zmq.POLLOUT)
-SEED = "@"  # before the address of an addressee of which only that is known
+SEED = "@"  # prefix of a receiver that is known only by its address
 
 
 class _Life:
-    """The life of a sender that was last heard."""
+    """A sender's most recently seen boot."""
 
     __slots__ = ("boot", "heard_ms")
 
@@ -73,7 +73,7 @@ class _Life:
 
 
 class _Visit:
-    """A queue beyond the cluster state, and when it was last used."""
+    """A queue to a receiver outside the cluster state, and when it was last used."""
 
     __slots__ = ("queue", "used_ms")
 
@@ -98,19 +98,19 @@ class Peers:
         self._connect = connect
         self._stats = stats
         self._suspicion_ms = suspicion_ms
-        self._look_ms = 0  # when to look again for peers that answer nothing
-        self._followed = -1  # the cluster state's count of changes that queues and names are as of
+        self._look_ms = 0  # when to check for unresponsive peers again
+        self._followed = -1  # `cluster.people` when the queues and names were last updated
         self._queues: dict[str, PeerQueue] = {}
-        self._places: dict[str, Address] = {}  # of those
-        self._names: dict[str, str] = {}  # "host:port" -> the node that is known to be there
+        self._places: dict[str, Address] = {}  # the address of each queue
+        self._names: dict[str, str] = {}  # "host:port" -> the node at that address
         self._visits: OrderedDict[str, _Visit] = OrderedDict()
         self._lives: dict[str, _Life] = {}
         self._strangers: OrderedDict[str, _Life] = OrderedDict()
-        self._waiting: dict[zmq.Socket[bytes], PeerQueue] = {}  # those with a backlog
-        self._named: dict[zmq.Socket[bytes], Address] = {}  # those of host names still looked up
+        self._waiting: dict[zmq.Socket[bytes], PeerQueue] = {}  # queues with a backlog
+        self._named: dict[zmq.Socket[bytes], Address] = {}  # sockets awaiting a name lookup
         self.resolving = False  # a lookup is in progress, so `tidy` should be called soon
         self.blocked: frozenset[str] = frozenset()
-        self.polled: list[tuple[zmq.Socket[bytes], int]] = []  # those sockets, for the poll
+        self.polled: list[tuple[zmq.Socket[bytes], int]] = []  # the sockets of `_waiting`
         self.follow()
 
     # --- queues ----------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ class Peers:
             if self._places.get(name) != place:
                 self._reach(name, place)
         self._names = {str(place): name for name, place in wanted.items()}
-        # Of whoever comes or goes the last life stays known: a ghost is one under either title.
+        # Keep a node's last boot when it joins or leaves, so its stale frames are still detected.
         for name in [name for name in self._lives if name not in wanted]:
             self._remember(name, self._lives.pop(name))
         for name in [name for name in self._strangers if name in wanted]:
@@ -139,7 +139,7 @@ class Peers:
         return {m.name: Address(m.host, m.peer_port) for m in found if m is not None}
 
     def _reach(self, name: str, place: Address) -> None:
-        """Open the queue of a node that came, or that moved: what waits for it moves along."""
+        """Open a queue to a new or relocated node, carrying over any backlog."""
         old = self._queues.get(name)
         for key in (name, SEED + str(place)):
             visit = self._visits.pop(key, None)
@@ -215,7 +215,7 @@ class Peers:
         return visit.queue
 
     def _renew(self, now_ms: int) -> None:
-        """Reach those anew that answer nothing (PC3)."""
+        """Reconnect to unresponsive peers (PC3)."""
         for name, queue in list(self._queues.items()):
             mute_ms = self._mute_since_ms(name)
             if queue.since_ms < 0:
@@ -230,7 +230,7 @@ class Peers:
         member = None if addressee == self._cluster.name else self._cluster.member(addressee)
         return Address(member.host, member.peer_port) if member is not None else None
 
-    # --- what waits -------------------------------------------------------------------------------
+    # --- backlogs ---------------------------------------------------------------------------------
 
     def wait(self, queue: PeerQueue) -> None:
         """Poll a queue's socket for writability after a send did not succeed."""
@@ -256,7 +256,7 @@ class Peers:
                 del self._waiting[queue.socket]
                 self._poll_again()
         while self._visits:
-            visit = next(iter(self._visits.values()))  # the one unused for longest
+            visit = next(iter(self._visits.values()))  # least recently used
             if now_ms - visit.used_ms < VISIT_MS:
                 return
             self._close(self._visits.popitem(last=False)[1].queue)
@@ -294,11 +294,11 @@ class Peers:
         return False
 
     def _meet_anew(self, sender: str, again: bool) -> None:
-        """A process speaks for the first time; `again`: after another one of this name (PC4)."""
+        """Handle a process's first frame. `again` means that the peer has restarted (PC4)."""
         queue = self._queues.get(sender)
         if queue is None:
             return
-        if again:  # what waits was meant for that one
+        if again:  # the backlog was meant for the previous process
             queue.backlog.clear()
         if not queue.socket.poll(0, OUT):
             self._reach(sender, self._places[sender])

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 
 from dynamo.server.config import Address
 
-# How often a start is tried, and how long it waits in between: a minute in all. Then the process
-# ends, and whoever looks after it decides.
+# Start attempts, and the wait between them: a minute in total. The process then exits, and its
+# supervisor decides what to do.
 TRIES = 4
 WAIT_S = 20.0
 LOOK_S = 0.25
@@ -39,7 +39,7 @@ def wait(places: Sequence[Address], wake: int, told_to_stop: Callable[[], bool])
 
 def _can_be_had(place: Address) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ binds
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
         try:
             probe.bind(place)
         except OSError:

@@ -32,13 +32,13 @@ import zmq
 from dynamo.core.cluster.cluster_state import ClusterState
 
 BAR = "key"
-# A peer that was refused tries again after this long.
+# A rejected node reconnects after this long.
 PEER_RETRY_MS = 2_000
 LOOK_MS = 250
-# After a start: how long a connection may take, how long an answer over it may, and from when on a
-# node that is closed anyway is also held back by this: before `rollback` would let it serve.
+# Times since startup: the limit for connecting, the limit for a handshake result, and when this
+# check starts to block an already closed node, which must be before `rollback` lets it serve.
 REACH_MS, ANSWER_MS, HOLD_MS = 1_000, 3_000, 250
-# Connections that are watched; more answers would tell no more, and each takes two sockets.
+# Maximum monitored connections. More would add no information, and each needs two sockets.
 WATCHED_MAX = 64
 
 IN, EVENTS = int(zmq.POLLIN), int(zmq.EVENTS)
@@ -48,18 +48,18 @@ ACCEPTED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 REFUSED = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 WATCHED = CONNECTED | RETRIED | DISCONNECTED | ACCEPTED | REFUSED
 
-_numbers = count()  # ZeroMQ lets go of a name some time after the socket was closed
+_numbers = count()  # ZeroMQ releases an inproc name only some time after its socket closes
 
 
 class _Knock:
-    """One connection to another node, and what came of it."""
+    """A connection to another node, and the result of its handshake."""
 
     __slots__ = ("_endpoint", "_news", "_retry_ms", "accepted", "refused", "socket", "state")
 
     def __init__(self, socket: zmq.Socket[bytes], endpoint: str, refused: bool) -> None:
         """`refused` says whether the last handshake with this address was rejected."""
         self.socket = socket
-        self.state = 0  # the last event, 0 while it tries for the first time
+        self.state = 0  # the last event; 0 during the first attempt
         self.accepted = False
         self.refused = refused
         self._endpoint = endpoint
@@ -68,7 +68,7 @@ class _Knock:
         socket.monitor(place, WATCHED)
         self._news = socket.context.socket(zmq.PAIR)
         self._news.linger = 0
-        self._news.rcvhwm = 0  # ZeroMQ's own threads would wait for whoever does not read
+        self._news.rcvhwm = 0  # a full queue would block ZeroMQ's own threads
         self._news.connect(place)
 
     def look(self, now_ms: int) -> None:
@@ -87,7 +87,7 @@ class _Knock:
                 self.accepted = False
         if 0 <= self._retry_ms <= now_ms:
             self._retry_ms = -1
-            self.socket.connect(self._endpoint)  # ZeroMQ gives up on whoever refuses a key
+            self.socket.connect(self._endpoint)  # ZeroMQ does not reconnect after a rejection
 
     def may_answer(self, age_ms: int) -> bool:
         """Whether a handshake result can still be expected this long after startup."""
@@ -153,13 +153,13 @@ class Refusals:
         if refused or accepted:
             return ""
         if age_ms < HOLD_MS and self._cluster.closed is not None and BAR not in self._cluster.bars:
-            return ""  # it serves nobody as it is
+            return ""  # the node is already closed to clients
         if any(knock.may_answer(age_ms) for knock in heard):
             return f"{name} has just started, and has not authenticated with another node yet"
         return ""
 
     def _thrown_out(self) -> set[str]:
-        """Where nodes are whose keys were revoked: what they say counts for nothing."""
+        """Return the addresses of nodes with revoked keys, whose responses are ignored."""
         return {
             f"tcp://{record.host}:{record.peer_port}"
             for name, record in self._cluster.records.items()

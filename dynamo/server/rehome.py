@@ -34,7 +34,7 @@ from dynamo.storage.secretfile import SecretFileError
 from dynamo.storage.textfile import read_text
 
 CONNECT_S = 1.0
-CONNECTS_MAX = 32  # at once
+CONNECTS_MAX = 32  # concurrent connection attempts
 ELSE = "; or create a new ring and move the data with `dynamo export` and `dynamo import`"
 
 
@@ -85,9 +85,9 @@ def secret_of_copy(settings: Settings, ours: Path, theirs: Path, file: Path) -> 
 
 
 def _check_not_lived_in(settings: Settings) -> None:
-    """Raise Unfit if another node of the ring runs, as it does where somebody took a wrong backup.
+    """Raise Unfit if another node of the ring is running, which suggests the wrong backup.
 
-    What a copy brings along would be merged with all that the others hold.
+    The restored data would otherwise be merged with the other nodes' data.
     """
     others = [member for member in settings.members if member.name != settings.name]
     with ThreadPoolExecutor(CONNECTS_MAX) as threads:
@@ -120,7 +120,7 @@ def _places(members: Iterable[Member]) -> list[tuple[str, str, int, int]]:
 
 
 def _addresses(settings: Settings) -> list[Any]:
-    """Who and where this node and the founders of its ring are."""
+    """Return the cluster name, this node's addresses and those of the initial members."""
     return [
         settings.cluster.name,
         settings.client,
@@ -130,7 +130,7 @@ def _addresses(settings: Settings) -> list[Any]:
 
 
 def _addresses_in(file: Path) -> list[Any]:
-    """The same of a node's file alone: what else it names is not in the backup."""
+    """Like `_addresses`, but from the file alone: the files it refers to are not in the backup."""
     try:
         raw = tomllib.loads(read_text(file))
         node, usual = raw.get("node", {}), NodeSection()

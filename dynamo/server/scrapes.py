@@ -32,7 +32,7 @@ from dynamo.server.loop import StartError
 log = logging.getLogger("dynamo.server")
 
 BACKLOG = 64
-# After a kill -9 the last node's process needs a moment to see that it is alone, and to let go.
+# After a kill -9, the previous node's HTTP process needs a moment to notice and release the port.
 BIND_S = 3.0
 RESTART_S = 2.0
 
@@ -51,7 +51,7 @@ class Scrapes:
         self._listener: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._ended = threading.Event()
-        self._starts = threading.Lock()  # the node asks for it at its end, and not before
+        self._starts = threading.Lock()  # `close` takes it only at shutdown
         self._keeper = threading.Thread(target=self._keep, name="scrapes", daemon=True)
 
     @property
@@ -80,7 +80,7 @@ class Scrapes:
 
     def answer(self, report: reports.Metrics) -> None:
         """Send a report to the HTTP process. Call this between two steps."""
-        with suppress(OSError):  # it does not read, and will ask again
+        with suppress(OSError):  # the process is not reading, and will ask again
             self._mine.recv(16)
             self._mine.send(msgspec.json.encode(report))
 

@@ -23,9 +23,9 @@ import zmq
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 
-# A batch is cut here, so that one big value does not hold up a probe behind it for long.
+# Batches are split at this size, so that a large value does not delay a probe for long.
 BATCH_BYTES = 1 << 20
-# A message without bulk: header, numbers, key. Only has to be right within a factor.
+# Rough size of a message without its payload: header, numbers and key.
 SMALL_BYTES = 100
 
 NOW = int(zmq.DONTWAIT)
@@ -66,7 +66,7 @@ def batches(messages: list[Message]) -> Iterator[list[Message]]:
     start = size = 0
     for at, message in enumerate(messages):
         more = SMALL_BYTES
-        if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # four of every five
+        if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # 80% of messages
             more += len(message.obj)
         elif (bulk := _BULK.get(type(message))) is not None:
             more += bulk(message)
@@ -121,9 +121,9 @@ class PeerQueue:
         self.name = name
         self.socket = socket
         self.backlog = backlog
-        # The core has been told of this outage; set by the loop, reset when a frame gets through.
+        # Whether the core knows of this outage. The loop sets it, and a successful send resets it.
         self.told = False
-        self.since_ms = -1  # when it was opened, or a little later; -1: not looked at yet
+        self.since_ms = -1  # roughly when it was opened; -1 until the first check
 
     def send(self, frame: bytes, now_ms: int) -> bool:
         """Send a frame. Returns False if it was queued or dropped."""
@@ -131,7 +131,7 @@ class PeerQueue:
             try:
                 self.socket.send(frame, NOW)
             except zmq.Again:
-                pass  # it waits
+                pass  # queued below
             else:
                 self.told = False
                 return True
@@ -213,7 +213,7 @@ class ClientQueues:
                 del self.slow[client]
 
     def _try(self, client: bytes, frame: bytes) -> bool | None:
-        """True: handed over. False: this client is gone. None: not now."""
+        """Return True if the frame was sent, False if the client is gone, or None to retry."""
         try:
             self._router.send(client, MORE_NOW)
             self._router.send(frame, NOW)

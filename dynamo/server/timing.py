@@ -20,7 +20,7 @@ from dynamo.core.base import messages as m
 Kind = type[m.Message]
 
 KINDS: dict[Kind, str] = {m.Put: "put", m.Get: "get", m.Scan: "scan", m.Range: "range"}
-# By the kind of an answer, or by the code of one that says FAILED.
+# Outcomes by response type, or by the code of a FAILED response.
 OK = "ok"
 _OUTCOMES: dict[Kind, str] = {m.ScanIs: OK, m.RangeIs: OK, m.Conflict: "conflict"}
 _FAILURES = {
@@ -38,13 +38,13 @@ _FAILURES = {
     m.DENIED: "denied",
     m.WRONG_TYPE: "invalid",
 }
-OTHER = "other"  # a failure that this version has no word for
+OTHER = "other"  # a failure code that this version does not know
 OUTCOMES = tuple(dict.fromkeys((*_OUTCOMES.values(), *_FAILURES.values(), OTHER)))
 OF_PUTS = ("conflict", "too_many_siblings", "disk_full")
 UNTIMED = 15  # a mask: requests whose number has none of these bits are timed
 # Upper bounds of the buckets, in ms.
 BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
-# Requests that came since others were forgotten; at most twice as many are remembered.
+# Maximum requests per tracking window. Two windows are kept.
 ASKED_MAX = 100_000
 
 
@@ -66,16 +66,16 @@ class Durations:
 
 
 class _Asked:
-    """Requests of some seconds that have no answer yet."""
+    """The unanswered requests of one time window."""
 
     __slots__ = ("count", "kinds", "since_ms", "times")
 
     def __init__(self, now_ms: int) -> None:
         self.since_ms = now_ms
         self.count = 0
-        # client -> number -> kind, of all but gets
+        # client -> request number -> kind, for all requests except gets
         self.kinds: dict[bytes, dict[int, Kind]] = {}
-        # (client, number) -> kind, and when it was sent; of those that are timed
+        # (client, request number) -> (kind, time sent), for timed requests
         self.times: dict[tuple[bytes, int], tuple[Kind, int]] = {}
 
 
@@ -88,7 +88,7 @@ class Timing:
         """`timeout_ms_max` is the longest time a request can stay in flight."""
         self._hold_ms = timeout_ms_max
         self._asked = self._before = _Asked(0)
-        self._gets = self._puts = 0  # answered well
+        self._gets = self._puts = 0  # successful responses
         self._counts: Counter[tuple[Kind, str]] = Counter()
         self.turns = Durations()
         self.requests = {kind: Durations() for kind in KINDS}
@@ -126,7 +126,7 @@ class Timing:
                 self._time((client, message.req), now_ms)
 
     def _count(self, client: bytes, answer: m.Answer) -> None:
-        """An answer that is not the usual one."""
+        """Count a response other than GET_OK or PUT_OK."""
         kind: Kind = m.Get
         for asked in (self._before, self._asked):
             kind = asked.kinds.get(client, {}).pop(answer.req, kind)

@@ -30,7 +30,7 @@ _OF_ADDRESSES = (errno.EADDRINUSE, errno.EADDRNOTAVAIL)
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """An error and what it came of, also where its sentence was to stand alone (`from None`)."""
+    """Yield an error and its causes, including those suppressed with `from None`."""
     while error is not None:
         yield error
         error = error.__cause__ or error.__context__
@@ -60,6 +60,6 @@ def exit_code(error: Exception) -> int:
     """The exit code for an expected startup error."""
     if disk_trouble(error) or is_of_addresses(error):
         return FAILED
-    # Else locked, or not to be written by this user, as a directory is before its disk is mounted.
+    # Other store errors mean that the directory is locked or not writable, as before a mount.
     may_pass = isinstance(error, StoreError) and not isinstance(error, StoreUnusable)
     return FAILED if may_pass else REFUSED

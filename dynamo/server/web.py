@@ -27,7 +27,7 @@ from dynamo.server.exposition import CONTENT_TYPE, text
 CONNECTIONS_MAX = 32
 REQUEST_BYTES = 8 << 10
 PATIENCE_S = 5.0
-# Figures are passed on for so long, and the node has so long to answer for new ones.
+# How long a report is cached, and how long the node has to supply a new one.
 FRESH_S = 1.0
 SILENT_S = 1.0
 REPORT_BYTES_MAX = 1 << 20
@@ -66,7 +66,7 @@ class Reports:
         self._node = node
         self._report: dict[str, Any] = {}
         self._taken_s = 0.0
-        self._asked_s = 0.0  # 0: no question is open
+        self._asked_s = 0.0  # 0 if no request is pending
         self._came = asyncio.Event()
 
     def receive(self) -> None:
@@ -122,7 +122,7 @@ class Door:
                 writer.close()
                 await writer.wait_closed()
         except (OSError, TimeoutError, EOFError):
-            transport.abort()  # gone, or too slow
+            transport.abort()  # disconnected or too slow
         finally:
             self._open.pop(transport, None)
 
@@ -178,8 +178,8 @@ async def run(name: str, listener: socket.socket, node: socket.socket) -> None:
 
 
 def main(name: str, listener: str, node: str) -> None:
-    # Whoever stops the node may mean its whole group. This ends when the node has, and says until
-    # then how it is.
+    # A stop signal may go to the node's whole process group. This process keeps reporting the
+    # node's state, and exits after the node does.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     with suppress(OSError):  # a service manager may forbid it
