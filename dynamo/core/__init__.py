@@ -28,7 +28,7 @@ the numbered invariants.
 
 from __future__ import annotations
 
-# From the top to the bottom: each may import from those after it.
+# Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
     "admin", "rebalancing", "antientropy", "tombstones", "coordinator", "safety", "hints", "rows",
     "cluster", "values", "quorum", "base",

@@ -32,8 +32,8 @@ from dynamo.core.tombstones.returning import Returning
 
 Handler = Callable[[Any, Any, int], None]
 
-# What requests are made of. Nothing of it concerns the parts that work in the background, unless
-# one of them says so: a step of nothing else passes them by.
+# Messages on the request path. A step with only these skips the background components, unless a
+# handler wakes them.
 _REQUESTS = {
     m.Put,
     m.Get,
@@ -53,7 +53,7 @@ _REQUESTS = {
     m.Pong,
 }
 
-# What concerns rows: not for a node that may have an old disk, and is about to be told (Y5).
+# Messages about rows. They are held back until the node knows whether its disk is outdated (Y5).
 OF_ROWS = {
     m.Replicate,
     m.Fetch,
@@ -74,8 +74,8 @@ OF_ROWS = {
     m.ListRange,
 }
 
-# What a step does with a message of some kind: who handles it, whether it has a time to live, and
-# whether it concerns the parts that work in the background.
+# For a message kind: its handler, whether it has a timeout, and whether it wakes the background
+# components.
 Handled = tuple[Handler | None, bool, bool]
 NOBODY: Handled = (None, False, False)
 

@@ -134,11 +134,11 @@ class Node:
         keys: Mapping[str, Key] | None = None,
         bootstrap: Sequence[str] = (),
     ) -> None:
-        """`founders` make a new ring; `seeds` are peer addresses, "host:port", of one to join.
+        """`founders` bootstrap a new ring; `seeds` are "host:port" peer addresses of one to join.
 
-        Both only matter where the store holds no ring. `keys` are the first ones of the ring, by
-        who holds them; whoever drives the node asks `access` what they are good for. `bootstrap`
-        names the nodes that create a ring if the seeds have none.
+        Both apply only if the store has no ring. `keys` are the ring's initial access keys by name;
+        the caller enforces them through `access`. `bootstrap` names the nodes that create a ring if
+        the seeds have none.
         """
         self.config = config
         self.name = name = me.name
@@ -146,7 +146,7 @@ class Node:
         self.stats: Counter[str] = Counter()
         self._store = store
         self._outbox: list[tuple[Any, Message]] = []
-        self._sync = False  # the step under way ends in a synced commit
+        self._sync = False  # the current step ends with a synced commit
         self.turn = turn = Turn()
         self._now_ms = now_ms
         outbox = self._outbox
@@ -158,8 +158,8 @@ class Node:
         self.replica.expiry_index.begin(now_ms)
         self.pace = Pace(config.exchange_bytes_per_s, now_ms)
         self.recount = Recount(self.replica, store, self.pace)
-        # Request numbers are random in every life: a slow acknowledgement of the one before must
-        # not count for another put, also after a disk was wiped.
+        # Request numbers start at a random value in every boot, so that a late acknowledgement for
+        # an earlier boot cannot count for another put, even after a disk was wiped.
         life = rng.getrandbits(LIFE_BITS)
         ident, life = life, life << 40
         self.detector = FailureDetector(
@@ -186,11 +186,11 @@ class Node:
         self._look_inward(cluster, store, now_ms)
         self._client_handlers = for_clients(self)
         self._peer_handlers = for_peers(self)
-        # Before anything else: the identity and the start counter of this life are on disk.
+        # Persist this boot's identity and counter before doing anything else.
         store.commit(sync=True)
 
     def _serve(self, store: Store) -> None:
-        """What requests of clients go through, here and at other coordinators."""
+        """Create the components that handle client requests, here and for other coordinators."""
         config, cluster, replica, routing = self.config, self.cluster, self.replica, self.routing
         operations, replies, visibility = self.operations, self.replies, self.visibility
         copy = LocalCopy(replica, self.name, self.table, self.hints)
@@ -240,7 +240,7 @@ class Node:
         )
 
     def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
-        """What works in the background, for rows and for the ring."""
+        """Create the background components for rows and for the ring."""
         cluster, replica, hints, detector = self.cluster, self.replica, self.hints, self.detector
         config, name, now_ms, outbox = self.config, self.name, self._now_ms, self._outbox
         ballots = Ballots(cluster, replica, store, now_ms)
@@ -301,7 +301,7 @@ class Node:
         )
 
     def _look_inward(self, cluster: Cluster, store: Store, now_ms: int) -> None:
-        """What people and clients ask of the ring, and the lists of parts that a step goes by."""
+        """Create the administrative components, and the list of background timers."""
         config, replica, hints, detector = self.config, self.replica, self.hints, self.detector
         replica.begin_step(now_ms)
         exchange, deletions = self.exchange, self.deletions
@@ -361,11 +361,12 @@ class Node:
             self.returning,
         )
         self._dues: tuple[Callable[[], int | None], ...] = tuple(p.next_due_ms for p in parts)
-        self._background_due_ms = now_ms  # the first of these; whatever moves it runs them
-        # What peers sent about rows while it was not clear whether this disk is an old one.
+        # The earliest of these; anything that changes it also runs them.
+        self._background_due_ms = now_ms
+        # Peer messages about rows, held until this disk is known not to be outdated.
         self._held: list[tuple[Any, Message, int]] = []
 
-    # --- the one step -------------------------------------------------------------------------
+    # --- steps --------------------------------------------------------------------------------
 
     def step(
         self, now_ms: int, inbox: list[tuple[Any, Message, int]], wall_ms: int = 0
@@ -381,13 +382,13 @@ class Node:
         if self.replica.torn:
             self._mend()
         self._store.commit(sync=self._sync)  # N1
-        if self.replica.torn:  # the commit itself came upon damage: the next step is due now
+        if self.replica.torn:  # the commit found corruption, so the next step is due now
             self._background_due_ms = self._now_ms
         outbox = self._take(self.replies.ahead) + self._take(self._outbox)
         return self.duplicates.allowed(outbox) if self.duplicates.silent else outbox
 
     def _mend(self) -> None:
-        """Conclude what follows from rows that the disk has lost, and have it looked after soon."""
+        """Process the rows that the disk has lost, and schedule their repair."""
         self.gaps.run()
         self._background_due_ms = self._now_ms
 
@@ -423,7 +424,8 @@ class Node:
         if self._followed != self.cluster.people + self.table.changes:
             self._follow(now_ms)
         self.operations.run()
-        if not self.duplicates.silent:  # else nobody answers, and that says nothing of them
+        # A silent node gets no responses, which says nothing about its peers.
+        if not self.duplicates.silent:
             detector.run(now_ms)
         if turn.awake or now_ms >= self._background_due_ms:
             self._run_due(now_ms)
@@ -436,7 +438,7 @@ class Node:
         if len(self.events) > EVENTS_MAX:
             del self.events[:-EVENTS_MAX]
         self._sync, turn.sync = turn.sync, False
-        # What this node has just promised about arcs is part of all that it says from now on.
+        # Send nothing ahead of a synced commit: later messages depend on this step's promises.
         if (
             self._sync
             or not self.replies.ahead
@@ -447,7 +449,7 @@ class Node:
         return self._take(self.replies.ahead)
 
     def _wake(self, now_ms: int) -> None:
-        """Something concerns the parts that work in the background: tell them the time."""
+        """Wake the background components and update their time."""
         self.turn.awake = True
         self.gossip.now_ms = now_ms
         self.elector.ballots.now_ms = now_ms
@@ -458,14 +460,14 @@ class Node:
         member = True
         clients, peers = self._client_handlers, self._peer_handlers
         in_doubt = self.replica.trust.in_doubt
-        waited_ms = -1  # the longest that a client's request had waited; there is none yet
+        waited_ms = -1  # the longest queuing delay of a client request; -1 if there is none
         for sender, message, born_ms in inbox:
             kind = type(message)
             if type(sender) is bytes:
                 handler, timed, awakes = clients.get(kind, NOBODY)
                 if now_ms - born_ms > waited_ms:
                     waited_ms = now_ms - born_ms
-            elif kind is m.Claim:  # of a process that may not be the node: no sign of life of that
+            elif kind is m.Claim:  # may come from a clone, so it does not show that the node is up
                 handler, timed, awakes = peers[kind]
             else:
                 if sender is not heard:
@@ -486,7 +488,7 @@ class Node:
             if handler is None:
                 self.stats["unexpected"] += 1
             elif timed and born_ms + message.timeout_ms <= now_ms:  # type: ignore[attr-defined]
-                self.stats["expired"] += 1  # it was under way too long: nobody waits for it
+                self.stats["expired"] += 1  # its sender has stopped waiting
             else:
                 try:
                     handler(sender, message, born_ms)
@@ -496,7 +498,7 @@ class Node:
         self.pace.feel(waited_ms, now_ms)
 
     def _refuse(self, sender: str) -> None:
-        """A node that does not belong to the ring asks for more than to be told of it."""
+        """Reject a message that a non-member is not allowed to send."""
         if sender == self.name:
             self.stats["refused_own_name"] += 1  # one of the seeds is this node itself
         else:
@@ -505,7 +507,7 @@ class Node:
             self.gossip.stranger(sender)
 
     def _run_due(self, now_ms: int) -> None:
-        """Give every part that works in the background its turn."""
+        """Run every background component."""
         self._wake(now_ms)
         if self.duplicates.silent:
             self.rollback.run(now_ms)
@@ -514,7 +516,7 @@ class Node:
             return
         detector, hint_delivery, exchange = self.detector, self.hint_delivery, self.exchange
         if detector.came_up:
-            # Fallbacks deliver to, and replicas compare with, whoever is back.
+            # Deliver hints to, and sync with, the peers that came back.
             for name in detector.came_up:
                 hint_delivery.drop_node(name)
             exchange.hurry(detector.came_up)
@@ -526,7 +528,7 @@ class Node:
         self.marks.run()
         if not self.replica.trust.in_doubt:
             if self._held:
-                # Among them may be a hint that says what has replaced a write of this node.
+                # They may include a hint that supersedes one of this node's writes.
                 held, self._held = self._held, []
                 self._handle(held, now_ms)
             self._tend_rows(now_ms)
@@ -539,14 +541,14 @@ class Node:
         self.gaps.tend()
         self.turn.awake = self._is_stirred()
         dues: list[int | None]
-        if self.replica.trust.in_doubt:  # then the others wait, whatever is due
+        if self.replica.trust.in_doubt:  # the other components wait, even if due
             dues = [self.gossip.next_due_ms(), self.rollback.next_due_ms()]
         else:
             dues = [next_due_ms() for next_due_ms in self._dues]
         self._background_due_ms = min([due for due in dues if due is not None])
 
     def _is_stirred(self) -> bool:
-        """Whether something has changed since the part that looks after it had its turn."""
+        """Return whether any background component has unprocessed changes."""
         return bool(
             self.cluster.moved
             or self.detector.came_up
@@ -557,7 +559,7 @@ class Node:
         )
 
     def _tend_rows(self, now_ms: int) -> None:
-        """Bring rows to where they belong, and let go of those that are over."""
+        """Move rows to their replicas, and purge those that are deleted or expired."""
         hints, exchange = self.hints, self.exchange
         self.hint_delivery.run(now_ms, self.pace.slowed)
         doubted = self.replica.identity.take_doubted()
@@ -578,7 +580,7 @@ class Node:
         self.aside.run(now_ms)
 
     def _follow(self, now_ms: int) -> None:
-        """Watch whom the ring has now, and count whom its registers name besides."""
+        """Monitor the current peers, and count the other nodes that the registers name."""
         peers, writers = self.cluster.peers(), self.table.writers
         known = {*peers, self.name}
         named = {name: None for arc in range(self.config.partitions) for name in writers(arc)}
@@ -620,7 +622,7 @@ class Node:
         self.recount.save()
         self._store.commit(sync=True)
 
-    # --- what others ask -------------------------------------------------------------------------
+    # --- interface for other components ----------------------------------------------------------
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk, born_ms: int) -> None:
         if message.req & OF_HINTS:
@@ -629,7 +631,7 @@ class Node:
             op.on_replicate_ok(sender, message)
 
     def _identity(self) -> reports.Identity:
-        """What people should know of who this process is, and of who else says so."""
+        """Return the status fields about this process's identity and any duplicates of it."""
         other = self.duplicates.yielded_to
         return {
             "duplicates": self.duplicates.report(self._now_ms),
@@ -664,7 +666,7 @@ class Node:
 
     @property
     def ready(self) -> bool:
-        """Whether every arc owned here is synced, so that this node counts in every read."""
+        """Whether all local partitions are synced, so that this node counts in every read."""
         return self.exchange.ready and self.replica.trust.vouched
 
     def check(self) -> None:

@@ -22,7 +22,8 @@ class Malformed(Exception):
 class Message(msgspec.Struct, array_like=True, gc=False):
     """The base class of messages. Do not modify a message: it may have several receivers."""
 
-    if not TYPE_CHECKING:  # programs of earlier releases read fields by number, the kind first
+    # Programs written for earlier releases read fields by index, with the kind first.
+    if not TYPE_CHECKING:
 
         def __getitem__(self, index):
             return (self.__struct_config__.tag, *msgspec.structs.astuple(self))[index]
@@ -36,39 +37,39 @@ class Request(Message):
 
 
 # Put.mode
-CAUSAL = 0  # covers exactly `context`
-AUTO = 1  # stored where nothing is held that `context` does not cover, else CONFLICT
-BLIND = 2  # covers nothing
+CAUSAL = 0  # supersedes exactly `context`
+AUTO = 1  # stored only if `context` covers every existing value; otherwise CONFLICT
+BLIND = 2  # supersedes nothing
 
 # Put.flags, Get.flags
-SLOPPY = 1  # stand-ins may be used
-DURABLE = 2  # every counted acknowledgement is synced, whatever the node's durability
+SLOPPY = 1  # fallback nodes may be used
+DURABLE = 2  # every counted acknowledgement is synced, regardless of the node's durability
 DELETE = 4  # the value is a tombstone; `value` is empty
-REPAIR_FIRST = 8  # GET: repair stale owners before answering
-UPDATE = 16  # PUT: `value` is what to change of a convergent value, see `updates`
-EXPLAIN = 32  # tell who was asked, and when; ignored by nodes that cannot
-# PUT: its client has not read the siblings that there are. AUTO: replaces only those that came in
-# the same way; CAUSAL: what its context covers, and stands beside the rest
+REPAIR_FIRST = 8  # GET: repair stale replicas before responding
+UPDATE = 16  # PUT: `value` holds CRDT operations; see `updates`
+EXPLAIN = 32  # report which nodes were asked, and when; ignored by nodes that lack support
+# PUT: the client has not read the existing siblings. With AUTO, it replaces only values written the
+# same way. With CAUSAL, it replaces what its context covers and is a sibling of the rest.
 UNREAD = 64
-IF_SAME = 128  # PUT, AUTO: answered CONFLICT also where the last write holds
-KEEP_TTL = 256  # PUT: ends when what it replaces would have; if some of that stays, by ttl_ms
-# GET: its client asks as many owners as R needs itself; whoever has a copy that counts answers with
-# that alone (see `GetOk.part`). With BRIEF, without its values and context
+IF_SAME = 128  # PUT with AUTO: respond with CONFLICT even under last write wins
+KEEP_TTL = 256  # PUT: inherit the replaced values' expiry; use ttl_ms if one of them has none
+# GET: the client itself queries R replicas. A replica that counts toward R responds with only its
+# own data (see `GetOk.part`). BRIEF omits the values and context.
 DIRECT = 512
 BRIEF = 1024
 PLAIN = 2048  # PUT: the value is not based on a read of the key; ignored before 0.4.0
 NO_TTL = 8192  # PUT: do not apply the bucket's default TTL; ignored by nodes before 0.4.0
 
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these
-DEFAULT = 0  # the ring's own setting (for pw and pr: not asked for)
+DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
 QUORUM = -1
 ALL = -2
 
 # Failed.code
-INVALID = 1  # the request can never work; text says why
+INVALID = 1  # the request can never succeed; `text` says why
 UNAVAILABLE = 2  # too few live nodes known; nothing was done
-TIMED_OUT = 3  # too few answers by the deadline
-OVERLOADED = 4  # shed at once; nothing was done
+TIMED_OUT = 3  # too few responses by the deadline
+OVERLOADED = 4  # rejected immediately; nothing was done
 TOO_LARGE = 5
 KEY_TOO_LONG = 6
 TOO_MANY_SIBLINGS = 7
@@ -76,23 +77,23 @@ BAD_CONTEXT = 8
 DISK_FULL = 9
 NOT_READY = 10  # this node does not know its ring yet; nothing was done
 NOT_A_MEMBER = 11  # this node was removed from the ring, or has not joined it; nothing was done
-DENIED = 12  # the client's key is not good for this; nothing was done
+DENIED = 12  # the client's access key does not permit this; nothing was done
 WRONG_TYPE = 13  # the key holds a value of another type; nothing was done
 NOT_A_REPLICA = 15  # WAIT: this node does not store the key
 
 # Replicate.durable: 0, or
 SYNCED = 1  # stored and synced, or refused as NOT_DURABLE
-SYNCED_IF_KEPT = 2  # synced where the store keeps anything at all
+SYNCED_IF_KEPT = 2  # synced unless the store is in memory
 
 # ReplicateOk.status
 STORED = 0
-HINT_REFUSED = 1  # a hint the write did not need, past the window or the byte cap
+HINT_REFUSED = 1  # an optional hint exceeded the window or the size cap
 NO_SPACE = 2
-NOT_DURABLE = 3  # a synced write was asked of a store that keeps nothing
+NOT_DURABLE = 3  # a synced write was requested of an in-memory store
 
 # Fetched.status
-OBJECT = 0  # obj is what is held, b"" for nothing
-SAME = 1  # what is held has the digest that was sent
+OBJECT = 0  # `obj` is the stored object, or b"" if there is none
+SAME = 1  # the stored object has the checksum that was sent
 
 
 # --- client -> node -------------------------------------------------------------------------------
@@ -221,24 +222,24 @@ class WithValues(Answer):
     """The base class of responses that carry values."""
 
     context: bytes
-    # [stamp_ms, payload], and of what expires the wall clock of that, in ms. In a `PutOk` [] means
-    # that the put is the only survivor
+    # [stamp_ms, payload], plus the expiry in Unix ms if there is one. In a `PutOk`, an empty list
+    # means that the put is the only remaining value.
     values: list[Any]
 
 
 class PutOk(WithValues, tag=16):
-    acked: list[Any]  # with EXPLAIN, an account at the end (see `explanations`)
+    acked: list[Any]  # with EXPLAIN, ends with a trace (see `explanations`)
     stand_ins: list[Any]
-    own: bytes = b""  # a context of what the put replaced and itself, without what stands beside it
+    own: bytes = b""  # a context of the put and what it replaced, excluding its siblings
 
 
 class GetOk(WithValues, tag=17):
-    acked: list[Any]  # with EXPLAIN, an account at the end (see `explanations`)
-    # 0: this is the answer. Else it is the copy of one owner, of which so many are needed as the
-    # lowest byte says, all with the same `part` and `check`: above that byte are the version and
-    # the phase of the arc's register
+    acked: list[Any]  # with EXPLAIN, ends with a trace (see `explanations`)
+    # 0 for a complete response. Otherwise this is one replica's data, and the lowest byte says how
+    # many such responses are needed, all with the same `part` and `check`. The higher bytes hold
+    # the version and phase of the partition's register.
     part: int = 0
-    check: bytes = b""  # that of the stored record
+    check: bytes = b""  # the stored record's checksum
     identical: int = 0  # 1: the values are plain puts with equal bytes (`dvv.are_identical`)
 
 
@@ -277,8 +278,8 @@ class StatusIs(Answer, tag=21):
 
 class ScanIs(Answer, tag=22):
     keys: list[Any]
-    upto: bytes  # where to go on, b"" when the arc is done
-    # 0 if the list does not count, else (ver * 4 + phase) * 256 + owners of the arc's register
+    upto: bytes  # the cursor; b"" at the end of the partition
+    # 0 if this replica does not count; otherwise (ver * 4 + phase) * 256 + the replica count
     stamp: int
     node: str = ""  # echoes `Scan.node`; releases before 0.4.0 ignore that and omit this
 

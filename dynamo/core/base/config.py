@@ -11,91 +11,91 @@ from dataclasses import dataclass, fields
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    # --- What the ring promises: equal on every member -------------------------------------
-    # Replicas of a key. Fewer members than `n` give as many replicas as there are members.
+    # --- Guarantees: must be equal on every member -----------------------------------------
+    # The replication factor. With fewer than `n` members, every member is a replica.
     n: int = 3
-    # Owners that must answer a read, and acknowledge a write, when a request does not say.
-    # 0 means a quorum of n. r + w > n makes a strict read see the last acknowledged write.
+    # Default number of replicas that must respond to a read and acknowledge a write. 0 means a
+    # quorum of n. With r + w > n, a strict read sees the last acknowledged write.
     r: int = 0
     w: int = 0
-    # Equal arcs of the hash ring, a power of two, fixed for the life of a cluster. Balance is
-    # within 3.4 % while partitions * n / members >= 30.
+    # Equal partitions of the hash ring: a power of two, fixed for the lifetime of a cluster.
+    # Balance is within 3.4 % while partitions * n / members >= 30.
     partitions: int = 1024
 
-    # --- Limits: what one request may ask for ------------------------------------------------
+    # --- Request limits ----------------------------------------------------------------------
     key_bytes_max: int = 1024
     value_bytes_max: int = 4 << 20
-    # Concurrent values of one key at which blind puts are refused. Nothing is ever dropped to
-    # meet it: merges from peers may exceed it.
+    # The number of siblings at which blind puts to a key are rejected. Values are never dropped to
+    # meet it, so merges from peers may exceed it.
     siblings_max: int = 100
     # The longest deadline a request may carry. Put ids are remembered for twice this long, so
     # it also bounds the memory a busy node spends on them.
     timeout_ms_max: int = 10_000
-    # Operations that this node coordinates at once, in number and in bytes of values. Past
-    # either the answer is OVERLOADED, at once.
+    # Limits on the operations that this node coordinates concurrently, by count and by bytes of
+    # values. Beyond either, requests are rejected immediately with OVERLOADED.
     pending_ops_max: int = 20_000
     pending_bytes_max: int = 256 << 20
-    # Put ids remembered at most, whatever their age; about 200 bytes each. While a peer is away
-    # they are kept beyond their time, up to this number.
+    # Maximum put ids remembered, regardless of age; about 200 bytes each. While a peer is down, ids
+    # are kept past their expiry, up to this number.
     ids_max: int = 500_000
 
     # --- Timing of requests --------------------------------------------------------------------
-    # Silence from an owner before its write goes to a stand-in. Lower: hints pile up during
-    # ordinary pauses. Higher: a longer put tail while a node is down. Keep above the p99 of a
-    # commit and two hops, and below half the usual client timeout.
+    # How long to wait for a replica before its write goes to a fallback node. Lower: hints pile up
+    # during ordinary pauses. Higher: worse tail latency for puts while a node is down. Keep it
+    # above the p99 of a commit plus two hops, and below half the usual client timeout.
     replica_timeout_ms: int = 150
-    # A read asks one more owner after min(observed p99, this cap).
+    # A read queries one more replica after min(observed p99, this cap).
     hedge_ms_max: int = 50
-    # Repairs, hints and exchange objects expire after this long on the wire, so that a node
-    # which was paused cannot spread the past.
+    # Repairs, hints and anti-entropy objects expire after this long in transit, so that a node that
+    # was paused cannot spread stale data.
     background_timeout_ms: int = 10_000
 
-    # --- Who answers -------------------------------------------------------------------------
-    # A peer is probed this often, must answer within `probe_timeout_ms`, is SUSPECT from then
-    # on, and DOWN after `suspicion_ms` without any sign of life. Suspicion must exceed the
-    # longest pause that should be tolerated; a lower one reacts faster and flaps more.
+    # --- Failure detection -------------------------------------------------------------------
+    # A peer is probed this often. It is SUSPECT if it does not respond within `probe_timeout_ms`,
+    # and DOWN after `suspicion_ms` without any message. `suspicion_ms` must exceed the longest
+    # pause to be tolerated; a lower value reacts faster and flaps more.
     probe_ms: int = 1_000
     probe_timeout_ms: int = 300
     suspicion_ms: int = 8_000
-    # How many others are asked to probe a peer that has not answered.
+    # How many other nodes are asked to probe an unresponsive peer.
     probe_helpers: int = 3
 
     # --- Membership ----------------------------------------------------------------------------
-    # How often this node compares what it knows of the ring with one other node. News reach 100
-    # nodes in about six rounds.
+    # How often this node compares its cluster state with one other node. A change reaches 100 nodes
+    # in about six rounds.
     gossip_ms: int = 1_000
-    # Arcs that this node takes in at once, and how much it copies for that. Lower: a ring change
-    # takes longer (a small arc is ten message delays and some syncs of the disk: 614 arcs of a busy
-    # two-core machine took 14 s at 8, 4 s at 32), and is felt less: writes to these arcs go to one
-    # node more.
+    # Partitions that this node receives concurrently, and the transfer rate limit. Lower values
+    # make a ring change slower but less disruptive, since writes to these partitions go to an extra
+    # node. (A small partition takes ten message delays and a few disk syncs: on a busy two-core
+    # machine, 614 partitions took 14 s at 8 and 4 s at 32.)
     transfer_arcs: int = 32
     transfer_bytes_per_s: int = 32 << 20
 
     # --- Hints ---------------------------------------------------------------------------------
-    # New hints that a write does not need are refused once the oldest undelivered hint for the
-    # same home is this old, or once its hints take this many bytes. Needed ones are always kept.
+    # Optional hints are rejected once the oldest undelivered hint for the same target is this old,
+    # or once its hints take this many bytes. Hints that a write needs are always stored.
     hint_window_ms: int = 3 * 3600 * 1000
     hint_bytes_max: int = 1 << 30
-    # Hints on the wire to one home at once, in number and in bytes: the delivery rate is this
-    # per round trip.
+    # Limits on the hints in flight to one target, by count and by bytes. This much is delivered per
+    # round trip.
     hint_batch: int = 64
     hint_batch_bytes: int = 1 << 20
 
-    # --- Scrub (rows are read that nobody asks for) --------------------------------------------
-    # How long one pass over all rows takes. Lower: rot is found while other copies are good, for
-    # more reading. By default a week.
+    # --- Scrub (background reads that detect corruption) ---------------------------------------
+    # The duration of one pass over all rows, a week by default. A lower value costs more reads, but
+    # is likelier to find corruption while other replicas are intact.
     scrub_ms: int = 7 * 24 * 3600 * 1000
 
-    # --- Exchange (replicas of an arc compare and repair each other) ---------------------------
-    # How often an owner compares all that it shares with each peer.
+    # --- Anti-entropy (the replicas of a partition compare and repair each other) --------------
+    # How often a node compares all shared partitions with each peer.
     exchange_ms: int = 10_000
-    # Rows compared per message, and differing arcs walked at once with one peer.
+    # Rows compared per message, and differing partitions walked concurrently with one peer.
     exchange_rows: int = 256
     exchange_arcs: int = 4
-    # What repairs may take, in bytes of objects (a row counts as 512 more). Lower: replicas come
-    # together later. Higher: clients wait longer meanwhile, though it slows down when they do.
-    # After an unclean end, rows are read to know what differs; that goes slower or faster with it,
-    # unless reads wait for it.
+    # The repair rate limit, in object bytes (each row counts as 512 more). Lower: replicas converge
+    # later. Higher: more client latency, although repair backs off when requests queue. It also
+    # scales the rate of rebuilding Merkle trees after an unclean shutdown, unless reads are waiting
+    # for them.
     exchange_bytes_per_s: int = 8 << 20
 
     def __post_init__(self) -> None:

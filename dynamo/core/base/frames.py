@@ -32,14 +32,14 @@ from dynamo.core.base.messages import KINDS, Claim, Kinds, Malformed, Message, O
 VERSION = 1
 GROUPS_VERSION = 2  # the same layout, between the nodes of a ring that has groups
 LIFE_BITS = 22
-IDENT = (1 << LIFE_BITS) - 1  # of a boot: what only the process itself has
+IDENT = (1 << LIFE_BITS) - 1  # mask for the random, per-process part of a boot
 MAGIC = b"dy"
 
 Frame = tuple[str, int, int, list[Any]]  # sender, boot, sent_ms, messages
 
 _HEAD = struct.Struct("<2sBBI")
 _encode = msgspec.msgpack.Encoder().encode
-# Errors of msgspec; one of the last two where a name is no UTF-8, or the nesting too deep.
+# Errors that msgspec raises, including for a name that is not UTF-8 and for too deep nesting.
 _UNREADABLE = (ValueError, TypeError, RecursionError, MemoryError)
 
 
@@ -53,7 +53,7 @@ _decoders: dict[Kinds, tuple[Callable[[bytes], Any], Callable[[bytes], Any]]] = 
 
 
 def _decoders_of(kinds: Kinds) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any]]:
-    """What decodes a body with messages of these kinds alone, and what decodes one of them."""
+    """Return decoders for a body that has only these message kinds, and for one such message."""
     found = _decoders.get(kinds)
     if found is None:
         one: Any = Union[tuple(sorted(kinds, key=lambda kind: kind.__name__))]  # noqa: UP007
@@ -101,7 +101,7 @@ def decode_frame(frame: bytes, tag: bytes, allowed: Kinds) -> Frame:
 
 
 def _one_by_one(body: bytes, tag: bytes, allowed: Kinds) -> tuple[bytes, str, int, int, list[Any]]:
-    """What `decode_frame` does where something of a body is unknown or wrong."""
+    """The slow path of `decode_frame`, for a body with unknown or invalid content."""
     try:
         theirs, sender, boot, sent_ms, packed = _decode_raw(body)
         if tag and theirs != tag:
@@ -176,8 +176,8 @@ class Ages:
 
     CREEP_MS = 10_000
     WINDOW_MS = 5_000
-    MOMENT_MS = 100  # frames that come closer together are one moment
-    MOMENTS_MIN = 8  # that brought late frames alone
+    MOMENT_MS = 100  # frames that arrive closer together count as one moment
+    MOMENTS_MIN = 8  # consecutive moments with only late frames before a reset
 
     __slots__ = ("_base", "_limit")
 

@@ -15,18 +15,18 @@ from __future__ import annotations
 
 from dynamo.core.base.config import Config
 
-# The default: what else works in the background goes faster or slower as this is changed.
+# The default rate. Other background work scales with the configured rate relative to this.
 USUAL_BYTES_PER_S = Config().exchange_bytes_per_s
-# A bucket holds what may be sent in this time.
+# A token bucket holds the tokens for this much time.
 BURST_MS = 250
 ROW_BYTES = 512
-# 0.3 ms on the node that asks, measured where rows take 0.04. If questions cost nothing, many would
-# leave at once, and their answers come in one step.
+# A request costs its sender 0.3 ms, on a machine where a row costs 0.04 ms. If requests were free,
+# many would be sent at once and their responses would arrive in one step.
 ASK_BYTES = 5_000
-# What ordinary repair may do at once, after it had nothing to do.
+# The burst that ordinary repair may use after being idle.
 PACE_BURST_MS = 20
-BUSY_MS = 100  # after a request of a client
-CALM_WAIT_MS = 2.0  # of requests, at which nothing is slowed down
+BUSY_MS = 100  # a node counts as busy for this long after a client request
+CALM_WAIT_MS = 2.0  # queuing delay up to which there is no backoff
 SLOWEST = 16.0
 NEVER_MS = 1 << 62
 
@@ -39,9 +39,10 @@ class Bucket:
     def __init__(self, bytes_per_s: int, now_ms: int, burst_ms: int = BURST_MS) -> None:
         self.rate = bytes_per_s
         self._burst_ms = burst_ms
-        self._thousandths = bytes_per_s * burst_ms  # of a byte
+        self._thousandths = bytes_per_s * burst_ms  # tokens, in thousandths of a byte
         self._at_ms = now_ms
-        self._second = (now_ms, 0, 0)  # the second that began then, its bytes, those of the last
+        # (start of the current second, its bytes, the previous second's bytes).
+        self._second = (now_ms, 0, 0)
 
     def per_second(self, now_ms: int) -> int:
         """Bytes taken in the last whole second."""
@@ -67,7 +68,7 @@ class Bucket:
         self._second = (began_ms, so_far + count, before)
 
     def free_ms(self, now_ms: int) -> int:
-        """When the next page may be asked for: `now_ms` or later."""
+        """Return when the next page may be requested: `now_ms` or later."""
         self._fill(now_ms)
         return now_ms if self._thousandths > 0 else now_ms + 1 - self._thousandths // self.rate
 
@@ -115,5 +116,5 @@ class Pace:
         self._bucket.take(size + rows * ROW_BYTES, now_ms, self.slowed)
 
     def free_ms(self, now_ms: int, urgent: bool = False) -> int:
-        """When the next page may be asked for; never while paused, unless it is urgent."""
+        """Return when the next page may be requested: never while paused, unless it is urgent."""
         return NEVER_MS if self.paused and not urgent else self._bucket.free_ms(now_ms)

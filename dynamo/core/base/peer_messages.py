@@ -8,7 +8,7 @@ import msgspec
 
 from dynamo.core.base.client_messages import Kinds, Message, Request, Span
 
-# --- peer -> peer: requests of clients ------------------------------------------------------------
+# --- peer -> peer: client requests ----------------------------------------------------------------
 
 
 class Replicate(Request, tag=32):
@@ -21,7 +21,7 @@ class Replicate(Request, tag=32):
     needed: int  # 0: a hint may be refused
     durable: int  # 0, SYNCED or SYNCED_IF_KEPT
     actor: bytes
-    dead: list[Any]  # ids of puts that it has superseded
+    dead: list[Any]  # ids of the puts that `obj` superseded
     obj: bytes
 
 
@@ -29,20 +29,20 @@ class ReplicateOk(Message, tag=33):
     req: int
     status: int  # STORED, or why not
     seen: int
-    obj: bytes  # what is held now, b"" where that is what came
+    obj: bytes  # the stored object; b"" if it equals the one sent
 
 
 class Fetch(Request, tag=34):
     key: bytes
     ver: int
     phase: int
-    check: bytes  # of what the sender holds
+    check: bytes  # checksum of the sender's record
 
 
 class Fetched(Message, tag=35):
     req: int
     status: int  # OBJECT or SAME
-    counts: int  # toward R, see `serving`
+    counts: int  # whether the response counts toward R; see `serving`
     obj: bytes
 
 
@@ -96,7 +96,7 @@ class Forwarded(Message, tag=40):
     answer: msgspec.Raw
 
 
-# --- peer -> peer: who answers --------------------------------------------------------------------
+# --- peer -> peer: failure detection --------------------------------------------------------------
 
 
 class Ping(Message, tag=41):
@@ -105,7 +105,7 @@ class Ping(Message, tag=41):
 
 class Pong(Message, tag=42):
     seq: int
-    wall_ms: int = 0  # 0 of one that does not tell its clock
+    wall_ms: int = 0  # 0 if the sender does not report its clock
 
 
 class PingFor(Message, tag=58):
@@ -146,37 +146,39 @@ class Claim(Message, tag=74):
         return f"{self.host}:{self.client_port}"
 
 
-# --- peer -> peer: comparing rows -----------------------------------------------------------------
+# --- peer -> peer: anti-entropy -------------------------------------------------------------------
 
 
 class State(Request, tag=70):
-    hash: bytes  # of the roots of all arcs that both own
+    hash: bytes  # over the roots of all shared partitions
 
 
 class StateIs(Message, tag=71):
     req: int
     same: int
-    unsynced: list[Any]  # [arc, ...] of these
+    unsynced: list[Any]  # [arc, ...], a subset of the shared partitions
 
 
 class Roots(Request, tag=43):
-    # [[arc, root], ...]; a third item asks for what a new owner has to know: the ballots, and with
-    # 1 the superseded puts as well, which it is told once
+    # [[arc, root], ...]. A third item requests what a new replica needs: the ballots and, if it is
+    # 1, the superseded put ids, which are sent only once.
     roots: list[Any]
 
 
 class RootsAre(Message, tag=44):
     req: int
     differing: list[Any]  # [arc, ...]
-    unsynced: list[Any]  # [arc, ...] of those asked, and of those with a third item ...
-    ballots: list[Any]  # ... [[arc, ver, phase, promised, about, ballot, kill], ...], see `paxos`
-    dead: list[Any]  # [[arc, [put id, ...]], ...], superseded puts of the arcs with a 1
-    unknown: list[Any]  # [arc, ...] whose trees are being added up: neither equal nor different
+    unsynced: list[Any]  # [arc, ...], a subset of those requested
+    # For roots with a third item: [[arc, ver, phase, promised, about, ballot, kill], ...]; see
+    # `paxos`.
+    ballots: list[Any]
+    dead: list[Any]  # [[arc, [put id, ...]], ...]: superseded puts, for roots with a 1
+    unknown: list[Any]  # [arc, ...] whose trees are being rebuilt: neither equal nor different
 
 
 class Parents(Request, tag=72):
     arc: int
-    parents: bytes  # 64 of 8 bytes, see `trees`
+    parents: bytes  # 64 hashes of 8 bytes; see `trees`
 
 
 class Leaves(Message, tag=73):
@@ -191,7 +193,7 @@ class Keys(Request, tag=45):
     start: bytes
     end: bytes
     rows: list[Any]  # [[storage_key, digest], ...]
-    spans: list[Any]  # [[first storage_key, first one beyond], ...], the parts that are compared
+    spans: list[Any]  # [[start storage_key, exclusive end], ...]: the ranges to compare
 
 
 class KeysAre(Message, tag=46):
@@ -199,17 +201,17 @@ class KeysAre(Message, tag=46):
     want: list[Any]  # [storage_key, ...]
     objs: list[Any]  # [[storage_key, obj], ...]
     upto: bytes
-    counts: int  # whether what the sender holds of the arc is evidence, now that it read the page
+    counts: int  # whether the sender counts as synced for the partition, after reading the page
 
 
-# --- peer -> peer: the ring -----------------------------------------------------------------------
-# The first three end with the level of their sender, see `releases`.
+# --- peer -> peer: cluster state ------------------------------------------------------------------
+# The first three messages include the sender's feature level; see `releases`.
 
 
 class Gossip(Message, tag=47):
     promise: list[Any]  # [n, r, w, partitions]
     life: int
-    hash: int  # of all that is known of the ring
+    hash: int  # of the whole cluster state
     level: int = 0
 
 
@@ -287,7 +289,7 @@ class Promised(Message, tag=53):
     arc: int
     code: int  # see `paxos`
     ballot: int
-    voted_ver: int  # 0: that it is dead
+    voted_ver: int  # 0: the vote was to abort
     voted_ballot: int
 
 
@@ -308,7 +310,7 @@ class Voted(Message, tag=55):
     ballot: int
 
 
-# --- peer -> peer: rows that go elsewhere, or for ever --------------------------------------------
+# --- peer -> peer: row handover and tombstone collection ------------------------------------------
 
 
 class Offer(Request, tag=56):
@@ -317,9 +319,9 @@ class Offer(Request, tag=56):
     phase: int
     rows: list[Any]  # [[storage_key, digest], ...]
     objs: list[Any]  # as in `KeysAre`
-    mark: int  # of the latest sweep of the arc that the sender has answered
+    mark: int  # the partition's latest sweep that the sender has responded to
     store: int
-    dead: list[Any]  # ids of puts that rows which that store has confirmed have superseded
+    dead: list[Any]  # ids of puts superseded by rows that this `store` has confirmed
 
 
 class Offered(Message, tag=57):
@@ -331,13 +333,13 @@ class Offered(Message, tag=57):
 class Sweep(Request, tag=60):
     """Ask whether a node has hints, leftover rows or operations for some partitions."""
 
-    people: int  # hash of all who are not gone
+    people: int  # hash of all nodes that have not left or been removed
     arcs: list[Any]  # [[arc, ver, phase, mark], ...], see `marks`
 
 
 class Swept(Message, tag=61):
     req: int
-    kept: list[Any]  # [[arc, why, mark], ...]; nothing in all others; why: see `collection`
+    kept: list[Any]  # [[arc, why, mark], ...]; other partitions are clear; see `collection`
 
 
 class Bury(Request, tag=62):
@@ -347,14 +349,14 @@ class Bury(Request, tag=62):
     ver: int
     phase: int
     sweep: int  # the first SWEEP that found nothing
-    mark: int  # 0, or its mark once all owners have said yes
+    mark: int  # 0, or the sweep's mark once all replicas have agreed
     rows: list[Any]  # [[storage_key, digest], ...]
 
 
 class Buried(Message, tag=63):
     req: int
     mark: int
-    gone: list[Any]  # [storage_key, ...]; those that may go, or are erased
+    gone: list[Any]  # [storage_key, ...] of the rows that can be, or were, purged
 
 
 class AskDeleted(Request, tag=75):
@@ -364,8 +366,8 @@ class AskDeleted(Request, tag=75):
     ver: int
     phase: int
     mark: int  # as in `Offer`
-    kept: int  # how many keys the sender has set aside
-    keys: list[Any]  # [storage_key, ...]; without any it only tells `kept`
+    kept: int  # the number of keys that the sender has quarantined
+    keys: list[Any]  # [storage_key, ...]; if empty, the message only reports `kept`
 
 
 class DeletedAre(Message, tag=76):
@@ -373,9 +375,9 @@ class DeletedAre(Message, tag=76):
 
     req: int
     arc: int
-    knows: int  # whether the sender can tell that the others were not deleted, see `deletions`
-    mark: int  # up to which the arc is collected
-    rows: list[Any]  # [[storage_key, deleted, known, gone], ...]; the last two: clocks alone
+    knows: int  # whether the sender knows that unlisted keys were not deleted; see `deletions`
+    mark: int  # the partition's latest collection mark
+    rows: list[Any]  # [[storage_key, deleted, known, gone], ...]; the last two are bare clocks
 
 
 class RelayScan(Request, tag=77):
@@ -409,9 +411,10 @@ class RangeListed(Message, tag=81):
 
 
 _BOOTSTRAP: Kinds = frozenset((AskFounder, FounderIs))
-# What a node that does not belong to the ring may say: a joiner, or one that was removed.
+# Messages accepted from a non-member: a joining node, or one that was removed.
 FROM_STRANGER: Kinds = _BOOTSTRAP.union(
     (Gossip, Buckets, Items, Registered, Offer, Ping, Pong, Swept, Claim, AskDeleted)
 )
-# Of a process before the last one heard: it may have an old disk, and be told so (see `rollback`).
+# Messages accepted from an earlier boot than the latest one seen. The sender may have an old disk,
+# and must be told so (see `rollback`).
 FROM_GHOST: Kinds = frozenset((Buckets, Claim))

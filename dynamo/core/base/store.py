@@ -15,18 +15,19 @@ class Store(Protocol):
     """An ordered byte map, divided into spaces, with one open write batch."""
 
     durability: str
-    # Two verdicts of the open, fixed for the run. Both are given again after a crash that comes
-    # before the first commit with rows, for that commit is where the node writes what it concludes
-    # from them: else a crash while creating leaves an empty store that is not new, and counts.
-    # `unclean`: confirmed writes may be missing, as the last run neither closed cleanly nor ran at
-    # "fsync", or as this is a copy of what it wrote. `fresh`: nothing that an earlier store in this
-    # place knew is known here.
+    # Two flags that are determined on opening and fixed for the run. After a crash before the first
+    # commit with rows, both are reported again, because that commit persists the node's response to
+    # them. Otherwise, a crash during creation would leave an empty store that is not fresh and
+    # counts toward quorums.
+    # `unclean`: acknowledged writes may be missing, because the last run neither closed cleanly nor
+    # used "fsync", or because this is a copy of its directory.
+    # `fresh`: this store has nothing from any earlier store in this place.
     unclean: bool
     fresh: bool
-    # A third one, handed on likewise: all that was confirmed is here, and what `write` handed to
-    # the system may be missing, as the power failed, or the disk.
+    # Reported in the same way: all acknowledged writes are present, but data that `write` passed to
+    # the operating system may be missing after a power or disk failure.
     outrun: bool
-    # A fourth one: rows that had been deleted may be here again, as tables were lost.
+    # Likewise: deleted rows may have reappeared, because tables were lost.
     undeleted: bool
 
     def get(self, space: int, key: bytes) -> bytes | None: ...
@@ -88,7 +89,7 @@ class Store(Protocol):
         ...
 
     def free_ok(self) -> bool:
-        """False when the disk is below its reserve, and writes should be refused early."""
+        """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...
 
     def close(self, clean: bool = True) -> None:

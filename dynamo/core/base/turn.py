@@ -12,8 +12,8 @@ class Turn:
         self.step = 0  # the number of the current step
         self.now_ms = 0  # monotonic time
         self.wall_ms = 0  # the cluster's wall clock, for timestamps and expiry
-        # Others will be told of something that must not be forgotten: end in a synced commit.
+        # Peers will be told something that must survive a crash, so end with a synced commit.
         self.sync = False
-        # There is work in the background, whatever is due: see to it in this step, or in the next.
+        # Background work is pending regardless of timers. Run it in this step or the next.
         self.awake = True
         self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
