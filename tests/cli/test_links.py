@@ -1,5 +1,4 @@
-"""Nodes and links that are ill and not dead: what probes tell of them, what people are shown, and
-when it is called a fault."""
+"""Gray failures: probe statistics, their thresholds, and the `links` command."""
 
 from __future__ import annotations
 
@@ -56,7 +55,7 @@ class Probing:
         return self.links.told()["n2"]
 
 
-def test_a_record_tells_the_usual_round_trip_and_the_least() -> None:
+def test_statistics_report_the_median_and_minimum_round_trip() -> None:
     probing = Probing()
     assert probing.probe(None) == [-1, -1, 0, 0, 0, -1], "nothing is known of a probe under way"
     assert probing.probe(7, 3, 90) == [7, 3, 4, 1, 0, 3]
@@ -64,7 +63,7 @@ def test_a_record_tells_the_usual_round_trip_and_the_least() -> None:
     assert probing.probe(*[2] * PROBES) == [2, 2, PROBES, 0, 0, 2]
 
 
-def test_lost_are_probes_without_an_answer_and_those_that_tcp_sent_twice() -> None:
+def test_unanswered_and_retransmitted_probes_count_as_lost() -> None:
     probing = Probing()
     probing.probe(*[3] * 5)
     assert probing.probe(None, 3, RESENT_MS + 3, 3, RESENT_MS + 2) == [3, 3, 10, 2, 0, 3]
@@ -77,13 +76,13 @@ def test_an_outage_counts_once_and_is_seen_while_it_lasts() -> None:
     assert probing.probe(3) == [3, 3, 11, 1, 0, 3]
 
 
-def test_a_way_that_has_become_long_loses_nothing() -> None:
+def test_a_lasting_latency_increase_is_not_packet_loss() -> None:
     probing = Probing()
     probing.probe(*[3] * ANSWERS)
     assert probing.probe(*[400] * ANSWERS) == [400, 3, 15, 1, 0, 400]
 
 
-def test_other_answers_and_probes_in_quick_succession_are_passed_over() -> None:
+def test_unmatched_responses_and_rapid_probes_are_ignored() -> None:
     probing = Probing()
     probing.links.answered("n9", 1, 1)
     probing.probe(5)
@@ -93,14 +92,14 @@ def test_other_answers_and_probes_in_quick_succession_are_passed_over() -> None:
     assert probing.links.told()["n2"] == [5, 5, 1, 0, 0, 5]
 
 
-def test_a_node_that_was_stopped_does_not_count_what_was_under_way() -> None:
+def test_a_paused_node_discards_in_flight_probes() -> None:
     probing = Probing()
     probing.probe(5, None)
     probing.links.paused()
     assert probing.probe(5) == [5, 5, 2, 0, 0, 5]
 
 
-def test_a_node_tells_how_late_it_comes() -> None:
+def test_event_loop_lag_is_the_75th_percentile() -> None:
     links = Links()
     assert links.late_ms() == 0
     for late_ms in [0, 0, 0, 0, 0, 90, 110, 130]:
@@ -111,7 +110,7 @@ def test_a_node_tells_how_late_it_comes() -> None:
 def test_real_nodes_measure_each_other() -> None:
     hand = Hand(probe_ms=600, probe_timeout_ms=200, suspicion_ms=2_000)
     hand.hold = lambda src, dst, message: dst == "n3" and isinstance(message, (m.Ping, m.Pong))
-    for _ in range(400):  # what n3 gets of it waits up to 31 ms
+    for _ in range(400):  # probe traffic to n3 is delayed by up to 31 ms
         hand.run(31)
         hand.flying, hand.held = hand.flying + hand.held, []
     told = hand.nodes["n1"].inspection.status()["links"]
@@ -123,7 +122,7 @@ def test_real_nodes_measure_each_other() -> None:
     assert hand.nodes["n1"].inspection.status()["links"]["n3"][4] >= 3
 
 
-def test_figures_name_few_peers() -> None:
+def test_metrics_have_a_bounded_number_of_peer_labels() -> None:
     def families(count: int) -> dict[str, Any]:
         names = [f"n{at}" for at in range(count)]
         links = {name: [at, 0, 30, 3, 0, at] for at, name in enumerate(names)}
@@ -148,7 +147,7 @@ Told = dict[str, dict[str, Any]]
 
 
 def answers(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Told:
-    """What nodes answer that are all well."""
+    """Return the status replies of healthy nodes."""
     names = [f"n{at + 1}" for at in range(count)]
     return {
         one: {
@@ -169,8 +168,8 @@ def found(told: Told) -> list[str]:
     return [each.what for each in speed(Facts(survey_of(told), Membership({}, {}, [])))]
 
 
-def stopped_in_turns(rng: random.Random, runs_ms: int, stands_ms: int) -> list[int]:
-    """The record of a node that runs for a while and then stands still, all the time."""
+def probed_at_random(rng: random.Random, runs_ms: int, stands_ms: int) -> list[int]:
+    """Return the statistics of randomly timed probes to a node that stalls periodically."""
     probing = Probing()
     for _ in range(PROBES):
         at = rng.randrange(runs_ms + stands_ms)
@@ -179,23 +178,68 @@ def stopped_in_turns(rng: random.Random, runs_ms: int, stands_ms: int) -> list[i
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 14])
-def test_a_node_that_stands_still_in_turns_is_named(count: int) -> None:
+def test_a_stalling_node_is_reported(count: int) -> None:
     rng, seen = random.Random(count), 0
     for _ in range(100):
         told = answers(count)
         told["n2"]["late_ms"] = 120
         for name in told.keys() - {"n2"}:
-            told[name]["links"]["n2"] = stopped_in_turns(rng, 40, 250)
+            told[name]["links"]["n2"] = probed_at_random(rng, 40, 250)
         what = found(told)
         assert what in ([], ["n2 is slow: its process stalls repeatedly"])
         seen += len(what)
     assert seen >= 90
 
 
+def probed_in_step(phase_ms: int, probe_ms: int, runs_ms: int, stalls_ms: int) -> list[int]:
+    """Return the statistics of strictly periodic probes to a node that stalls periodically."""
+    links = Links()
+    for sent_ms in range(phase_ms, phase_ms + 40_000, probe_ms):
+        links.sent("n2", sent_ms, sent_ms)
+        at = sent_ms % (runs_ms + stalls_ms)
+        links.answered("n2", sent_ms, sent_ms + (1 if at < runs_ms else runs_ms + stalls_ms - at))
+    return links.told()["n2"]
+
+
+@pytest.mark.parametrize("count", [2, 3, 5, 14])
+@pytest.mark.parametrize(("probe_ms", "runs_ms", "stalls_ms"), [(200, 50, 350), (1_000, 250, 250)])
+def test_a_stalling_node_is_reported_at_any_probe_phase(count, probe_ms, runs_ms, stalls_ms):
+    """If the stall period divides the probe interval, some peers never observe a stall."""
+    rng = random.Random(count)
+    for _ in range(100):
+        told = answers(count)
+        told["n2"]["late_ms"] = 200
+        for name in sorted(told.keys() - {"n2"}):
+            phase_ms = rng.randrange(probe_ms)
+            told[name]["links"]["n2"] = probed_in_step(phase_ms, probe_ms, runs_ms, stalls_ms)
+        assert found(told) == ["n2 is slow: its process stalls repeatedly"]
+
+
+@pytest.mark.parametrize("link", [[90, 1, 30, 0, 0, 90], [1, 1, 30, 9, 0, 1]])
+def test_a_bad_link_to_a_lagging_node_is_attributed_to_the_node(link):
+    told = answers(5)
+    told["n2"]["late_ms"] = 70
+    assert found(told) == [], "moderate lag that no peer observes"
+    told["n4"]["links"]["n2"] = told["n2"]["links"]["n4"] = link
+    told["n1"]["links"]["n3"] = told["n3"]["links"]["n1"] = [1, 1, 30, 9, 0, 1]
+    assert [what.partition(",")[0] for what in found(told)] == [
+        "n2 is slow: its process stalls repeatedly",
+        "the link between n1 and n3 is losing messages",
+    ]
+
+
+def test_lag_during_a_restart_is_not_reported():
+    told = answers(3)
+    told["n2"]["late_ms"] = 400
+    for name in ("n1", "n3"):
+        told["n2"]["links"][name][2] = 5
+    assert found(told) == []
+
+
 @pytest.mark.parametrize("count", [2, 3, 5, 14])
 @pytest.mark.parametrize("busy_ms", [(40, 90, 180), (5, 30, 115)])
-def test_a_ring_under_load_is_well(count: int, busy_ms: tuple[int, int, int]) -> None:
-    """As measured with five nodes on two cores: most is asked of n2, and it answers last."""
+def test_a_ring_under_load_is_healthy(count: int, busy_ms: tuple[int, int, int]) -> None:
+    """As measured with five nodes on two cores: n2 gets the most requests and is the slowest."""
     rng = random.Random(count)
     least_ms, usual_ms, most_ms = busy_ms
     for _ in range(100):
@@ -242,7 +286,7 @@ def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], wor
 
 
 @pytest.mark.parametrize("state", ["up", "suspect"])
-def test_a_link_on_which_hardly_anything_gets_through_is_named_all_the_time(state: str) -> None:
+def test_a_link_in_retransmission_backoff_is_reported(state: str) -> None:
     """TCP waits longer after each loss, so that at times there is no answer at all."""
     told = answers(5)
     for one, other in (("n1", "n3"), ("n3", "n1")):
@@ -253,7 +297,7 @@ def test_a_link_on_which_hardly_anything_gets_through_is_named_all_the_time(stat
     ]
 
 
-def test_a_record_that_is_short_is_no_evidence() -> None:
+def test_too_few_probes_produce_no_finding() -> None:
     told = answers(3)
     for name in ("n1", "n3"):
         told[name]["links"]["n2"] = [250, 1, 14, 4, 0, 250]
@@ -261,18 +305,18 @@ def test_a_record_that_is_short_is_no_evidence() -> None:
 
 
 def test_a_link_that_is_broken_one_way_is_named() -> None:
-    """One hears the other, which hears nothing: neither gets an answer."""
+    """Messages arrive in one direction only, so neither node gets responses."""
     told = answers(5)
     told["n1"]["links"]["n3"][4] = told["n3"]["links"]["n1"][4] = 9
     told["n3"]["peers"]["n1"] = "down"
     facts = Facts(survey_of(told), Membership({}, {}, []))
     (finding,) = links(facts)
     assert finding.what.startswith("n1 and n3 cannot reach each other")
-    told["n1"]["links"]["n3"][4] = 0  # n3 has just been started, and has yet to hear of n1
+    told["n1"]["links"]["n3"][4] = 0  # n3 has just started and has not yet heard from n1
     assert not [*links(facts)]
 
 
-def test_nodes_of_an_older_version_tell_nothing() -> None:
+def test_older_nodes_without_link_statistics_produce_no_finding() -> None:
     told = answers(3)
     for answer in told.values():
         del answer["links"], answer["late_ms"]
@@ -283,7 +327,7 @@ def test_nodes_of_an_older_version_tell_nothing() -> None:
 
 
 class Measured(FakeRing):
-    """Its nodes tell of their links; `odd` are those that are not as the others."""
+    """A ring that reports link statistics; `odd` overrides those of single links."""
 
     def __init__(self, names: list[str]) -> None:
         super().__init__(dict.fromkeys(names, ""))
@@ -319,7 +363,7 @@ def show(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Show:
     return made
 
 
-def test_the_matrix_has_a_cell_for_each_way(show: Show) -> None:
+def test_the_matrix_has_a_cell_for_each_direction(show: Show) -> None:
     ring, said = show("n1", "n2", "n3", "n4", "n5")
     ring.odd = {
         ("n1", "n2"): [0, 0, 30, 0, 0, 0],
@@ -377,7 +421,7 @@ def test_one_node_is_shown_both_ways(show: Show) -> None:
     assert "there is no member 'n9'" in said("links", "n9", code=exits.REFUSED)
 
 
-def test_of_a_large_ring_those_are_shown_that_stand_out(show: Show) -> None:
+def test_a_large_ring_shows_only_outliers(show: Show) -> None:
     ring, said = show(*(f"n{at}" for at in range(1, 41)))
     text = said("links")
     assert text.startswith("No node stands out; the median round trip is 2 ms.")
@@ -393,7 +437,7 @@ def test_of_a_large_ring_those_are_shown_that_stand_out(show: Show) -> None:
     assert "2 of 39 nodes stand out" in " ".join(lines)
 
 
-def test_scripts_get_every_link_and_the_findings(show: Show) -> None:
+def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
     ring, said = show("n1", "n2", "n3")
     for name in ("n1", "n3"):
         ring.odd[name, "n2"] = [110, 1, 30, 0, 0, 110]
@@ -437,7 +481,7 @@ def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
     assert fix in finding["fix"]
 
 
-def test_of_several_that_are_down_each_has_its_reason(show: Show) -> None:
+def test_each_down_node_has_its_own_reason(show: Show) -> None:
     ring, said = show("n1", "n2", "n3", "n4", "n5")
     ring.nodes["n4"].state = ring.nodes["n5"].state = "down"
     ring.knocks = {"n4": OPEN, "n5": SILENT}
@@ -452,7 +496,7 @@ def test_of_several_that_are_down_each_has_its_reason(show: Show) -> None:
     assert "kill the hung processes of n4" in told["findings"][0]["fix"]
 
 
-def test_a_node_that_only_this_machine_does_not_reach_is_not_called_dead() -> None:
+def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
     told = answers(5)
     del told["n5"]
     found = survey_of(answers(5))._replace(answers=told, knocks={"n5": SILENT})
@@ -471,7 +515,7 @@ def listening(backlog: int) -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_a_connection_tells_who_is_there() -> None:
+def test_a_connection_attempt_distinguishes_open_refused_and_silent() -> None:
     with ExitStack() as opened:
         there = opened.enter_context(listening(5))
         full = opened.enter_context(listening(0))  # drops what comes next, as a firewall does
@@ -493,7 +537,7 @@ def test_a_connection_tells_who_is_there() -> None:
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_a_ring_names_what_is_ill_and_is_well_soon_after(
+def test_gray_failures_are_reported_and_clear_after_recovery(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     def told() -> str:

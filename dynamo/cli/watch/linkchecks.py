@@ -5,7 +5,9 @@ five busy nodes on two cores, healthy round trips take 30 to 150 ms, and three t
 busiest node. A finding must therefore be `TIMES` times worse than the rest of the ring. Distance
 alone never triggers one:
 
-- A node is stalling if all peers see high latency and it reports event loop lag.
+- A node is stalling if it reports event loop lag, and either peers see high latency or loss or the
+  lag is severe. Peers can miss periodic stalls, such as CPU throttling, because probes are periodic
+  too.
 - A node's network is slow if even its fastest recent responses are well above its historical
   minimum.
 - A link is slow if it takes much longer than the route through a third node.
@@ -25,6 +27,8 @@ from dynamo.core.base import reports
 TIMES = 5
 # Clients notice it, and a healthy disk or a garbage collection takes less.
 SLOW_MS = 50
+# Event loop lag that needs no confirmation by peers.
+SEVERE_LAG_MS = 3 * SLOW_MS
 # Where there is no third node to compare with.
 SLOW_ALONE_MS = 200
 # Detects a link that drops one frame in ten. Between healthy but overloaded nodes, one probe in
@@ -84,24 +88,32 @@ def speed(facts: Facts) -> Iterator[Finding]:
     late = _late(found)
     # Use a lower threshold for a node that reports event loop lag itself.
     stopped = _standing_out(columns, lambda told: told.ms - told.least_ms, SLOW_MS / 2)
+    stopped += [name for name, ms in late.items() if ms >= SEVERE_LAG_MS and _settled(found, name)]
     stopped = [name for name in stopped if name in late]
     slow = _standing_out(columns, lambda told: told.lately_ms - told.least_ms, SLOW_MS)
     lossy = _standing_out(columns, lambda told: told.share_lost, LOST)
-    ill = [name for name in names if name in {*stopped, *slow, *lossy}]
-    for name in ill:
-        yield _node(name, name in late)
-    yield from _links(found, [name for name in names if name not in ill])
+    degraded = {*stopped, *slow, *lossy}
+    links = dict(_links(found, [name for name in names if name not in degraded]))
+    # Lag at either end explains a bad link.
+    degraded.update(name for pair in links for name in pair if name in late)
+    yield from (_node(name, name in late) for name in names if name in degraded)
+    yield from (finding for pair, finding in links.items() if degraded.isdisjoint(pair))
 
 
-def _late(found: Survey) -> list[str]:
-    """Nodes that report much more event loop lag than the others."""
+def _late(found: Survey) -> dict[str, int]:
+    """Return the event loop lag of the nodes that report much more of it than the others."""
     late = {name: answer.get("late_ms", 0) for name, answer in found.answers.items()}
-    return [
-        name
+    return {
+        name: ms
         for name, ms in late.items()
         if ms >= SLOW_MS
         and ms >= TIMES * median_low([x for other, x in late.items() if other != name] or [0])
-    ]
+    }
+
+
+def _settled(found: Survey, name: str) -> bool:
+    """Whether a node has run long enough that startup does not dominate its statistics."""
+    return any(_judged(found, name, peer) for peer in found.answers[name].get("links", {}))
 
 
 def _standing_out(
@@ -144,7 +156,7 @@ def _node(name: str, late: bool) -> Finding:
     )
 
 
-def _links(found: Survey, names: list[str]) -> Iterator[Finding]:
+def _links(found: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], Finding]]:
     for one, other in islice(_doubtful(found, names), LINKS_MAX):
         both = _between(found, one, other)
         if not both or one_way(found, one, other):
@@ -169,13 +181,14 @@ def _links(found: Survey, names: list[str]) -> Iterator[Finding]:
         else:
             continue
         others = ", although other nodes reach both normally" if beside else ""
-        yield Finding(
+        finding = Finding(
             f"the link between {one} and {other} {what}{others}",
             f"check the network between them: run ping -c 100 from {one} to {other}, and "
             f"{suggest.command('links')}",
             OPEN_TO_ALL.format("both"),
             DEGRADED,
         )
+        yield (one, other), finding
 
 
 def _doubtful(found: Survey, names: list[str]) -> Iterator[tuple[str, str]]:
