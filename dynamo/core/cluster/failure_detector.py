@@ -49,9 +49,9 @@ from dynamo.core.cluster.ringtime import RingTime
 
 UP, SUSPECT, DOWN = "up", "suspect", "down"
 
-# Peers of which each is probed every `probe_ms`; beyond it, they take turns.
+# Up to this many peers are each probed every `probe_ms`; more are probed round-robin.
 PROBES_MAX = 32
-# Probes under way for others, of which the oldest are forgotten first.
+# Indirect probes in flight for other nodes; the oldest are evicted first.
 RELAYS_MAX = 256
 
 
@@ -72,14 +72,14 @@ class _Peer:
     def __init__(self, now_ms: int) -> None:
         self.state = SUSPECT  # until heard for the first time
         self.heard_ms = now_ms
-        self.vouched_ms = now_ms  # when a helper last had an answer of it
-        self.probed_ms = -1  # when the first unanswered probe left, -1 for none
-        self.sent_ms = now_ms  # when the latest probe left
-        self.mute_ms = -1  # when the first one left that had no answer of its own, -1 for none
-        self.ask_due_ms = -1  # when others are asked to probe it, unless it is heard; -1 for never
-        self.asked_seq = -1  # under which number they were asked last
+        self.vouched_ms = now_ms  # when an indirect probe last succeeded
+        self.probed_ms = -1  # when the first unanswered probe was sent, or -1
+        self.sent_ms = now_ms  # when the latest probe was sent
+        self.mute_ms = -1  # when the first probe without a direct response was sent, or -1
+        self.ask_due_ms = -1  # when indirect probes are due, or -1
+        self.asked_seq = -1  # sequence number of the latest indirect probes
         self.probe_due_ms = now_ms
-        self.ordinal = -1  # of its timer that counts
+        self.ordinal = -1  # identifies the peer's current timer
 
 
 class FailureDetector:
@@ -130,15 +130,15 @@ class FailureDetector:
         self._events = events
         self._rng = rng
         self._peers: dict[str, _Peer] = {}
-        # (when, ordinal, name): one that counts per peer, and left-overs that are passed by.
+        # (when, ordinal, name): one current timer per peer, plus stale ones that are skipped.
         self._timers: list[tuple[int, int, str]] = []
         self._ordinal = 0
         self._pace_ms = config.probe_ms // PROBES_MAX
-        self._slot_ms = now_ms  # the last one that was given to a probe
-        # own probe -> (who asked for it, under which number, of whom, until when it matters)
+        self._slot_ms = now_ms  # the latest send time assigned to a probe
+        # local sequence number -> (requester, its sequence number, target, deadline)
         self._relays: OrderedDict[int, tuple[str, int, str, int]] = OrderedDict()
         self._ran_ms = now_ms
-        self._due_ms = now_ms  # before it, `run` finds nothing to do; a sign of life makes it later
+        self._due_ms = now_ms  # `run` has no work before this time
         self._seq = 0
         self._absent = 0
         self.stats = stats
@@ -148,10 +148,10 @@ class FailureDetector:
         self.came_up: list[str] = []
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
-        self.doubts = 0  # how many are not UP: while 0, nobody need be looked at
+        self.doubts = 0  # number of peers that are not UP; 0 allows a fast path
         self.follow(peers, now_ms)
 
-    # --- whom to watch ------------------------------------------------------------------------
+    # --- monitored peers ----------------------------------------------------------------------
 
     def follow(self, peers: Iterable[str], now_ms: int, absent: int = 0) -> None:
         """Set the peers to monitor.
@@ -177,7 +177,7 @@ class FailureDetector:
         self.doubts += absent - self._absent
         self._absent = absent
 
-    # --- opinions -----------------------------------------------------------------------------
+    # --- peer states --------------------------------------------------------------------------
 
     def state(self, name: str) -> str:
         """Return UP, SUSPECT or DOWN. This node is always UP, and an unknown name is DOWN."""
@@ -187,7 +187,7 @@ class FailureDetector:
         return UP if name == self._me else DOWN
 
     def usable(self, name: str) -> bool:
-        """Whether it is worth sending to: not DOWN."""
+        """Return whether a node is not DOWN."""
         return self.state(name) is not DOWN
 
     def in_order(self, names: list[str]) -> list[str]:
@@ -215,7 +215,7 @@ class FailureDetector:
         }
 
     def ring_time(self, now_ms: int, wall_ms: int) -> int:
-        """Begin a step: what this node's wall clock shows, corrected by those of its peers."""
+        """Begin a step, and return the wall clock corrected by the clocks of peers."""
         self.wall_ms = wall_ms
         return self.clocks.at(now_ms, wall_ms)
 
@@ -227,10 +227,10 @@ class FailureDetector:
         peer = self._peers.get(name)
         return -1 if peer is None else peer.mute_ms
 
-    # --- signs of life ------------------------------------------------------------------------
+    # --- incoming messages --------------------------------------------------------------------
 
     def heard(self, name: str, now_ms: int) -> None:
-        """Any message of a peer is a sign of life."""
+        """Record a message from a peer, which proves that it is alive."""
         peer = self._peers.get(name)
         if peer is None:
             return
@@ -243,7 +243,7 @@ class FailureDetector:
             self._turn.awake = True
             if not self.muted:
                 self._events.append(("up", name))
-            if len(self._peers) > PROBES_MAX:  # no suspect any more: it has turns again
+            if len(self._peers) > PROBES_MAX:  # no longer suspect, so back to round-robin
                 peer.probe_due_ms = self._slot(now_ms + self._config.probe_ms, len(self._peers))
 
     def lost(self, name: str) -> None:
@@ -251,7 +251,7 @@ class FailureDetector:
         peer = self._peers.get(name)
         if peer is not None and peer.state is UP:
             self._suspect(name, peer)
-            peer.probe_due_ms = self._ran_ms  # silence counts from a probe on
+            peer.probe_due_ms = self._ran_ms  # silence is measured from a probe
             self._set_timer(name, peer, self._ran_ms)
 
     def on_ping(self, sender: str, message: m.Ping, born_ms: int) -> None:
@@ -262,10 +262,10 @@ class FailureDetector:
         config = self._config
         if (peer := self._peers.get(sender)) is not None:
             peer.mute_ms = -1
-            # `born_ms` leaves out what an answer took longer than the fastest, and that counts.
+            # `born_ms` excludes queueing delay, which belongs in the round-trip time.
             self.links.answered(sender, message.seq, max(born_ms, peer.heard_ms))
-            # Of an answer that came late, or seems to be older than its probe, it is not clear when
-            # it was given; a late one is better than none.
+            # The send time of a late response, or of one that seems older than its probe, is
+            # uncertain. A late clock sample is used only while there is no other.
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
             if 0 <= born_ms - peer.sent_ms <= late_ms:
                 self.clocks.told(sender, message.wall_ms, born_ms)
@@ -298,7 +298,7 @@ class FailureDetector:
 
     def run(self, now_ms: int) -> None:
         """Send the probes that are due and draw conclusions from silence."""
-        if now_ms < self._due_ms:  # so it was not stopped: that is never far off
+        if now_ms < self._due_ms:  # at most one probe away, so there was no pause
             self._ran_ms = now_ms
             return
         self.links.woke(now_ms - max(self._due_ms, self._ran_ms))
@@ -316,7 +316,7 @@ class FailureDetector:
             found = self._peers.get(name)
             if found is not None and found.ordinal == ordinal:
                 self._look(name, found, now_ms)
-        self._due_ms = now_ms + self._config.probe_ms  # whoever is late for it was stopped
+        self._due_ms = now_ms + self._config.probe_ms  # missing this time indicates a pause
         if timers:
             self._due_ms = min(self._due_ms, timers[0][0])
 
@@ -336,12 +336,12 @@ class FailureDetector:
         self._set_timer(name, peer, self._next_ms(peer))
 
     def _down_ms(self, peer: _Peer) -> int:
-        """When silence makes a suspect DOWN, as things stand."""
+        """Return when a suspect becomes DOWN if it stays silent."""
         if peer.probed_ms < 0:
             return 1 << 62
         patience_ms = self._config.suspicion_ms
-        # Silence counts from the first probe that was not answered, or from a probe before: in a
-        # large ring nothing at all passes between most nodes.
+        # Silence starts at most one probe interval before the first unanswered probe, because most
+        # nodes of a large ring exchange no other messages.
         heard_ms = max(peer.heard_ms, peer.probed_ms - self._config.probe_ms)
         due_ms = min(max(heard_ms, peer.vouched_ms) + patience_ms, heard_ms + 2 * patience_ms)
         return max(due_ms, peer.probed_ms + 2 * self._config.probe_timeout_ms)  # time for helpers
@@ -374,7 +374,7 @@ class FailureDetector:
             peer.probe_due_ms = self._slot(now_ms + wait_ms, len(self._peers))
 
     def _slot(self, wanted_ms: int, peers: int) -> int:
-        """When a probe may leave: at once among few peers, one after the other among many."""
+        """Return when a probe may be sent. In a large ring, probes are evenly spaced."""
         if peers <= PROBES_MAX:
             return wanted_ms
         self._slot_ms = max(wanted_ms, self._slot_ms + self._pace_ms)

@@ -34,13 +34,13 @@ class _Link:
     __slots__ = ("answers", "best_ms", "lost", "probes", "row", "sent_ms", "seq")
 
     def __init__(self) -> None:
-        self.seq = -1  # of the probe that is under way; -1: none
+        self.seq = -1  # sequence number of the probe in flight, or -1
         self.sent_ms = 0
         self.answers: deque[int] = deque(maxlen=ANSWERS)  # round trips, in ms
         self.best_ms = -1
         self.probes = 0
         self.lost = 0  # one bit per probe, the latest is the lowest
-        self.row = 0  # unanswered up to now
+        self.row = 0  # consecutive unanswered probes
 
     def note(self, lost: bool) -> None:
         if lost and self.lost & 1:
