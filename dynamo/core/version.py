@@ -1,4 +1,4 @@
-"""The version of this package, stated here and nowhere else. It rises with whatever changes."""
+"""The package version, defined only here. It increases with every release."""
 
 VERSION = "0.4.0"
-FIRST_VERSION = "0.1.0"  # whose nodes do not tell theirs
+FIRST_VERSION = "0.1.0"  # its nodes do not report a version

@@ -51,7 +51,7 @@ class Scrapes:
         self._listener: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._ended = threading.Event()
-        self._starts = threading.Lock()  # `close` takes it only at shutdown
+        self._starts = threading.Lock()  # keeps a start from racing with `close`
         self._keeper = threading.Thread(target=self._keep, name="scrapes", daemon=True)
 
     @property

@@ -267,7 +267,7 @@ class RowHandover:
         if walk.req and now_ms >= walk.due_ms:
             del self._sent[walk.req]
             walk.req = 0
-            walk.why = f"{name} does not answer"
+            walk.why = f"{name} is not responding"
             self.stats["offers_unanswered"] += 1
         if walk.req or walk.done_ms >= 0 or not may_send or now_ms < walk.due_ms:
             return

@@ -159,7 +159,7 @@ class Identity:
 
     @property
     def incarnation(self) -> bytes:
-        """16 bytes that change whenever the store may have lost something it had."""
+        """16 bytes that change whenever the store may have lost data."""
         return bytes(self._incarnation)
 
     def prefix(self, arc: int) -> bytes:

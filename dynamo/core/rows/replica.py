@@ -31,11 +31,11 @@ from dynamo.core.rows.trees import Trees
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, changed, counted, digest, intact, seed
 
-# With the disk short of space, objects up to this size are still taken: tombstones, above all.
+# Objects up to this size, notably tombstones, are accepted even when the disk is nearly full.
 SMALL_BYTES = 512
-HINT_ARC = 1 << ARC_BITS  # stands for the hint space where an arc is asked for
+HINT_ARC = 1 << ARC_BITS  # a pseudo-partition for the hint space
 
-# What a mint gives: the new clock, its bytes, the dot (actor, n), and the put ids it superseded.
+# The result of `put`: the new clock, its bytes, the dot (actor, n), and the superseded put ids.
 Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 
 
@@ -87,19 +87,20 @@ class Replica:
         self.identity = Identity(config, store, rng, events, stats, turn, self.ids)
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
-        self.torn = False  # the disk has lost rows, and `mend` is to conclude what follows
+        self.torn = False  # the disk has lost rows, and `mend` must process the loss
         self.mend: Callable[[], None] = lambda: None  # see `gaps`
         self._find_fading()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = Trees()  # filled by `recount`
-        # Rows that were set aside, and of which nobody has brought a good copy yet.
+        # Quarantined rows that have not been repaired from another replica yet.
         self.missing = {
             skey: None for skey, _ in store.scan(QUARANTINE) if store.get(OBJECTS, skey) is None
         }
 
     def _find_fading(self) -> None:
-        """Look through a store that does not say of all rows which are over: it is of an early
-        version, or has lost some of that."""
+        """Rebuild the expiry index if it is incomplete: an early release wrote it, or rows were
+        lost.
+        """
         if self._store.get(META, NOTED) is None:
             ExpiryIndex(self._store, 0).renew(self._store.scan(OBJECTS), (), 0)
             self._store.put(META, NOTED, b"")
@@ -151,8 +152,8 @@ class Replica:
         return found
 
     def _quarantine(self, skey: bytes, record: bytes) -> None:
-        # Corrupt is not absent: treating it as empty would start a new history below what the
-        # peers know (riak_kv#679). The arc stops counting toward R until it has synced again.
+        # Corrupt is not absent: treating it as empty would start a new history below what the peers
+        # know (riak_kv#679). The partition stops counting toward R until it has synced again.
         arc = skey_arc(skey)
         self._store.put(QUARANTINE, skey, record)
         self._store.delete(OBJECTS, skey)
@@ -160,7 +161,7 @@ class Replica:
         self.ids.doubt_ids(skey)
         self.missing[skey] = None
         self.ids.lose_ids()
-        # Added up anew, as nobody knows what it had added: the check itself may have rotted.
+        # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
         self.trees.forget(arc, gone=1)
         self.stats["records_corrupt"] += 1
         self.identity.doubt(arc)
@@ -225,7 +226,7 @@ class Replica:
         partition returned.
         """
         self.identity.begin_generation(arc)
-        self.ids.lose_ids(arc)  # those that its rows hold
+        self.ids.lose_ids(arc)  # the ids that its rows hold
         start, end = ring.arc_range(arc)
         self._store.delete_range(OBJECTS, start, end)
         self._store.delete_range(QUARANTINE, start, end)
@@ -255,7 +256,7 @@ class Replica:
         """Whether it is certain that there is no row."""
         return not self.trees.rows and not self.trees.unknown
 
-    # --- the write door -------------------------------------------------------------------------
+    # --- writes ---------------------------------------------------------------------------------
 
     def mint(
         self,
@@ -334,10 +335,10 @@ class Replica:
         return b"" if own in self.identity.retired_actors.met else own
 
     def merge(self, arc: int, skey: bytes, obj: bytes, dead: Iterable[bytes] = ()) -> bytes:
-        """Take in an object from elsewhere; return the row that results.
+        """Merge an object from another node, and return the resulting row.
 
         Idempotent and commutative: late, repeated and reordered objects need no special case.
-        `dead` are put ids that the sender knows as superseded. Raises `Malformed`.
+        `dead` lists put ids that the sender knows to be superseded. Raises `Malformed`.
         """
         return self.accept(arc, skey, obj, dead, b"")[0]
 
@@ -351,7 +352,7 @@ class Replica:
         """
         old = self.record(skey)
         held = old[CHECK_BYTES:]
-        if held == obj and not dead:  # else one of these may be in there, and is to be hidden
+        if held == obj and not dead:  # otherwise the row may hold one of them, which must be hidden
             return obj, 0
         theirs = dvv.decode(obj)
         mine = dvv.decode(held) if held else []
@@ -447,7 +448,7 @@ class Replica:
         gone = self.lose(skey, mine, merged)
         if self.dead and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
             ids = dvv.ids_of(merged)
-            if len(ids) > 1:  # the last one stays, whatever is known of it
+            if len(ids) > 1:  # the last value is kept, even if superseded
                 merged = self._shed(skey, merged, ids)
         return merged, gone
 
@@ -462,9 +463,9 @@ class Replica:
         return gone
 
     def _shed(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
-        # A second dot of a superseded put: shed it where the form allows, else hide it from
-        # readers (`live`) and keep its id for as long as the row holds it. Not if nothing else is
-        # left: where the row that superseded it was lost here, it may be the last copy there is.
+        # Drop the second dot of a superseded put if the format allows. Otherwise, hide it from
+        # readers (`live`) and keep its id while the row holds it. Do neither if no other value is
+        # left: if the superseding row was lost here, this may be the last copy.
         dead = [put_id for put_id in ids if put_id in self.dead]
         if dead and len(dead) < len(ids):
             self.stats["ids_met_again"] += 1

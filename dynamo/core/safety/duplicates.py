@@ -182,7 +182,7 @@ class Duplicates:
         return [name for name, state in self._detector.states().items() if state is not UP]
 
     def next_due_ms(self) -> int:
-        """When `run` has something to do."""
+        """Return when `run` is next due."""
         due_ms = self._due_ms
         if self.silent and not self.given_up:
             due_ms = min(due_ms, self._until_ms)

@@ -235,7 +235,7 @@ class TombstoneGC:
         return min(due_ms, self._page.due_ms) if self._page is not None else due_ms
 
     def next_due_ms(self) -> int | None:
-        """When `run` has something to do next, apart from messages; None if there is nothing."""
+        """Return when `run` is next due if no message arrives, or None if it is idle."""
         idle = not self._expiry_index.arcs and self._sweep is None and self._page is None
         return None if idle else self._due_ms
 

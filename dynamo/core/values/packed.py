@@ -11,9 +11,9 @@ finds entries by binary search, and expands only the leaves that change:
 A small update of a large state does not decode even those lists: it splices the encoded bytes (see
 `sorted_array`).
 
-`apply` and `merge` produce the same bytes as their namesakes in `convergent`, which the tests use
-as the specification. Untouched entries are not validated: a node validates a whole state when a
-client first stores it, and a checksum protects it afterwards.
+`apply` and `merge` produce the same bytes as the functions of the same name in `convergent`, which
+the tests use as the specification. Untouched entries are not validated: a node validates a whole
+state when a client first stores it, and a checksum protects it afterwards.
 """
 
 from __future__ import annotations
