@@ -60,7 +60,7 @@ def open_store(
         raise ValueError(f'durability "{durability}" needs a data directory')
     if durability == "interval" and (monotonic is None or interval_ms < 1):
         raise ValueError('durability "interval" needs a clock and interval_ms >= 1')
-    # Imported here: clients and stores in memory must not need the native library.
+    # Imported here, so that clients and in-memory stores do not need the native library.
     try:
         from dynamo.storage.rocks import RocksStore
     except ModuleNotFoundError as error:

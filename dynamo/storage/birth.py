@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-# Of statx(2): the call takes a directory, which means nothing here, and fills 256 bytes.
+# Constants of statx(2). Its directory argument is unused here, and it fills 256 bytes.
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
 _STATX_MNT_ID_UNIQUE = 0x4000
@@ -54,7 +54,7 @@ def _born_ns(path: Path) -> int:
 
 
 def _tell(path: Path, what: int) -> bytes | None:
-    """The answer of statx, if the kernel and the file system know `what`."""
+    """Return the result of statx, or None unless the kernel and file system support `what`."""
     statx = _statx()
     told = ctypes.create_string_buffer(_STATX_BYTES)
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, what, told) != 0:
@@ -64,7 +64,7 @@ def _tell(path: Path, what: int) -> bytes | None:
 
 @cache
 def _statx() -> Any:
-    """The call, as Python has none of its own; None in a C library that lacks it."""
+    """Return the C library's statx, which Python does not expose, or None if it is missing."""
     try:
         found = ctypes.CDLL(None).statx
     except (OSError, AttributeError):

@@ -31,12 +31,12 @@ from typing import Protocol
 from dynamo.core.base.store import Row as Row
 from dynamo.core.base.store import Store as CoreStore
 
-# How durable a commit is. "fsync": on the disk before `commit` returns. "interval": handed to the
-# operating system, synced at most every `interval_ms`. "memory": gone with the process.
+# The durability of a commit. "fsync": on disk before `commit` returns. "interval": passed to the
+# operating system, and synced at most every `interval_ms`. "memory": lost when the process exits.
 DURABILITIES = ("fsync", "interval", "memory")
 
-# A scan reads ahead this far: the first of the two limits that is met ends a page. By rows, so
-# that a caller who stops early pays little; by bytes, because 256 values may be 1 GiB.
+# A scan reads ahead one page, which ends at whichever limit comes first. The row limit keeps an
+# early stop cheap. The byte limit is needed because 256 values can take 1 GiB.
 PAGE_ROWS = 256
 PAGE_BYTES = 1 << 20
 
@@ -76,7 +76,7 @@ class Store(CoreStore, Protocol):
 
 
 def pages(read: Callable[[bytes, int], Page], start: bytes, limit: int | None) -> Iterator[Row]:
-    """The rows of `read(start, rows_max) -> (rows, where the next page starts)`, up to `limit`.
+    """Yield up to `limit` rows from `read(start, rows_max) -> (rows, start of the next page)`.
 
     Both engines scan through here, so that a scan interleaved with writes sees the same rows in the
     simulator as on disk.

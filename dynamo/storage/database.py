@@ -22,10 +22,11 @@ from rocksdict import (
 
 from dynamo.storage.flips import set_log_right
 
-# Several nodes share a machine in `local` and in tests, so each takes little: at most three
-# memtables and the block cache, 128 MiB. A flush stalls the commits beside it for some ms. Four
-# interleaved runs of 3,000 synced commits of 32 KB, on a shared machine, memtables of 16 / 32 / 64
-# MiB: commits above 2 ms 30-93 / 21-72 / 4-50, p99 2.0-4.0 / 0.6-4.0 / 0.5-3.6 ms, means alike.
+# Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
+# memtables and the block cache, 128 MiB. A flush stalls concurrent commits for a few ms. In four
+# interleaved runs of 3,000 synced 32 KB commits on a shared machine, memtables of 16 / 32 / 64 MiB
+# gave 30-93 / 21-72 / 4-50 commits above 2 ms, a p99 of 2.0-4.0 / 0.6-4.0 / 0.5-3.6 ms, and similar
+# means.
 MEMTABLE_BYTES = 32 << 20
 BLOCK_CACHE_BYTES = 32 << 20
 # Tables kept open; 64 MiB each, so a store of 30 GiB never closes one. Bounds descriptors.
@@ -35,10 +36,10 @@ COMPACTION_BYTES_MAX = 512 << 20
 # Below this size, preallocating a log or table could use up the reserve of the disk.
 SMALL_DISK_BYTES = 4 << 30
 
-# As many tables of the newest level as RocksDB takes writes with, at its usual pace.
+# The number of level-0 tables at which RocksDB starts to slow down writes.
 _NEW_TABLES_MAX = 20
 
-_CONFIG = "rocksdict-config.json"  # written at every opening, also of a store that is only read
+_CONFIG = "rocksdict-config.json"  # written on every open, even a read-only one
 _UNCOUNTED = """
 [Version]
   rocksdb_version=9.8.4
@@ -50,7 +51,7 @@ _UNCOUNTED = """
 [TableOptions/BlockBasedTable "default"]
 """
 
-# Of the log: its end may be torn, or it is read up to the first fault, or past all of them.
+# Log recovery modes: tolerate a torn end, stop at the first fault, or skip all faults.
 TORN_END = DBRecoveryMode.tolerate_corrupted_tail_records()
 UP_TO_FAULT = DBRecoveryMode.point_in_time()
 PAST_FAULTS = DBRecoveryMode.skip_any_corrupted_record()
@@ -62,12 +63,12 @@ def connect(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -
     options = tuned(preallocate=total >= SMALL_DISK_BYTES)
     options.set_disable_auto_compactions(not can_compact(disk_bytes(path), free - log_bytes(path)))
     options.set_wal_recovery_mode(log)
-    # The families' options are passed by name: otherwise rocksdict takes those which it finds in
-    # the directory, and a changed setting would never reach an existing store.
+    # Pass the column family's options explicitly. Otherwise rocksdict uses those stored in the
+    # directory, and a changed setting would never reach an existing store.
     database = Rdict(str(path), options, {"default": options}, access or AccessType.read_write())
     if int(database.property_value("rocksdb.num-files-at-level0") or 0) >= _NEW_TABLES_MAX:
-        # After a repair all tables are of this level, and no write would be taken until most of
-        # them had been compacted.
+        # After a repair, all tables are at level 0, and writes would be blocked until most of them
+        # had been compacted.
         never = str(1 << 30)
         database.set_options(
             {"level0_slowdown_writes_trigger": never, "level0_stop_writes_trigger": never}
@@ -112,7 +113,7 @@ def _size(path: Path, suffixes: tuple[str, ...]) -> int:
 def is_free(path: Path) -> bool:
     """Whether an existing database is not locked by any process."""
     options = tuned()
-    options.set_error_if_exists(True)  # looked at after the lock was had, and before all else
+    options.set_error_if_exists(True)  # checked right after taking the lock
     try:
         Rdict(str(path), options, {"default": options}, AccessType.read_write()).close()
     except Exception as error:
@@ -162,7 +163,7 @@ def tuned(preallocate: bool = True) -> Options:
     options.set_max_open_files(OPEN_FILES_MAX)
     options.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     options.set_level_compaction_dynamic_level_bytes(True)
-    # Halves what is half compressible, and costs neither gets nor commits (it runs in the flush).
+    # Halves half-compressible data. It runs during the flush, so it slows neither gets nor commits.
     options.set_compression_type(DBCompressionType.lz4())
     # Spaces that are queues (hints, ids) are mostly tombstones; such tables are compacted early.
     options.add_compact_on_deletion_collector_factory(1000, 500, 0.5)
@@ -175,10 +176,10 @@ def tuned(preallocate: bool = True) -> Options:
 
 
 def _uncounted(preallocate: bool) -> Options:
-    """Options with which a compaction does not compare how many entries a table says it has.
+    """Return options with which a compaction does not verify a table's entry count.
 
-    A mended table (`mending`) says what it had before. rocksdict has a call for most options of
-    RocksDB, and none for this one; but it reads the files in which RocksDB notes them.
+    A repaired table (`mending`) still declares its original count. rocksdict has no setter for this
+    option, but it can load it from a RocksDB options file.
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
         Path(folder, "OPTIONS-000001").write_text(
@@ -192,9 +193,9 @@ def _uncounted(preallocate: bool) -> Options:
 def _table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
     table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
-    table.set_checksum_type(ChecksumType.crc32c())  # from which `flips` finds a flipped bit
-    # A put of a new key reads first: the filter answers in 0.5 us that no table holds it. Index
-    # and filters stay outside the cache, below 10 bytes a key; inside, with this small a cache,
-    # they pushed each other out and a get took 150 us.
+    table.set_checksum_type(ChecksumType.crc32c())  # `flips` needs CRC-32C
+    # A put of a new key reads first, and the filter shows in 0.5 us that no table has it. Indexes
+    # and filters (under 10 bytes per key) stay outside the cache. Inside so small a cache, they
+    # evicted each other and a get took 150 us.
     table.set_bloom_filter(10, False)
     return table

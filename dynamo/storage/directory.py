@@ -59,8 +59,8 @@ class Opened(NamedTuple):
     """An open database, and recovery losses that are not yet recorded (`repairing.settle`)."""
 
     database: Rdict
-    log_was_cut: bool  # confirmed writes may be missing
-    repaired: bool  # and deleted rows may be there again
+    log_was_cut: bool  # acknowledged writes may be missing
+    repaired: bool  # deleted rows may also have reappeared
 
 
 def open_database(path: Path, log_may_end: bool) -> Opened:
@@ -93,7 +93,7 @@ def _recover(path: Path, log_may_end: bool) -> Opened:
 
 
 def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
-    """Open it, if need be with flipped bits set right; else why it does not open."""
+    """Open the database, correcting flipped bits if needed. On failure, return the reason."""
     for _ in range(BLOCKS_MAX):
         with repairing.tables_held(path) as held:
             try:
@@ -138,7 +138,7 @@ def _repair(path: Path, why: str) -> Rdict:
 
 
 def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | None:
-    """Give up what cannot be read of the log, and keep all of it for people."""
+    """Open the database without the log's unreadable records, and keep the log for inspection."""
     kept = []
     try:
         repairing.give_up(path, "log")
@@ -157,7 +157,7 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
         database = connect(path, mode)
     except Exception:
         for log_file in kept:
-            log_file.replace(path / log_file.name)  # it is not at fault
+            log_file.replace(path / log_file.name)  # the log is not the cause
         return None
     log.error(
         "the write-ahead log is corrupt: skipped the unreadable records",
@@ -191,7 +191,7 @@ def opening_error(path: Path, found: str) -> StoreError:
 
 
 def _owner(path: Path) -> str:
-    # A file of its own: closing RocksDB's LOCK file anywhere in a process drops that lock.
+    # Use a separate file: closing RocksDB's LOCK file anywhere in a process releases the lock.
     try:
         return f" (process {int((path / 'pid').read_text())})"
     except (OSError, ValueError):
@@ -220,4 +220,5 @@ def _create(path: Path) -> None:
         return
     _create(path.parent)
     path.mkdir(mode=0o700, exist_ok=True)
-    sync(path.parent)  # or a power cut after the first acknowledged write may take it along
+    # Otherwise a power failure could lose the directory after the first acknowledged write.
+    sync(path.parent)

@@ -26,10 +26,10 @@ from dynamo.storage.birth import mount_of
 
 NOTES = Path("/dev/shm")
 PREFIX = "dynamo-failed-"
-# Of stores that failed and were never opened again.
+# Maximum markers kept, since a failed store may never be opened again.
 NOTES_MAX = 100
 
-# How long a full disk may be full before that ends a store.
+# How long a disk may stay full before the store fails.
 ROOM_S = 1.0
 SPARE_BYTES = 2 << 20  # needed for reopening, in addition to the space for flushing the logs
 
@@ -94,10 +94,10 @@ def _drop_oldest() -> None:
 
 
 def _mounted(path: Path) -> str:
-    """Differs once the file system was taken down and mounted again; "" where nothing tells.
+    """Return an id that changes when the file system is remounted, or "" if there is none.
 
-    ext4, XFS and f2fs have an entry in sysfs, named after the device, for as long as they are
-    mounted anywhere. No other entry gets its number until the machine ends.
+    While mounted anywhere, ext4, XFS and f2fs have a sysfs entry named after the device. Its inode
+    number is not reused until the next reboot.
     """
     try:
         device = path.stat().st_dev

@@ -18,7 +18,7 @@ from pathlib import Path
 _POLYNOMIAL = 0x82F6_3B78  # of CRC-32C, lowest bit first
 _WORD = 0xFFFF_FFFF
 _BLOCK = 32_768
-_IGNORED = 0x81  # a type of record that readers pass over, should they not know it
+_IGNORED = 0x81  # a record type that readers may skip if they do not know it
 _HEAD = struct.Struct("<IHB")
 
 
@@ -72,7 +72,7 @@ def is_cut(file: Path) -> bool:
     while at < len(data):
         end = min(at // _BLOCK * _BLOCK + _BLOCK, len(data))
         if end - at < _HEAD.size and end % _BLOCK == 0:
-            at = end  # no head has room there
+            at = end  # too little room for a header
         elif end - at < _HEAD.size or not any(data[at:end]):
             return True
         else:
@@ -89,7 +89,7 @@ def _is_right(data: bytearray, at: int, end: int) -> bool:
 
 
 def _set_right(data: bytearray, at: int, end: int) -> bool:
-    """Find the flipped bit of a record, wherever in it."""
+    """Correct one flipped bit anywhere in a record, and return whether that succeeded."""
     stored, size, _ = _HEAD.unpack_from(data, at)
     content = at + _HEAD.size
     if content + size <= end:
@@ -111,7 +111,7 @@ def _set_right(data: bytearray, at: int, end: int) -> bool:
 
 
 def _pass_over(data: bytearray, at: int, end: int) -> bool:
-    """Make a record one that a reader ignores, if its size still is what it was."""
+    """Mark a record so that readers skip it, provided that its size is intact."""
     size = _HEAD.unpack_from(data, at)[1]
     behind = at + _HEAD.size + size
     if behind > end or (behind + _HEAD.size <= end and not _is_right(data, behind, end)):

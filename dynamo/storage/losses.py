@@ -17,7 +17,7 @@ from dynamo.storage.mending import Gap, Unmendable, damaged_table, mend
 from dynamo.storage.synced import write_synced
 
 NOTE = "lost.json"
-MENDED_MAX = 100  # tables in one run; after that the disk is failing, and a person has to come
+MENDED_MAX = 100  # tables repaired per run; beyond that, the disk is failing and needs an operator
 
 Range = tuple[int, bytes, bytes | None]  # space, and start <= key < end in it
 
@@ -37,7 +37,7 @@ class Losses:
                 self.gaps.append(Gap(bytes.fromhex(start), bytes.fromhex(end), keys))
         except FileNotFoundError:
             pass
-        except ValueError:  # the note is damaged: any row may be among them
+        except ValueError:  # the file is corrupt, so any row may have been lost
             self.gaps = [Gap(b"", b"\xff", [])]
 
     def prepare(self, database: Rdict, why: str, near: bytes) -> tuple[str, Gap | None]:

@@ -31,12 +31,12 @@ from dynamo.storage.contract import (
 )
 
 Rows = dict[bytes, bytes]
-Change = tuple[int, bytes, bytes | None]  # space, key, what was there before
+Change = tuple[int, bytes, bytes | None]  # space, key, previous value
 Loss = tuple[int, bytes, bytes | None]  # space, start, end
 
-# Notes of keys that came and went are settled by a full sort once they outnumber the rows by this
-# many. A space that is never scanned (put ids: each comes, and goes 20 s later) would otherwise
-# grow its notes for ever.
+# `moved` is discarded, forcing a full sort, once it outnumbers the rows by this many. Otherwise it
+# would grow forever in a space that is never scanned, such as put ids, which are deleted after 20
+# s.
 MOVED_SLACK = 1024
 
 
@@ -61,9 +61,9 @@ class MemoryStore:
         self._failed = False
         self._used = False  # a batch with rows was committed
         self._undo: list[Change] = []
-        self._damaged: list[Damage] = []  # nobody has come upon it yet
-        self._losses: list[Loss] = []  # found, and no commit has followed the telling
-        self._told = 0  # how many of these the present listener has heard
+        self._damaged: list[Damage] = []  # not detected yet
+        self._losses: list[Loss] = []  # detected, and not yet reported and committed
+        self._told = 0  # how many of these the current listener has received
         self._hear: Callable[[int, bytes, bytes | None], None] | None = None
         self._load([{} for _ in spaces.ALL])
 
@@ -160,7 +160,7 @@ class MemoryStore:
         return page, None
 
     def _keys(self, space: int) -> SortedList:
-        """The keys of `space` in order, after settling what came and went since the last call."""
+        """Return the sorted keys of `space`, after applying the pending inserts and deletes."""
         rows, moved, keys = self._rows[space], self._moved[space], self._sorted[space]
         if keys is None or len(moved) * 4 > len(rows):
             keys = self._sorted[space] = SortedList(rows)
@@ -185,7 +185,7 @@ class MemoryStore:
         self._keep()
 
     def _keep(self) -> None:
-        """The open batch is durable, and so is what the node concluded from losses it was told."""
+        """Make the open batch durable, including the node's response to reported losses."""
         if self._undo:
             self._undo.clear()
             self._used = True
@@ -209,7 +209,7 @@ class MemoryStore:
 
     def close(self, clean: bool = True) -> None:
         if self._open and clean:
-            self._told = 0  # this commit follows nothing that the node could still conclude
+            self._told = 0  # the node cannot have handled these losses in this commit
             self.commit()
         self._open = False
 
@@ -237,9 +237,9 @@ class MemoryStore:
         self._damaged.append(Damage((space, start, end), rows))
 
     def _meets(self, space: int, key: bytes, value: bytes | None) -> bool:
-        """Whether this row is one that cannot be read; if so, all of its range goes, and is told.
+        """Return whether this row is unreadable. If so, drop its whole range and report the loss.
 
-        By identity: a row that was written anew lies elsewhere.
+        Values are compared by identity, because a rewritten row is stored elsewhere.
         """
         for damage in self._damaged:
             if damage.loss[0] == space and value is not None and damage.rows.get(key) is value:
@@ -253,7 +253,7 @@ class MemoryStore:
             self._mend(damage)
 
     def _mend(self, damage: Damage) -> None:
-        """Go on without the rows that cannot be read."""
+        """Drop the unreadable rows, and report the loss."""
         self._damaged.remove(damage)
         space = damage.loss[0]
         for key, value in damage.rows.items():
@@ -266,7 +266,7 @@ class MemoryStore:
 
     @staticmethod
     def _forget_old(changes: list[Change], damage: Damage) -> None:
-        """Undoing these changes brings nothing back that cannot be read."""
+        """Make sure that undoing these changes does not restore an unreadable row."""
         for at, (space, key, old) in enumerate(changes):
             if space == damage.loss[0] and old is not None and damage.rows.get(key) is old:
                 changes[at] = (space, key, None)

@@ -30,18 +30,18 @@ from dynamo.storage.flips import flipped_bit, masked, set_log_right
 from dynamo.storage.reindexing import varint
 from dynamo.storage.repairing import keep
 
-BLOCKS_MAX = 64  # of one table that are left out at once; beyond that the disk is failing
+BLOCKS_MAX = 64  # blocks dropped from one table at once; beyond that, the disk is failing
 DRAFT = "mended.part"
 _PAGE = 4_096
-_PAGES_LOST_MAX = 256  # that a disk does not give of one table, likewise
-_PROBE_BYTES = 64  # of a key, as far as the edges of a gap are looked for
+_PAGES_LOST_MAX = 256  # likewise, unreadable pages per table
+_PROBE_BYTES = 64  # key bytes used when searching for the edges of a gap
 
 _TABLE = re.compile(r"(?:checksum mismatch|truncated block read|While pread).*?(\d+\.sst)")
 _BLOCK = re.compile(
     r"checksum mismatch: stored[^=]*= (\d+), computed = (\d+), type = (\d+)"
     r".*?(\d+\.sst) offset (\d+) size (\d+)"
 )
-_CRC32C = 1  # as types of checksums are numbered in that
+_CRC32C = 1  # the checksum type number in that message
 
 
 class Unmendable(Exception):
@@ -54,7 +54,7 @@ class Block(NamedTuple):
     table: str
     offset: int
     size: int
-    type: int  # of its checksum
+    type: int  # the checksum type
     stored: int
     computed: int
 
@@ -63,7 +63,7 @@ class Block(NamedTuple):
         """The difference between the computed and stored checksums."""
         stored, computed = self.stored, self.computed
         if self.type == _CRC32C:
-            stored, computed = masked(stored), masked(computed)  # which it does not tell so
+            stored, computed = masked(stored), masked(computed)  # the message has them unmasked
         return (computed - stored) & 0xFFFF_FFFF
 
 
@@ -100,8 +100,8 @@ def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
     copy_readable(path / table, draft)
     block = _block(told)
     if block is not None and _set_right(draft, block):
-        return None  # no search would meet it if its rows are of a range that was dropped
-    first, last = high, low  # of what is lost
+        return None  # no search would reach the block if its rows are in a deleted range
+    first, last = high, low  # bounds of the lost range
     start, end = max(near, low), high
     found = False
     for _ in range(BLOCKS_MAX):
@@ -116,8 +116,8 @@ def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
                 return Gap(first, last, stale)
             start = low if _fails(rows, low) else _edge(rows, at, low)[0]
             end, key = (high, high[:-1]) if _fails(rows, high) else _edge(rows, at, high)
-            # The last one, where there are several in a row. `key` is behind the blocks before it,
-            # whatever they have: a key that is deleted there would not show at the other edge.
+            # Take the last of several adjacent corrupt blocks. `key` sorts after all earlier
+            # blocks, whatever they contain. A key deleted there would not show at the other edge.
             why = _first_failure(rows, key, key)[1]
             block = _block(why)
             if block is None or block.table != table:
@@ -174,7 +174,7 @@ def copy_readable(source: Path, target: Path) -> None:
             new.write(page)
 
 
-# --- which rows -----------------------------------------------------------------------------------
+# --- finding the affected rows --------------------------------------------------------------------
 
 
 def _keys(database: Rdict, start: bytes, end: bytes) -> Iterator[bytes]:
@@ -187,7 +187,7 @@ def _keys(database: Rdict, start: bytes, end: bytes) -> Iterator[bytes]:
 
 
 def _first_failure(database: Rdict, start: bytes, end: bytes) -> tuple[bytes, str]:
-    """Where reading the rows of a range fails, and why; "" if it does not."""
+    """Return the key at which reading a range fails, and the error, which is "" on success."""
     at = start
     try:
         for key in _keys(database, start, end):
@@ -211,7 +211,7 @@ def _can_get(database: Rdict, key: bytes) -> bool:
 
 
 def _edge(database: Rdict, bad: bytes, good: bytes) -> tuple[bytes, bytes]:
-    """Two neighbours between these keys: reading can begin at the first, and not at the second."""
+    """Bisect for two adjacent keys: reading can start at the first, but not at the second."""
     width = min(max(len(bad), len(good)) + 1, _PROBE_BYTES)
 
     def number(key: bytes) -> int:
@@ -232,7 +232,7 @@ def _edge(database: Rdict, bad: bytes, good: bytes) -> tuple[bytes, bytes]:
     return better.to_bytes(width, "big"), worse.to_bytes(width, "big")
 
 
-# --- the block in its place -----------------------------------------------------------------------
+# --- replacing the block --------------------------------------------------------------------------
 
 
 def _block(error: str) -> Block | None:
@@ -244,7 +244,7 @@ def _block(error: str) -> Block | None:
 
 
 def _set_right(table: Path, block: Block) -> bool:
-    """Flip the bit back that has flipped in a block, if there is just one."""
+    """Correct a block that has exactly one flipped bit, and return whether it did."""
     if block.type != _CRC32C:
         return False
     with table.open("r+b") as file:
@@ -272,7 +272,7 @@ def _add(file: BinaryIO, at: int, off_by: int) -> None:
 
 
 def _blank(path: Path, draft: Path, block: Block, key: bytes) -> None:
-    """Put a block without rows where a bad one is."""
+    """Replace a corrupt block with one that has no rows."""
     with draft.open("r+b") as file:
         file.seek(block.offset)
         file.write(_without_rows(key, block.size) + bytes(5))
@@ -286,7 +286,7 @@ def _blank(path: Path, draft: Path, block: Block, key: bytes) -> None:
 
 
 def _without_rows(key: bytes, size: int) -> bytes:
-    """A block of just this size with one entry: that `key` is deleted, since ever."""
+    """Build a block of exactly this size whose only entry deletes `key` at sequence 0."""
     named = key + bytes(8)
     head = b"\0" + varint(len(named))
     for width in range(1, 6):

@@ -25,11 +25,11 @@ from contextlib import ExitStack
 from typing import Any
 
 PATIENCE_MS = 5_000
-SEARCHES_MAX = 16  # that are within their patience
-THREADS_MAX = 128  # with those beyond
-LEADS_MAX = 1_024  # remembered
-KNOCK_MS = 2_000  # for a machine to take a connection or to refuse it
-PLACES_MAX = 8  # of one name that are tried
+SEARCHES_MAX = 16  # concurrent lookups younger than PATIENCE_MS
+THREADS_MAX = 128  # including overdue lookups
+LEADS_MAX = 1_024  # cached results
+KNOCK_MS = 2_000  # time for a machine to accept or refuse a connection
+PLACES_MAX = 8  # addresses tried per name
 
 _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 _SILENT = "no response: the machine may be down or behind a firewall"
@@ -61,14 +61,14 @@ class Lead:
 
     def __init__(self, knocks: bool = False) -> None:
         self.began_ms = self.ended_ms = _now_ms()
-        self.knocks = knocks  # whether it also finds out if somebody answers
+        self.knocks = knocks  # whether it also tries to connect
         self.place = ""  # where to connect, as address:port
-        self.open = False  # somebody took a connection there
-        self.places: tuple[str, ...] = ()  # all that the name has
-        self.thread: threading.Thread | None = None  # that searches
-        self.trouble = ""  # why there is no connection, as far as that is known
+        self.open = False  # a connection to `place` was accepted
+        self.places: tuple[str, ...] = ()  # all addresses of the name
+        self.thread: threading.Thread | None = None  # runs the lookup
+        self.trouble = ""  # why connections fail, if known
         self.unknown = False  # there is no such host name
-        self.done = False  # last: whoever sees it sees all of this
+        self.done = False  # set last, so a reader that sees it sees all the other fields
 
 
 def is_name(address: str) -> bool:
@@ -89,7 +89,7 @@ class Names:
     def __init__(self) -> None:
         self.pid = os.getpid()
         self._lock = threading.RLock()  # a signal handler may re-enter `look`
-        self._leads: dict[str, Lead] = {}  # the last one that is done
+        self._leads: dict[str, Lead] = {}  # the latest finished lookup per address
         self._searches: dict[str, Lead] = {}
 
     def look(self, address: str, age_ms: int, knocks: bool = False) -> Lead:
@@ -104,7 +104,7 @@ class Names:
             if lead is not None and lead.ended_ms >= since_ms and lead.knocks >= knocks:
                 return lead
             search = self._searches.get(address)
-            # One without a live thread never began: Ctrl-C may come between any two lines.
+            # A lookup without a live thread never started: Ctrl-C can interrupt any line.
             if search is not None and search.thread is not None and search.thread.is_alive():
                 return _so_far(address, search)
             search = Lead(knocks)
@@ -116,13 +116,13 @@ class Names:
             self._searches[address] = search
         try:
             thread.start()
-        except RuntimeError:  # a process that is about to end has no new threads
+        except RuntimeError:  # an exiting process cannot start threads
             self._search(address, search)
         return search if search.done else _so_far(address, search)
 
     def _has_room(self, address: str, now_ms: int) -> bool:
         patient = [s for s in [*self._searches.values()] if now_ms - s.began_ms < PATIENCE_MS]
-        # Why many machines do not answer is of less use than where one name leads.
+        # Resolving a name matters more than diagnosing many unresponsive machines.
         most = SEARCHES_MAX if is_name(address) else SEARCHES_MAX // 2
         return len(patient) < most and len(self._searches) < THREADS_MAX
 
@@ -146,7 +146,7 @@ _of_process: list[Names] = []
 
 def shared() -> Names:
     """The process-wide instance."""
-    # Some fork without Python's hooks.
+    # Some programs fork without running Python's hooks.
     if not _of_process or _of_process[0].pid != os.getpid():
         _of_process[:] = [Names()]
     return _of_process[0]
@@ -156,11 +156,11 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_of_process.clear)
 
 
-# --- a search -------------------------------------------------------------------------------------
+# --- lookups --------------------------------------------------------------------------------------
 
 
 def _so_far(address: str, search: Lead) -> Lead:
-    """What there is to say of a search that still runs."""
+    """Return the interim result of a lookup that is still running."""
     so_far = Lead()
     if search.places:
         waited_ms = so_far.began_ms - search.began_ms
@@ -175,14 +175,14 @@ def _find(address: str, lead: Lead) -> None:
     try:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
     except socket.gaierror as error:
-        lead.knocks = True  # there is nobody to ask
+        lead.knocks = True  # there is no address to connect to
         lead.unknown = error.errno in _NO_SUCH_NAME
         why = str(error.strerror).lower()
         lead.trouble = f"its host name cannot be resolved ({why})"
         if lead.unknown:
             lead.trouble = f"unknown host name {host!r}"
         return
-    except (OSError, ValueError) as error:  # ValueError: too long, or two dots side by side
+    except (OSError, ValueError) as error:  # ValueError: too long, or two consecutive dots
         lead.knocks = True
         lead.unknown = isinstance(error, ValueError)
         lead.trouble = f"{host!r} is not a valid host name" if lead.unknown else str(error)
@@ -202,7 +202,7 @@ def _shown(where: tuple[Any, ...]) -> str:
 
 
 def _knock(places: dict[str, tuple[int, tuple[Any, ...]]]) -> tuple[str, int]:
-    """The first place that takes a connection, and 0; else the first of all, and an error."""
+    """Return the first address that accepts a connection and 0, or else the first and an errno."""
     failed: dict[str, int] = {}
     with ExitStack() as opened:
         poll = getattr(selectors, "PollSelector", selectors.SelectSelector)()
@@ -231,7 +231,7 @@ def _knock(places: dict[str, tuple[int, tuple[Any, ...]]]) -> tuple[str, int]:
                 if failed[place] == 0:
                     return place, 0
     first = next(iter(places))
-    # Of several causes the one that says most: somebody is there, and refuses.
+    # Prefer the most informative cause: a refusal shows that the machine is up.
     numbers = [*failed.values(), *([errno.ETIMEDOUT] if trying else [])]
     refused = errno.ECONNREFUSED in numbers
     return first, errno.ECONNREFUSED if refused else failed.get(first, errno.ETIMEDOUT)

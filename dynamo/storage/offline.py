@@ -42,7 +42,7 @@ from dynamo.storage.synced import sync
 
 _REPAIRS_MAX = 3
 _CHUNK_ROWS = 256
-_LEFT_OUT = (".part", ".bad")  # what was being written, and what has been replaced
+_LEFT_OUT = (".part", ".bad")  # incomplete files and replaced tables
 
 
 def look(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
@@ -107,7 +107,7 @@ def _rows(database: Rdict, space: int) -> dict[bytes, bytes]:
     return found
 
 
-# --- what can be read of it -----------------------------------------------------------------------
+# --- salvage --------------------------------------------------------------------------------------
 
 
 class Missing(NamedTuple):
@@ -143,8 +143,8 @@ class Remains:
         self._draft = draft
         self._open = ExitStack()
         self._repairs = 0
-        self._entries: dict[str, int] = {}  # of tables that were mended: how many they had
-        self.is_partial = False  # nobody can say what is missing, or what had been deleted
+        self._entries: dict[str, int] = {}  # repaired table -> its original entry count
+        self.is_partial = False  # it is unknown what is missing or was deleted
         self.gaps: list[Gap] = []
         try:
             self._open.enter_context(_closed_to_nodes(path))
@@ -173,7 +173,7 @@ class Remains:
             database.close()
 
     def _attach(self) -> None:
-        # For reading only, or tables would be compacted into new ones meanwhile.
+        # Read-only, so that compactions do not replace the tables meanwhile.
         self._database = connect(self._draft, TORN_END, AccessType.read_only())
 
     def _mend_as_a_whole(self) -> None:
@@ -250,7 +250,7 @@ class Remains:
         return found, found[-1][0] + b"\0"
 
     def _mend(self, why: str, near: bytes) -> None:
-        """Leave out what cannot be read of a table, in the draft."""
+        """Drop the unreadable part of a table, in the draft."""
         table = damaged_table(why)
         try:
             if not table:
@@ -272,14 +272,14 @@ class Remains:
             self._entries[table] = about["num_entries"] - about["num_deletions"]
             self.gaps.append(gap)
 
-    # --- what is lost -----------------------------------------------------------------------------
+    # --- losses -----------------------------------------------------------------------------------
 
     def count_lost(self) -> int:
         """The number of unreadable rows in repaired tables, including old versions."""
         return sum(max(0, had - self._count(table)) for table, had in self._entries.items())
 
     def _count(self, table: str) -> int:
-        """How many rows a table has by itself."""
+        """Count the rows of one table in isolation."""
         if not (self._draft / table).exists():
             return 0
         with tempfile.TemporaryDirectory(prefix="alone-", dir=self._draft.parent) as folder:
@@ -309,7 +309,7 @@ class Remains:
             found.append(Missing(space, *(_in(space, key) for key in (after, before))))
         return found
 
-    # --- a new one --------------------------------------------------------------------------------
+    # --- writing a new store ----------------------------------------------------------------------
 
     def write(self, target: Path, told: Callable[[int], None]) -> int:
         """Write all rows to a new store at `target`, and return its key count.
@@ -343,7 +343,7 @@ class Remains:
         try:
             for space in spaces.ALL:
                 if space == spaces.TREES:
-                    continue  # they are sums of rows, some of which may be missing
+                    continue  # trees summarise rows, some of which may be missing
                 rows = self.rows(space)
                 while chunk := list(islice(rows, _CHUNK_ROWS)):
                     batch = WriteBatch(raw_mode=True)
@@ -360,23 +360,23 @@ class Remains:
         losses = Losses(made)
         for gap in self.gaps:
             losses.add(gap._replace(stale=[]))
-        if not self.identity:  # then whoever opens it gives it his name
+        if not self.identity:  # the node that opens the store will then claim it
             losses.add(Gap(_IDENTITY, _IDENTITY + b"\0", []))
         return counts[spaces.OBJECTS]
 
 
 def _in(space: int, key: bytes | None) -> bytes | None:
-    """A key on disk as one of a space, if it is."""
+    """Strip the space prefix from an on-disk key. Return None if it is in another space."""
     return key[1:] if key and key[0] == space else None
 
 
 @contextmanager
 def _closed_to_nodes(path: Path) -> Iterator[None]:
-    """Hold the lock of a store as long as it is read. Raises StoreLocked if a node has it."""
+    """Hold a store's lock while reading it. Raises StoreLocked if a node has it open."""
     with ExitStack() as stack:
         try:
             file = stack.enter_context((path / "LOCK").open("rb"))
-        except OSError:  # a copy has none, and nobody can open what is not his
+        except OSError:  # a copy has no lock file, and another user's cannot be opened
             file = None
         if file is not None:
             try:
@@ -388,11 +388,11 @@ def _closed_to_nodes(path: Path) -> Iterator[None]:
 
 
 def _shadow(path: Path, draft: Path) -> None:
-    """Make a directory that is to a database as `path` is, and can be written."""
+    """Create a writable directory that RocksDB sees as equivalent to `path`."""
     draft.mkdir(mode=0o700)
     for file in path.iterdir():
         if file.suffix == ".sst":
             (draft / file.name).symlink_to(file.resolve())
         elif file.is_file() and not file.name.startswith("LO") and file.suffix not in _LEFT_OUT:
-            # without the lock, and what RocksDB says for people
+            # The "LO" prefix excludes the lock and RocksDB's informational logs.
             copy_readable(file, draft / file.name)

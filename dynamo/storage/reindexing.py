@@ -24,23 +24,23 @@ from dynamo.storage.flips import crc32c, flipped_bit, masked, unmasked
 
 _TRAILER = 5
 _WORD = 0xFFFF_FFFF
-_GAP_MAX = 4 << 20  # how far the next block is looked for
+_GAP_MAX = 4 << 20  # how far to search for the next block
 _MISSES_MAX = 3
-_KINDS = (0, 1)  # of entries: a deletion, a value
+_KINDS = (0, 1)  # entry types: deletion, value
 _PLAIN, _LZ4 = 0, 4
-_SEQUENCE = 8  # bytes behind each key: when it was written, and what the entry says
-_INTERVAL = 16  # entries to a restart
+_SEQUENCE = 8  # bytes after each key: its sequence number and entry type
+_INTERVAL = 16  # entries per restart point
 _MAGIC = 0x88E2_41B7_85F4_CFF7
-_VERSION = 2  # of the format of the end: one in which it says nothing about checksums
+_VERSION = 2  # a footer version that needs no checksum information
 _FOOTER = 53
-_NUMBERED = b"\x3e\0\x7a\0"  # in an end that says the number
+_NUMBERED = b"\x3e\0\x7a\0"  # marks a footer that contains the per-table number
 
 
 Buffer = bytes | bytearray
 
 
 class _NoBlock(Exception):
-    """What follows is no block of rows."""
+    """The bytes at this offset are not a data block."""
 
 
 class _Block(NamedTuple):
@@ -67,7 +67,7 @@ def reindex(source: Path, target: Path) -> bytes | None:
         last = key
         handles.append((last, varint(at) + varint(size)))
         end = at + size + _TRAILER
-        data[end - 4 : end] = bytes(4)  # as the table is going to say that it has no checksums
+        data[end - 4 : end] = bytes(4)  # the new table declares that it has no checksums
         entries += count
         longest = max(longest, size)
     if not handles:
@@ -81,7 +81,7 @@ def reindex(source: Path, target: Path) -> bytes | None:
             (b"rocksdb.data.size", varint(end)),
             (b"rocksdb.num.data.blocks", varint(len(handles))),
             (b"rocksdb.num.entries", varint(entries)),
-            (b"rocksdb.raw.key.size", varint(end)),  # means are taken of these two: not 0
+            (b"rocksdb.raw.key.size", varint(end)),  # these two feed averages, so not 0
             (b"rocksdb.raw.value.size", varint(end)),
         ]
         named = [(b"rocksdb.properties", _append(file, about))]
@@ -94,7 +94,7 @@ def reindex(source: Path, target: Path) -> bytes | None:
 
 
 def _append(file: BinaryIO, rows: list[tuple[bytes, bytes]]) -> bytes:
-    """Write a block of entries, each with all of its key; where it is."""
+    """Write a block of entries with unshared keys, and return its encoded offset and size."""
     at = file.tell()
     restarts = []
     for key, value in rows:
@@ -107,7 +107,7 @@ def _append(file: BinaryIO, rows: list[tuple[bytes, bytes]]) -> bytes:
 
 
 def _blocks(data: bytearray) -> Iterator[_Block]:
-    """The blocks of rows, in order."""
+    """Yield the data blocks in order."""
     at, before = 0, b""
     number = _number_of_table(data)
     while at < len(data):
@@ -140,22 +140,22 @@ def _block_at(data: Buffer, at: int, before: bytes) -> _Block | None:
 
 
 def _added(data: bytearray, block: _Block) -> int:
-    """What has been added to the checksum of a block."""
+    """Return the value that was added to a block's checksum."""
     end = block.at + block.size
     (stored,) = struct.unpack_from("<I", data, end + 1)
     return int(stored) - masked(crc32c(data[block.at : end + 1])) & _WORD
 
 
 def _sum(number: int, at: int) -> int:
-    """What a table with this number adds in a place; 0: it adds nothing."""
+    """Return the checksum addend at an offset, for a table with this number (0 for none)."""
     return number ^ (at & _WORD) + (at >> 32) if number else 0
 
 
 def _number_of_table(data: bytearray) -> int | None:
-    """The number that goes into all checksums; None if they are of another kind."""
+    """Return the per-table number in all checksums, or None for another checksum type."""
     end = data[-_FOOTER:]
     if end[-8:] == struct.pack("<Q", _MAGIC) and end[1:5] == _NUMBERED and end[0] == 1:
-        return int.from_bytes(end[9:13], "little")  # of a single block nothing would follow
+        return int.from_bytes(end[9:13], "little")  # it cannot be derived from a single block
     at = misses = 0
     while at < min(len(data), _GAP_MAX) and misses < _MISSES_MAX:
         first = _block_at(data, at, b"")
@@ -167,7 +167,7 @@ def _number_of_table(data: bytearray) -> int | None:
                 return 0
             if numbers[0] == numbers[1]:
                 return numbers[0]
-            misses += 1  # one of them may be damaged
+            misses += 1  # one of them may be corrupt
             at = second.at
         else:
             at += 1
@@ -175,7 +175,7 @@ def _number_of_table(data: bytearray) -> int | None:
 
 
 def _next_block(data: bytearray, at: int, before: bytes, number: int) -> _Block | None:
-    """The first block behind a place that is what it was."""
+    """Return the first intact block after an offset."""
     for start in range(at + 1, min(len(data), at + _GAP_MAX)):
         found = _block_at(data, start, before)
         if found is not None and _added(data, found) == _sum(number, start):
@@ -184,7 +184,7 @@ def _next_block(data: bytearray, at: int, before: bytes, number: int) -> _Block 
 
 
 def _set_right(data: bytearray, at: int, behind: int, before: bytes, number: int) -> _Block | None:
-    """The block between two places, if a single bit of it has flipped."""
+    """Correct and return the block between two offsets, if it has a single flipped bit."""
     end = behind - _TRAILER
     if end <= at:
         return None
@@ -200,7 +200,7 @@ def _set_right(data: bytearray, at: int, behind: int, before: bytes, number: int
 
 
 def _number(data: Buffer, at: int) -> tuple[int, int]:
-    """What `varint` has written, and where it ends."""
+    """Decode a `varint`, and return it with its end offset."""
     number = shift = 0
     while True:
         byte = data[at]
@@ -223,9 +223,9 @@ def varint(number: int) -> bytes:
 
 
 def _plain(data: Buffer, at: int) -> tuple[bytes, int, int]:
-    """Of a block that is not compressed the last key, how many entries, and where it ends."""
+    """Return an uncompressed block's last key, entry count and end offset."""
     key, count = b"", 0
-    while data[at : at + 2] != b"\0\0":  # a key has more than no bytes: restarts begin here
+    while data[at : at + 2] != b"\0\0":  # keys are never empty, so two zeros start the restarts
         shared, at = _number(data, at)
         own, at = _number(data, at)
         value, at = _number(data, at)
@@ -244,7 +244,7 @@ def _plain(data: Buffer, at: int) -> tuple[bytes, int, int]:
 
 
 def _compressed(data: Buffer, at: int) -> tuple[bytes, int, int]:
-    """The same of one in LZ4, which begins with its size."""
+    """Like `_plain`, for an LZ4 block, which starts with its uncompressed size."""
     size, at = _number(data, at)
     if not 0 < size < 1 << 30:
         raise _NoBlock
@@ -262,7 +262,7 @@ def _compressed(data: Buffer, at: int) -> tuple[bytes, int, int]:
             raise _NoBlock
         length += 4
         start = len(out) - back
-        while length > 0:  # what is copied may run into what is being written
+        while length > 0:  # the source may overlap the output
             piece = out[start : start + length]
             out += piece
             start += len(piece)

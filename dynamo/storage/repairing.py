@@ -25,12 +25,12 @@ from dynamo.storage.flips import is_cut
 from dynamo.storage.reindexing import reindex
 from dynamo.storage.synced import write_synced
 
-DAMAGED = "damaged"  # where damaged files are kept for people
-KEPT_MAX = 16  # of them
-GIVEN_UP = "given-up"  # a file that says what was, until the store has noted it in a row
+DAMAGED = "damaged"  # directory in which corrupt files are kept for inspection
+KEPT_MAX = 16  # files in that directory
+GIVEN_UP = "given-up"  # file that lists discarded data, until the store has recorded the loss
 _HELD = "opening.part"
-WANTED = "repair"  # a file that says why the next start has to
-_LOST = "lost"  # where RocksDB puts what it leaves out
+WANTED = "repair"  # file that says why the next start must repair the store
+_LOST = "lost"  # where RocksDB puts the files that it omits
 
 log = logging.getLogger("dynamo.storage")
 
@@ -67,7 +67,7 @@ def ask_for(path: Path, why: str) -> None:
 def tables_held(path: Path) -> Iterator[dict[str, Path]]:
     """Hard-link all tables while opening a database whose manifest may omit some."""
     held: dict[str, Path] = {}
-    # Of a process that died while it opened the database, which may have removed them by then.
+    # Restore tables held by a process that crashed during an open, which may have deleted them.
     put_back(path, list((path / _HELD).glob("*.sst")))
     if not any(map(is_cut, path.glob("MANIFEST-*"))):
         yield held
@@ -75,7 +75,7 @@ def tables_held(path: Path) -> Iterator[dict[str, Path]]:
     folder = path / _HELD
     shutil.rmtree(folder, ignore_errors=True)
     try:
-        with suppress(OSError):  # a file system without links: then it has to go without
+        with suppress(OSError):  # without hard link support, continue unprotected
             for table in path.glob("*.sst"):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 os.link(table, folder / table.name)
@@ -127,7 +127,7 @@ def repair(path: Path, why: str) -> bytes | None:
         extra={"data": {"why": why, "mib": size >> 20}},
     )
     give_up(path, "tables")
-    ask_for(path, why)  # until it is done, whoever begins with it
+    ask_for(path, why)  # if this repair is interrupted, the next start resumes it
     for file in (path / "CURRENT", *path.glob("MANIFEST-*")):
         with suppress(OSError):
             keep(path, file, "copy")
@@ -146,7 +146,7 @@ def repair(path: Path, why: str) -> bytes | None:
 
 
 def _give_index(path: Path, table: Path) -> bytes | None:
-    """Put what is left of a table back among the others; as `reindex` tells."""
+    """Reindex a table and return it to the database. The result is that of `reindex`."""
     draft = path / f"{table.name}.part"
     lacks = reindex(table, draft)
     if draft.exists():

@@ -54,12 +54,12 @@ from dynamo.storage.mending import Gap, Unmendable, damaged_table, put_in_place
 from dynamo.storage.repairing import ask_for, settle
 from dynamo.storage.runs import Run, log_may_end
 
-# The layout of the directory. Raise it when older programs must not touch what newer ones wrote.
+# The directory format. Raise it when older releases must not open what newer ones wrote.
 FORMAT = 2
-PLAIN_FORMAT = 1  # of a store whose ring has no groups, which every release can open
+PLAIN_FORMAT = 1  # for a store whose ring has no groups, which every release can open
 
-# One compaction writes more than 64 MiB before it lets go of what it read, and a store that cannot
-# write ends its node, where puts should be refused.
+# A compaction writes more than 64 MiB before it deletes its input. A store that cannot write stops
+# its node, so puts must be rejected before that.
 RESERVE_BYTES = 1 << 30
 RESERVE_SHARE = 0.05
 
@@ -68,13 +68,13 @@ _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
 _IDENTITY = _PREFIX[spaces.META] + b"store.identity"
 _RUN = _PREFIX[spaces.META] + b"store.run"
 
-# Spaces that say what the store and the ring are. A running node would not notice a loss there.
+# The spaces with store and ring metadata. A running node would not notice a loss in them.
 _OWN = (spaces.META, spaces.RING)
 
 log = logging.getLogger("dynamo.storage")
 
-# Directories on which a commit or read failed. A second store there, in the same process, would
-# believe pages that the kernel kept and the disk does not have (S3).
+# Directories in which a commit or read failed. A second store there, in the same process, would
+# trust pages that are in the kernel's cache but not on disk (S3).
 _stopped: dict[str, str] = {}
 
 
@@ -104,12 +104,12 @@ class RocksStore:
         self._cuts: list[tuple[int, bytes, bytes | None]] = []
         self._synced, self._unsynced = WriteOptions(), WriteOptions()
         self._synced.sync = True
-        self._told = False  # of losses that the next synced commit settles
-        self._running = False  # whoever opens it has heard what it says of itself
+        self._told = False  # losses were reported, and the next synced commit settles them
+        self._running = False  # opening has finished, so the flags (see `Store`) are final
         self._hear: Callable[[int, bytes, bytes | None], None] | None = None
         database, self._log_was_cut, self._repaired = _open(path)
         self._attach(database)
-        del database  # or it would stay open when this store has let go of it
+        del database  # otherwise this reference would keep it open after a reopen
         self._open = True
         try:
             self._losses = Losses(path)
@@ -127,16 +127,16 @@ class RocksStore:
         self._db = database
         # Whether RocksDB's own compactions are paused; None if `connect` may have paused them.
         self._paused: bool | None = False if disk_of(self._path)[1] > 2 * RESERVE_BYTES else None
-        # The handle of the family saves looking its name up in each get, 1 us of 6.
+        # The column family handle saves a name lookup in each get, 1 us of 6.
         self._rows = database.get_column_family("default")
 
     # --- Opening ---------------------------------------------------------------------------------
 
     def _begin_run(self, cluster: str, node: str) -> None:
-        """Judge the last run, and note, synced, that one has begun which only `close` ends well."""
+        """Evaluate the last run, and durably record a new one that only `close` marks as clean."""
         created = self._claim(cluster, node)
         last = json.loads(self.get(spaces.META, _RUN[1:]) or b"{}")
-        for space in _OWN:  # damage to these is met now, where the verdicts can say so
+        for space in _OWN:  # find corruption here, while the flags can still report it
             for _ in self.scan(space):
                 pass
         run = self._run = Run(self._path, self.durability, last, created)
@@ -144,7 +144,7 @@ class RocksStore:
         run.undeleted = run.undeleted or self._repaired
         self.fresh, self.unclean, self.outrun = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
-        # Verdicts that no commit has acted upon.
+        # Flags that no commit has acted on yet.
         self._pending = self.fresh or self.unclean or self.outrun or self.undeleted
         own = {_RUN: run.row(clean=False, pending=self._pending)}
         if self.get(spaces.META, _IDENTITY[1:]) is None:
@@ -155,15 +155,15 @@ class RocksStore:
         settle(self._path)
 
     def _claim(self, cluster: str, node: str) -> bool:
-        """True if the directory is new; StoreMismatch if it is not ours."""
+        """Return True if the directory is new. Raises StoreMismatch if it has another owner."""
         found = self.get(spaces.META, _IDENTITY[1:])
         if found is not None:
             _check_identity(self._path, found, cluster, node)
             return False
         if self._repaired or self._has_lost_own():
-            return False  # the row is among those that are lost
-        # No name on it. An earlier creation that died here left no row at all, since the first
-        # batch holds the name; rows without a name are somebody else's.
+            return False  # the identity row was lost
+        # There is no identity row. An interrupted creation leaves no rows at all, because the first
+        # batch holds the identity. Any rows here therefore belong to another program.
         if not self._is_empty():
             raise StoreMismatch(
                 f"{self._path} holds a database of another program. "
@@ -264,24 +264,24 @@ class RocksStore:
         return list(last), last[-1][0] if last else None
 
     def _page(self, space: int, end: bytes | None, start: bytes, rows_max: int) -> Page:
-        """Up to `rows_max` rows from `start` on, the open batch laid over the database.
+        """Return up to `rows_max` rows from `start`, with the open batch overlaid on the database.
 
-        The iterator lives for one page: one that is kept pins every table it has seen, and keeps
-        the directory locked after `close`.
+        The iterator lives for one page. A long-lived one would pin every table it has seen, and
+        keep the directory locked after `close`.
         """
         if not self._open:
             self._refuse()
         if not check_range(start, end):
             return [], None
-        # With a bound, the iterator stops at `end`; without one it would walk every tombstone
-        # beyond it, which in a drained space of hints is all there is. This frame holds the bytes
-        # because they must outlive the iterator: rocksdict 0.3.29 keeps their address only, and
-        # of 3,000 scans whose bound was collected early 2,994 ended at the wrong key.
+        # With a bound, the iterator stops at `end`. Without one, it would walk every tombstone
+        # beyond it, and a drained hint space has nothing else. This frame holds the bytes because
+        # they must outlive the iterator: rocksdict 0.3.29 keeps only their address, and 2,994 of
+        # 3,000 scans whose bound was collected early ended at the wrong key.
         bound = _bound(space, end)
         try:
             return self._merge(space, start, end, bound, rows_max)
         except Exception as error:
-            why = str(error)  # and no more: what was raised holds the iterator
+            why = str(error)  # keep only the text: the exception references the iterator
         self._mend("a read", why, _PREFIX[space] + start)
         return self._page(space, end, start, rows_max)
 
@@ -354,7 +354,7 @@ class RocksStore:
         if told and not self._told and not self._lagging:
             self._losses.settle()
         elif told:
-            self._told = True  # of some, the core could not write down yet what follows
+            self._told = True  # the core's response to some losses is not durable yet
 
     def _write(self, sync: bool) -> None:
         if self._is_dirty():
@@ -373,7 +373,7 @@ class RocksStore:
             self._synced_s = self._clock()
 
     def _reopen(self) -> None:
-        """After an error in the background RocksDB refuses writes, also where its cause is gone."""
+        """Reopen the database. RocksDB rejects writes after a background error, even a past one."""
         self._detach()
         self._attach(open_again(self._path))
 
@@ -384,7 +384,7 @@ class RocksStore:
         return self._clock is None or self._clock() - self._synced_s >= self._interval_s
 
     def _batch(self) -> WriteBatch:
-        # Ranges first: `_dirty` holds only what was written after them, or outside.
+        # Ranges go first: `_dirty` has only writes that are later or outside them.
         batch = WriteBatch(raw_mode=True)
         for space, start, end in self._cuts:
             batch.delete_range(_PREFIX[space] + start, _bound(space, end))
@@ -399,7 +399,7 @@ class RocksStore:
         if groups.IN_USE in self._dirty[spaces.META]:
             batch[_IDENTITY] = identity_row(*self._owner, grouped=True)
         if self._pending:
-            # In the same batch as the node's own conclusions, so that neither exists alone.
+            # In the same batch as the node's response to the flags, so that neither exists alone.
             batch[_RUN] = self._run.row(clean=False, pending=False)
         return batch
 
@@ -430,7 +430,7 @@ class RocksStore:
         return disk_bytes(self._path)
 
     def free_ok(self) -> bool:
-        # Asked per put, looked up once per batch (1.5 us); while it says no, every time.
+        # Called per put. A positive result is cached for the batch (a check takes 1.5 us).
         if not self._free:
             self._free = self._has_room()
         return self._free
@@ -463,7 +463,7 @@ class RocksStore:
         self._free = self._has_room()
         return bool(self._paused)
 
-    # --- Damage ----------------------------------------------------------------------------------
+    # --- Corruption ------------------------------------------------------------------------------
 
     def report_losses(self, hear: Callable[[int, bytes, bytes | None], None]) -> None:
         self._hear = hear
@@ -471,9 +471,9 @@ class RocksStore:
             self._tell(gap)
 
     def _persist(self, what: str, write: Callable[[], None]) -> None:
-        """Write to the database, also where it refuses that for something that is over.
+        """Write to the database, recovering from an earlier background error if necessary.
 
-        A compaction may have met damage since, or have filled the disk for a moment.
+        A compaction may have found corruption, or briefly filled the disk.
         """
         waited = False
         while True:
@@ -488,7 +488,7 @@ class RocksStore:
                 self._mend(what, why)
 
     def _mend(self, what: str, why: str, near: bytes = b"") -> None:
-        """Go on without the rows that cannot be read. StoreFailed if that is not what is wrong."""
+        """Drop the unreadable rows and continue. Raises StoreFailed for any other kind of error."""
         also = ""
         try:
             table, gap = self._losses.prepare(self._db, why, near)
@@ -528,7 +528,7 @@ class RocksStore:
                 self._hear(space, start, end)
         self._told = True
 
-    # --- The end ---------------------------------------------------------------------------------
+    # --- Closing ---------------------------------------------------------------------------------
 
     def close(self, clean: bool = True) -> None:
         try:
@@ -538,7 +538,7 @@ class RocksStore:
             self._release()
 
     def _end_run(self) -> None:
-        """The open batch and the note that this run ended well, in one synced write."""
+        """Write the open batch and the clean shutdown record in one synced write."""
 
         def write() -> None:
             pending = self._pending and not self._is_dirty()
@@ -558,8 +558,8 @@ class RocksStore:
             self._compaction = None
         for name in ("_rows", "_db"):
             handle = self.__dict__.pop(name, None)
-            # After a failed commit RocksDB refuses its last flush, too. What was confirmed is in
-            # the log, and the caller already has the first error, which explains more.
+            # After a failed commit, RocksDB also rejects its final flush. Acknowledged writes are
+            # in the log, and the caller already has the first, more informative error.
             with contextlib.suppress(Exception):
                 if handle is not None:
                     handle.close()
@@ -582,7 +582,7 @@ class RocksStore:
 
 
 def _bound(space: int, end: bytes | None) -> bytes:
-    """The first key on disk that a range of `space` up to `end` does not hold."""
+    """Return the exclusive on-disk upper bound of a range of `space` that ends at `end`."""
     return _PREFIX_END[space] if end is None else _PREFIX[space] + end
 
 

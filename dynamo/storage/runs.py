@@ -86,7 +86,7 @@ def log_may_end(path: Path) -> bool:
         lacks = known != system() or (path / FAILED).exists()
         return lacks or failures.may_lack(json.loads(about or "{}"), path)
     except (OSError, ValueError):
-        return True  # damaged, or of a version that did not say
+        return True  # corrupt, or written by a version without this file
 
 
 def may_lack_written(path: Path, last: dict[str, Any]) -> bool:
@@ -96,7 +96,7 @@ def may_lack_written(path: Path, last: dict[str, Any]) -> bool:
     """
     if last.get("outrun"):
         return True
-    if last.get("clean") or "system" not in last:  # earlier versions wrote and synced in one
+    if last.get("clean") or "system" not in last:  # earlier versions synced every write
         return False
     if last["system"] != system() or not system() or (path / FAILED).exists():
         return True
@@ -104,20 +104,20 @@ def may_lack_written(path: Path, last: dict[str, Any]) -> bool:
 
 
 def _ended_badly(last: dict[str, Any]) -> bool:
-    """Whether the run that left this row may have lost writes that it confirmed.
+    """Whether the run that left this row may have lost acknowledged writes.
 
-    A verdict that was never acted upon is passed on: crash at "interval", start at "fsync", crash
-    again before the first commit, and the second start must still hear of the first.
+    A flag that was never acted on carries over. After a crash at "interval", a start at "fsync" and
+    another crash before the first commit, the next start must still learn of the first crash.
     """
     lost = not last.get("clean") and last.get("durability") != "fsync"
     return bool(lost or last.get("unclean"))
 
 
 def _is_copy(last: dict[str, Any], place: list[int], born: list[list[int]]) -> bool:
-    """Whether the run that left this row was in another directory, of which this is a copy.
+    """Whether this directory is a copy of the one in which the previous run took place.
 
-    A ctime that differs alone tells of none: it changes with a file's owner, mode and links.
-    Earlier versions noted nothing else. A copy made of links shares its files, but for the
+    A different ctime alone proves nothing, because it changes with a file's owner, mode and links.
+    Earlier versions recorded nothing else. A hard-linked copy shares its files, but not the
     directory itself.
     """
     if last.get("place", place) == place:
@@ -136,7 +136,7 @@ def system() -> str:
 
 
 def _mark(path: Path) -> Path:
-    """The file that stays as it was made."""
+    """Return the marker file, which is never modified after its creation."""
     file = path / "place"
     if not file.exists():
         file.write_text("Tells a copy of this directory from the original; leave it alone.\n")
