@@ -51,7 +51,7 @@ def measuring(ring: Ring, words: str) -> Iterator[tuple[subprocess.Popen[str], s
 
 
 @pytest.mark.parametrize("words", ["a --size 1-8", "e", "cart"])
-def test_a_pass_leaves_the_ring_as_it_was(
+def test_passing_run_leaves_no_data_behind(
     ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
     monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/app?codec=json")
@@ -65,7 +65,9 @@ def test_a_pass_leaves_the_ring_as_it_was(
     assert contents(ring, "app") == {"user1": None}
 
 
-def test_a_miss_leads_both_reports(ring: Ring, capsys: Out, tmp_path: Path) -> None:
+def test_missed_latency_goal_is_reported_first_in_text_and_html(
+    ring: Ring, capsys: Out, tmp_path: Path
+) -> None:
     words = "bench", "--url", ring.url, *SHORT, "--rate=99", "--p99=0.001ms", f"--out={tmp_path}"
     out, _ = run_text(capsys, *words, "--yes", code=exits.FAILED)
     assert out.startswith("FAIL: at 99 ops/s")
@@ -90,7 +92,9 @@ def test_an_existing_ring_needs_confirmation(ring: Ring, capsys: Out, workload: 
     assert "Loading" not in out + err
 
 
-def test_a_search_without_a_url_starts_a_ring(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_search_without_a_url_starts_a_ring(
+    capsys: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setattr(goal, "RATE_FIRST", 40.0)
     monkeypatch.setattr(goal, "PROBES_MAX", 2)

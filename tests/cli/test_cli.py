@@ -1,6 +1,6 @@
-"""The command line without a ring: parsing, help, escaping, exit codes, what `explain` makes of it.
+"""CLI tests that need no ring: parsing, help, escaping, exit codes and the analysis in `explain`.
 
-What needs running nodes is in test_cli_net.
+Tests that need running nodes are in test_cli_net.
 """
 
 from __future__ import annotations
@@ -92,12 +92,12 @@ def test_rotate_help_names_its_default_file(capsys: pytest.CaptureFixture[str]) 
     assert "NAME.new.key" in capsys.readouterr().out
 
 
-def test_every_command_stands_in_the_help_once() -> None:
+def test_every_command_is_listed_once_in_the_help() -> None:
     listed = [name for commands in SECTIONS.values() for name in commands]
     assert sorted(listed) == sorted(COMMANDS)
 
 
-def test_the_help_of_all_commands_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> None:
+def test_top_level_help_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
     assert max(map(len, capsys.readouterr().out.splitlines())) <= 79
 
@@ -132,7 +132,7 @@ def test_the_help_of_all_commands_fits_80_columns(capsys: pytest.CaptureFixture[
         (["config", "show", "-c", "absent.toml"], "no configuration file absent.toml"),
     ],
 )
-def test_what_cannot_work_is_exit_code_2_and_says_what_can(
+def test_usage_error_exits_2_with_a_helpful_message(
     argv: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(argv) == exits.USAGE
@@ -142,14 +142,14 @@ def test_what_cannot_work_is_exit_code_2_and_says_what_can(
     assert "Traceback" not in err
 
 
-def test_with_json_a_usage_error_is_an_object_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_is_an_object_with_json_flag(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["get", "k", "--json", "--tiemout", "3"]) == exits.USAGE
     told = json.loads(capsys.readouterr().err)
     assert set(told) == {"error", "message", "maybe_applied"}
     assert told["maybe_applied"] is False
 
 
-def test_what_the_user_typed_comes_back_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+def test_user_input_is_escaped_in_errors(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["\x1b[2Jget"]) == exits.USAGE
     assert "\x1b" not in capsys.readouterr().err
 
@@ -198,7 +198,7 @@ def test_every_error_has_one_exit_code(error: BaseException, code: int) -> None:
 
 
 @pytest.mark.parametrize("argv", [["get", "k"], ["put", "k", "v"], ["status"], ["explain", "k"]])
-def test_nobody_there_is_exit_code_3(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_ring_exits_3(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*argv, "--url", NOBODY, "--timeout", "150ms"]) == exits.UNREACHABLE
     out, err = capsys.readouterr()
     assert out == ""
@@ -215,7 +215,7 @@ def test_an_error_with_json_is_one_object_on_stderr(capsys: pytest.CaptureFixtur
     assert told["maybe_applied"] is False
 
 
-def test_a_bug_is_not_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unexpected_exception_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(ctx: Any) -> None:
         raise AssertionError("a bug")
 
@@ -227,7 +227,7 @@ def test_a_bug_is_not_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- small commands -----------------------------------------------------------------------------
 
 
-def test_version_in_words_and_as_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_as_text_and_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["version"]) == exits.OK
     assert capsys.readouterr().out.startswith("dynamo ")
     assert main(["version", "--json"]) == exits.OK
@@ -246,7 +246,7 @@ def test_completion_scripts(name: str, capsys: pytest.CaptureFixture[str]) -> No
     assert set(json.loads(capsys.readouterr().out)) == {"shell", "script"}
 
 
-def test_a_shell_is_told_what_could_stand_there(
+def test_shell_completion_suggests_commands(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("_DYNAMO_COMPLETE", "bash_complete")
@@ -282,7 +282,7 @@ def test_init_writes_a_ring_that_check_accepts(
     assert not list(here.rglob("*secret*")), "only a node makes the secret"
 
 
-def test_init_of_one_node_is_what_node_start_takes_by_default(
+def test_single_node_init_writes_the_default_config_file(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["config", "init"]) == exits.OK
@@ -309,7 +309,7 @@ def test_init_overwrites_nothing_unless_forced(
         (["--nodes", "0"], "1<=x<=100"),
     ],
 )
-def test_init_leaves_nothing_behind_when_it_cannot_work(
+def test_failed_init_leaves_no_files(
     options: list[str], said: str, here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["config", "init", "ring", *options]) == exits.USAGE
@@ -317,7 +317,7 @@ def test_init_leaves_nothing_behind_when_it_cannot_work(
     assert list(here.iterdir()) == []
 
 
-def test_init_of_a_node_that_joins_takes_over_what_must_be_the_rings(
+def test_init_with_join_inherits_the_cluster_settings(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from dynamo.server.config import load
@@ -354,9 +354,7 @@ def test_init_of_a_node_that_joins_takes_over_what_must_be_the_rings(
 
 
 @pytest.mark.parametrize(("host", "port"), [("10.0.0.2", 7002), ("10.0.0.3", 7001)])
-def test_a_node_that_joins_gets_ports_that_are_free_on_its_machine(
-    here: Path, host: str, port: int
-) -> None:
+def test_joining_node_gets_ports_unused_on_its_host(here: Path, host: str, port: int) -> None:
     from dynamo.server.config import load
 
     main(["config", "init", "ring", "--hosts", "10.0.0.1,10.0.0.2"])
@@ -365,7 +363,7 @@ def test_a_node_that_joins_gets_ports_that_are_free_on_its_machine(
     assert (found.host, found.client_port, found.peer_port) == (host, port, port + 100)
 
 
-def test_show_says_where_each_value_comes_from_and_never_the_secret(
+def test_config_show_lists_value_sources_and_hides_the_secret(
     here: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from dynamo.server.keyring import make_ring_secret
@@ -393,7 +391,7 @@ def test_show_says_where_each_value_comes_from_and_never_the_secret(
     assert "environment DYNAMO_TUNING_PROBE_MS" in out
 
 
-def test_check_finds_what_keeps_files_from_being_one_ring(
+def test_config_check_reports_inconsistent_and_invalid_files(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     main(["config", "init", "a", "--nodes", "2"])
@@ -410,7 +408,7 @@ def test_check_finds_what_keeps_files_from_being_one_ring(
     assert "did you mean 'node'?" in told["files"][1]["message"]
 
 
-def test_stop_of_a_node_that_does_not_run_is_no_error(
+def test_stopping_a_node_that_is_not_running_succeeds(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from dynamo.embedded.processes import free_ports
@@ -430,7 +428,7 @@ def test_stop_of_a_node_that_does_not_run_is_no_error(
 NASTY = "a\x1b[2J\x07\tb\r\nc\x7f\x9b\u202ed\u2028\ufeff"
 
 
-def test_nothing_that_a_terminal_obeys_is_shown_raw() -> None:
+def test_terminal_control_characters_are_escaped() -> None:
     shown = show.escaped(NASTY)
     assert not re.search("[\x00-\x1f\x7f-\x9f\u202a-\u202e\u2028\ufeff]", shown)
     assert shown == "a\\x1b[2J\\x07\\tb\\r\\nc\\x7f\\x9b\\u202ed\\u2028\\ufeff"
@@ -443,7 +441,7 @@ def test_values_are_escaped_whatever_their_type(value: Any) -> None:
 
 
 @pytest.mark.parametrize("key", ["cart:7", "b64:x", "text:b64:x", "ü", b"\xff\x00", "a\tb", b"abc"])
-def test_every_key_can_be_typed_and_read_back(key: str | bytes) -> None:
+def test_keys_round_trip_through_command_line_arguments(key: str | bytes) -> None:
     back = show.parse_key(show.key_arg(key))
     assert (back.encode() if isinstance(back, str) else back) == (
         key.encode() if isinstance(key, str) else key
@@ -451,7 +449,7 @@ def test_every_key_can_be_typed_and_read_back(key: str | bytes) -> None:
 
 
 @pytest.mark.parametrize("word", ["cart:7", "a b", "it's", "a\tb", "x\x1b[2J'y\\", "", "$HOME"])
-def test_a_word_that_is_suggested_reaches_the_program_as_it_was(word: str) -> None:
+def test_quoted_word_round_trips_through_the_shell(word: str) -> None:
     shown = show.shell_word(word)
     assert not re.search("[\x00-\x1f]", shown)
     ran = subprocess.run(
@@ -482,7 +480,7 @@ def test_values_in_json(value: Any, expected: Any) -> None:
         *((7_260, "2h 1m"), (532_800, "6d 4h")),
     ],
 )
-def test_lengths_of_time(seconds: float, text: str) -> None:
+def test_time_span_formatting(seconds: float, text: str) -> None:
     assert show.span(seconds) == text
 
 
@@ -490,12 +488,12 @@ def test_lengths_of_time(seconds: float, text: str) -> None:
     ("count", "text"),
     [(512, "512 B"), (1434, "1.4 KiB"), (96_468_992, "92 MiB"), (1 << 50, "1024 TiB")],
 )
-def test_amounts_of_bytes(count: int, text: str) -> None:
+def test_byte_size_formatting(count: int, text: str) -> None:
     assert show.size(count) == text
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("2", 2), ("500ms", 0.5), (".5s", 0.5), ("1m", 60)])
-def test_durations(text: str, seconds: float) -> None:
+def test_duration_parsing(text: str, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == seconds
 
 
@@ -523,7 +521,7 @@ def test_values_from_the_command_line_and_from_stdin(monkeypatch: pytest.MonkeyP
     assert parse_value("-", "text") == "from a pipe\n"
 
 
-def test_progress_is_lines_in_a_pipe_and_nothing_with_json(
+def test_progress_prints_lines_to_a_pipe_unless_silent(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dynamo.cli.common.progress.LINE_EVERY_S", 0.0)
@@ -535,7 +533,7 @@ def test_progress_is_lines_in_a_pipe_and_nothing_with_json(
     assert capsys.readouterr().err == ""
 
 
-def test_a_command_gets_its_shell_first_and_its_options_above_the_common_ones(
+def test_command_decorator_passes_the_shell_and_appends_common_options(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     @command(examples="dynamo x")
@@ -588,14 +586,14 @@ def hint(home: str, row: Any) -> dict[str, Any]:
     return {"homes": [home], "since_wall_ms": NOW_MS - 5000, "obj": row}
 
 
-def test_owners_that_hold_the_same_agree() -> None:
+def test_explain_reports_identical_replicas_as_agreeing() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
     assert keyview.headline(seen) == "1 value; all 3 replicas agree"
     assert keyview.reason(seen) == ""
 
 
-def test_a_value_with_a_ttl_shows_when_it_ends(
+def test_explain_shows_the_expiry_of_a_value_with_a_ttl(
     monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     from dynamo.cli.values.explain import _values
@@ -611,14 +609,14 @@ def test_a_value_with_a_ttl_shows_when_it_ends(
     assert "EXPIRES" not in capsys.readouterr().out
 
 
-def test_all_owners_are_as_equal_as_the_two_that_were_compared_the_longest_ago() -> None:
+def test_replica_sync_age_is_that_of_the_least_recently_synced_pair() -> None:
     said = {"n1": {"n2": 400, "n3": 9_000}, "n2": {"n1": 7_000}, "n3": {"n1": 3_000, "n2": 5_000}}
     seen = view(*(answer(name, equal_ms=ages) for name, ages in said.items()))
     assert seen.equal_ms == 5_000  # of n2 and n3; n1 and n3 met again since
     assert view(answer("n1", equal_ms=said["n1"])).equal_ms is None  # who knows of n2 and n3?
 
 
-def test_an_owner_that_is_behind_and_who_keeps_a_hint_for_it() -> None:
+def test_explain_reports_a_stale_replica_and_its_hint() -> None:
     old, new = obj(entry(A, 1, value(1, "p1"))), obj(entry(A, 2, value(2, "p2")))
     seen = view(answer("n1", new), answer("n2", old), answer("n3", new))
     assert keyview.headline(seen) == "1 value; n2 has not received the newest value"
@@ -629,7 +627,7 @@ def test_an_owner_that_is_behind_and_who_keeps_a_hint_for_it() -> None:
     assert seen.holdings[3].role == "for n2"
 
 
-def test_an_owner_that_does_not_answer() -> None:
+def test_explain_reports_unresponsive_replicas() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(answer("n1", row), answer("n3", row), n2="down")
     assert keyview.headline(seen) == "1 value; n2 did not respond"
@@ -637,7 +635,7 @@ def test_an_owner_that_does_not_answer() -> None:
     assert keyview.headline(seen) == "1 value; n2 and n3 did not respond"
 
 
-def test_two_sides_of_a_split_each_with_a_value() -> None:
+def test_explain_reports_divergent_values_after_a_network_partition() -> None:
     left = obj(entry(A, 1, value(1, "p1"), here=True))
     right = obj(entry(B, 1, value(1, "p2", stamp_ms=NOW_MS), here=True))
     seen = view(answer("n1", left), answer("n2", right), answer("n3", right))
@@ -648,7 +646,7 @@ def test_two_sides_of_a_split_each_with_a_value() -> None:
     assert [v.put_id for v in seen.siblings] == ["p2", "p1"]
 
 
-def test_why_there_are_siblings_names_nodes_dots_and_times() -> None:
+def test_sibling_explanation_names_coordinators_dots_and_times() -> None:
     both = obj(entry(A, 5, value(5, "p1"), here=True), entry(B, 2, value(2, "p2")))
     other = obj(entry(A, 5, value(5, "p1")), entry(B, 2, value(2, "p2"), here=True))
     seen = view(answer("n1", both), answer("n2", other), answer("n3", both | {"x": 1}))
@@ -658,7 +656,7 @@ def test_why_there_are_siblings_names_nodes_dots_and_times() -> None:
     assert "neither writer had seen the other" in said
 
 
-def test_where_the_last_write_holds_a_get_shows_one_value_or_none() -> None:
+def test_explain_shows_only_the_winner_in_a_last_write_wins_bucket() -> None:
     bucket = {"bucket": "61", "conflicts": "newest", "type": None, "r": 1, "w": None, "ttl_ms": 500}
     old, new = entry(A, 1, value(1, "p1")), entry(B, 2, value(2, "p2"))
     seen = view(*(answer(name, obj(old, new), bucket=bucket) for name in ("n1", "n2", "n3")))
@@ -672,20 +670,20 @@ def test_where_the_last_write_holds_a_get_shows_one_value_or_none() -> None:
     assert words(bucket) == "conflicts newest, r 1, ttl 500ms"
 
 
-def test_a_stand_in_that_minted_is_named_as_one() -> None:
+def test_explain_labels_a_fallback_coordinator() -> None:
     stood_in = obj(entry(C, 1, value(1, "p3"), here=True))
     row = obj(entry(A, 1, value(1, "p1"), here=True))
     seen = view(answer("n1", row), answer("n4", hint=hint("n2", stood_in)), n2="down", n3="down")
     assert "n4 (fallback) as n4:1" in keyview.reason(seen)
 
 
-def test_siblings_that_went_through_one_node_are_told_apart() -> None:
+def test_explain_recognizes_siblings_from_a_single_coordinator() -> None:
     row = obj(entry(A, 2, value(2, "p2"), value(1, "p1"), here=True))
     seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
     assert "One node coordinated all" in keyview.reason(seen)
 
 
-def test_what_nobody_who_answers_has_minted_came_from_the_only_silent_node() -> None:
+def test_unknown_actor_is_attributed_to_the_only_unresponsive_node() -> None:
     row = obj(entry(B, 4, value(4, "p1")))
     answers = [answer(name, row) for name in ("n1", "n3", "n4", "n5")]
     seen = view(*answers, n2="down")
@@ -694,7 +692,7 @@ def test_what_nobody_who_answers_has_minted_came_from_the_only_silent_node() -> 
     assert keyview.dot_text(seen, (B, 4)) == "?bbbb:4"
 
 
-def test_one_put_under_two_dots_is_one_value_and_dies_with_its_first_dot() -> None:
+def test_put_with_two_dots_is_one_value_superseded_with_its_first_dot() -> None:
     twice = obj(entry(A, 1, value(1, "p1")), entry(B, 1, value(1, "p1")))
     seen = view(*(answer(name, twice) for name in ("n1", "n2", "n3")))
     assert keyview.headline(seen) == "1 value; all 3 replicas agree"
@@ -705,7 +703,7 @@ def test_one_put_under_two_dots_is_one_value_and_dies_with_its_first_dot() -> No
     assert [v.put_id for v in seen.values] == ["p2"]
 
 
-def test_deleted_expired_and_never_written() -> None:
+def test_explain_distinguishes_deleted_expired_and_never_written() -> None:
     dead = obj(entry(A, 2, value(2, "p2", tombstone=True)))
     three = ("n1", "n2", "n3")
     seen = view(*(answer(name, dead) for name in three))
@@ -717,7 +715,7 @@ def test_deleted_expired_and_never_written() -> None:
     assert keyview.headline(view(answer("n4"))).startswith("no replica responded")
 
 
-def test_a_damaged_copy_and_a_write_that_was_not_delivered_of_the_holders_own() -> None:
+def test_explain_reports_a_corrupt_record_and_a_hint_held_by_a_replica() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(answer("n1", row), answer("n2", corrupt=True), answer("n3", row))
     assert "n2 has quarantined a corrupt record" in keyview.headline(seen)
@@ -761,13 +759,13 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
         (survey_of(n1={"ready": False}), "recovering", "while the ring recovers"),
     ],
 )
-def test_the_verdict(found: Survey, level: str, said: str) -> None:
+def test_health_verdict(found: Survey, level: str, said: str) -> None:
     judged = verdict(Facts(found, Membership({}, {}, [])))
     assert judged.level == level
     assert said in judged.sentence
 
 
-def test_a_split_is_told_from_a_node_that_has_just_started() -> None:
+def test_network_partition_is_distinguished_from_a_newly_started_node() -> None:
     cut = {"n1": {"n3": "down", "n4": "down", "n5": "down", "n2": "up"}}
     cut["n2"] = cut["n1"] | {"n1": "up"}
     other = {"n1": "down", "n2": "down", "n3": "up", "n4": "up", "n5": "up"}
@@ -780,7 +778,7 @@ def test_a_split_is_told_from_a_node_that_has_just_started() -> None:
     assert len(survey_of(**started).sides()) == 1
 
 
-def test_stopping_a_node_is_refused_when_a_write_quorum_would_go() -> None:
+def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None:
     from dynamo.cli.nodes.stopping import refuse_if_needed
 
     refuse_if_needed(survey_of(), "n1")
@@ -788,7 +786,7 @@ def test_stopping_a_node_is_refused_when_a_write_quorum_would_go() -> None:
         refuse_if_needed(survey_of({"n4"}), "n1")
 
 
-def test_where_a_key_lies_is_what_the_nodes_compute() -> None:
+def test_key_placement_matches_the_ring_table() -> None:
     from dynamo.cli.watch.ring import place
 
     found = survey_of().ring
@@ -801,7 +799,7 @@ def test_where_a_key_lies_is_what_the_nodes_compute() -> None:
         assert where["fallbacks"] == table.fallbacks(where["partition"], lambda name: True)
 
 
-def test_a_terminal_of_ascii_gets_numbers_for_what_it_cannot_show() -> None:
+def test_non_ascii_output_is_escaped_on_an_ascii_terminal() -> None:
     ran = subprocess.run(
         [sys.executable, "-m", "dynamo", "get", "ü", "--url", "dynamo://ü:x"],
         env=os.environ | {"PYTHONIOENCODING": "ascii"},

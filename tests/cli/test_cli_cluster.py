@@ -1,6 +1,6 @@
-"""Changes of the ring from the command line: what is asked of which node, and what people see.
+"""Ring changes from the command line: which node gets each request, and what the operator sees.
 
-On a ring that is made of its answers (see `fakering`), and at the end once on real nodes.
+Most tests use a fake ring (see `fakering`). The last one uses real nodes.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
         (["reweight", "n3", "2"], {"verb": "reweight", "node": "n3", "weight": 2}),
     ],
 )
-def test_a_change_is_staged_at_the_first_node_by_name_and_nothing_else_happens(
+def test_change_is_only_staged_on_the_first_node_by_name(
     argv: list[str], body: dict[str, Any], ring: FakeRing, capsys: Out
 ) -> None:
     text = said(capsys, "cluster", *argv)
@@ -94,7 +94,7 @@ def test_a_change_is_staged_at_the_first_node_by_name_and_nothing_else_happens(
 
 
 @pytest.mark.parametrize("argv", [["join", "n6"], ["replace", "n2", "n6"]])
-def test_a_node_that_was_started_just_now_is_waited_for(
+def test_staging_waits_for_a_newly_started_node(
     argv: list[str], ring: FakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     """`node start &` and `join`, as they stand in README."""
@@ -109,13 +109,13 @@ def test_a_node_that_was_started_just_now_is_waited_for(
     assert [(verb, body["verb"]) for _, verb, body in ring.done] == [("stage", argv[0])]
 
 
-def test_a_node_that_never_comes_is_not_waited_for_long(ring: FakeRing, capsys: Out) -> None:
+def test_staging_an_unknown_node_is_refused_after_the_timeout(ring: FakeRing, capsys: Out) -> None:
     ring.refusal = {"error": "nothing was ever heard of 'n6'", "try": "dynamo node start"}
     text = said(capsys, "cluster", "join", "n6", "--timeout", "50ms", code=exits.REFUSED)
     assert "dynamo: nothing was ever heard of 'n6'\n" in text
 
 
-def test_all_that_is_staged_is_shown_and_given_to_scripts(ring: FakeRing, capsys: Out) -> None:
+def test_all_staged_changes_are_shown_as_text_and_json(ring: FakeRing, capsys: Out) -> None:
     said(capsys, "cluster", "leave", "n2")
     assert "Staged  leave n2\n        join n5\n" in said(capsys, "cluster", "join", "n5")
     assert told(capsys, "cluster", "join", "n5")["staged"] == [
@@ -124,7 +124,7 @@ def test_all_that_is_staged_is_shown_and_given_to_scripts(ring: FakeRing, capsys
     ]
 
 
-def test_a_node_that_serves_nobody_is_not_asked_for_changes(ring: FakeRing, capsys: Out) -> None:
+def test_changes_skip_a_node_that_refuses_requests(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n1"].closed = "n1 is being drained: ask another node"
     said(capsys, "cluster", "join", "n5")
     assert ring.done[0][0] == "n2"
@@ -133,7 +133,7 @@ def test_a_node_that_serves_nobody_is_not_asked_for_changes(ring: FakeRing, caps
     assert "dynamo: no" in said(capsys, "cluster", "join", "n5", code=exits.REFUSED)
 
 
-def test_a_node_that_is_cut_off_is_not_asked_for_changes_while_another_reaches_most(
+def test_changes_prefer_a_node_that_reaches_a_majority(
     ring: FakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     """It takes the others for dead, and would have them removed."""
@@ -166,7 +166,7 @@ def test_a_node_that_is_cut_off_is_not_asked_for_changes_while_another_reaches_m
     assert rounds[0] < rounds[1]
 
 
-def test_what_a_node_refuses_is_a_sentence_the_next_command_and_exit_code_8(
+def test_refused_change_prints_reason_and_next_command_and_exits_8(
     ring: FakeRing, capsys: Out
 ) -> None:
     ring.refusal = {"error": "n4 does not answer", "try": "dynamo cluster remove n4"}
@@ -177,7 +177,7 @@ def test_what_a_node_refuses_is_a_sentence_the_next_command_and_exit_code_8(
     assert found["try"] == "dynamo cluster remove n4"
 
 
-def test_a_change_without_an_answer_may_have_been_made(ring: FakeRing, capsys: Out) -> None:
+def test_timed_out_change_is_reported_as_maybe_applied(ring: FakeRing, capsys: Out) -> None:
     ring.silent = True
     found = told(capsys, "cluster", "join", "n5", "--timeout", "50ms", code=exits.UNKNOWN)
     assert found["maybe_applied"] is True
@@ -204,13 +204,15 @@ def test_a_dry_run_changes_nothing(argv: list[str], ring: FakeRing, capsys: Out)
     assert ring.done == []
 
 
-def test_a_name_that_nobody_knows_is_answered_with_its_like(ring: FakeRing, capsys: Out) -> None:
+def test_unknown_node_name_gets_a_suggestion(ring: FakeRing, capsys: Out) -> None:
     text = said(capsys, "cluster", "join", "n55", "--dry-run", code=exits.REFUSED)
     assert "did you mean n5?" in text
 
 
 @pytest.mark.parametrize("more", [[], ["n5", "--by", "n5"]])
-def test_a_replacement_names_one_newcomer(more: list[str], ring: FakeRing, capsys: Out) -> None:
+def test_replace_requires_exactly_one_new_node(
+    more: list[str], ring: FakeRing, capsys: Out
+) -> None:
     text = said(capsys, "cluster", "replace", "n2", *more, code=exits.USAGE)
     assert "dynamo cluster replace n2 NEWCOMER" in text
 
@@ -225,7 +227,7 @@ def down(ring: FakeRing) -> FakeRing:
     return ring
 
 
-def test_a_removal_shows_what_goes_and_asks_for_the_name(
+def test_remove_shows_its_impact_and_asks_for_the_node_name(
     down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, "n4\n")
@@ -240,7 +242,7 @@ def test_a_removal_shows_what_goes_and_asks_for_the_name(
 
 
 @pytest.mark.parametrize("typed", ["", "y\n", "n5\n"])
-def test_anything_else_that_is_typed_changes_nothing(
+def test_wrong_confirmation_changes_nothing(
     typed: str, down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, typed)
@@ -248,14 +250,14 @@ def test_anything_else_that_is_typed_changes_nothing(
     assert down.done == []
 
 
-def test_nobody_is_asked_where_nobody_can_type(down: FakeRing, capsys: Out) -> None:
+def test_confirmation_without_a_terminal_requires_yes(down: FakeRing, capsys: Out) -> None:
     assert "Add --yes" in said(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
     assert down.done == []
     said(capsys, "cluster", "remove", "n4", "--yes")
     assert [verb for _, verb, _ in down.done] == ["stage"]
 
 
-def test_a_script_that_reads_json_is_never_asked(
+def test_json_mode_never_prompts(
     down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, "n4\n")
@@ -264,9 +266,7 @@ def test_a_script_that_reads_json_is_never_asked(
     assert told(capsys, "cluster", "remove", "n4", "--yes")["staged"]
 
 
-def test_the_removal_of_a_node_that_is_up_is_left_to_the_node_to_refuse(
-    ring: FakeRing, capsys: Out
-) -> None:
+def test_removing_a_live_node_shows_the_refusal_from_the_ring(ring: FakeRing, capsys: Out) -> None:
     ring.refusal = {"error": "n2 answers: let it leave", "try": "dynamo cluster leave n2"}
     text = said(capsys, "cluster", "remove", "n2", code=exits.REFUSED)
     assert "Next: dynamo cluster leave n2" in text
@@ -275,9 +275,7 @@ def test_the_removal_of_a_node_that_is_up_is_left_to_the_node_to_refuse(
 # --- plan ---------------------------------------------------------------------------------------
 
 
-def test_a_plan_shows_before_and_after_what_moves_and_how_to_go_on(
-    ring: FakeRing, capsys: Out
-) -> None:
+def test_plan_shows_ownership_transfers_and_next_commands(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN | {"weight": 2}]
     text = said(capsys, "cluster", "plan")
     assert "Staged  join n5 with weight 2" in text
@@ -292,7 +290,7 @@ def test_a_plan_shows_before_and_after_what_moves_and_how_to_go_on(
     assert {"plan", "staged", "moves", "bytes", "seconds", "nodes", "risks"} <= set(found)
 
 
-def test_risks_violations_and_losses_are_told(ring: FakeRing, capsys: Out) -> None:
+def test_plan_shows_risks_violations_and_data_loss(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     ring.extra = {"risks": ["if n1 fails"], "warnings": ["late"], "violations": ["two in z1"]}
     text = said(capsys, "cluster", "plan")
@@ -304,9 +302,7 @@ def test_risks_violations_and_losses_are_told(ring: FakeRing, capsys: Out) -> No
     assert "LOSS  all of 3 arcs" in said(capsys, "cluster", "plan")
 
 
-def test_nothing_staged_is_nothing_to_plan_and_nothing_to_commit(
-    ring: FakeRing, capsys: Out
-) -> None:
+def test_plan_and_commit_with_nothing_staged(ring: FakeRing, capsys: Out) -> None:
     assert "nothing to plan: nothing is staged" in said(capsys, "cluster", "plan")
     assert told(capsys, "cluster", "plan") == {"plan": "", "staged": []}
     text = said(capsys, "cluster", "commit", "--yes", code=exits.REFUSED)
@@ -316,9 +312,7 @@ def test_nothing_staged_is_nothing_to_plan_and_nothing_to_commit(
 # --- commit and clear ---------------------------------------------------------------------------
 
 
-def test_the_plan_that_was_looked_at_is_committed_without_a_question(
-    ring: FakeRing, capsys: Out
-) -> None:
+def test_commit_with_a_plan_id_does_not_prompt(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     text = said(capsys, "cluster", "commit", ring.plan_id[:6])
     assert ring.done[-1] == ("n1", "commit", {"plan": ring.plan_id})
@@ -326,7 +320,7 @@ def test_the_plan_that_was_looked_at_is_committed_without_a_question(
     assert "Next: dynamo tasks c3-9f21 --wait" in text
 
 
-def test_a_plan_of_another_ring_is_not_committed(ring: FakeRing, capsys: Out) -> None:
+def test_commit_with_a_stale_plan_id_is_refused(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     text = said(capsys, "cluster", "commit", "0000", code=exits.REFUSED)
     assert "changed since plan 0000" in text
@@ -335,7 +329,7 @@ def test_a_plan_of_another_ring_is_not_committed(ring: FakeRing, capsys: Out) ->
     assert [verb for _, verb, _ in ring.done] == ["plan"]
 
 
-def test_a_commit_without_a_plan_shows_it_and_asks(
+def test_commit_without_a_plan_id_shows_the_plan_and_prompts(
     ring: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring.staged = [JOIN]
@@ -345,7 +339,7 @@ def test_a_commit_without_a_plan_shows_it_and_asks(
     assert "Committed as task" in said(capsys, "cluster", "commit")
 
 
-def test_a_commit_that_may_lose_data_asks_for_the_names_even_of_a_known_plan(
+def test_commit_that_may_lose_data_prompts_even_with_a_plan_id(
     down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     down.staged = [{"verb": "remove", "node": "n4", "force": True}]
@@ -366,7 +360,7 @@ def test_a_dry_run_of_a_commit_shows_the_plan(ring: FakeRing, capsys: Out) -> No
     assert {verb for _, verb, _ in ring.done} == {"plan"}
 
 
-def test_clear_forgets_all_or_what_is_staged_for_one(ring: FakeRing, capsys: Out) -> None:
+def test_clear_unstages_all_changes_or_those_of_one_node(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN, {"verb": "leave", "node": "n2"}]
     assert "Cleared: leave n2." in said(capsys, "cluster", "clear", "n2")
     assert ring.staged == [JOIN]
@@ -374,7 +368,7 @@ def test_clear_forgets_all_or_what_is_staged_for_one(ring: FakeRing, capsys: Out
     assert "Nothing is staged." in said(capsys, "cluster", "clear")
 
 
-def test_init_is_the_one_of_config(tmp_path: Path, capsys: Out) -> None:
+def test_cluster_init_is_an_alias_of_config_init(tmp_path: Path, capsys: Out) -> None:
     found = told(capsys, "cluster", "init", str(tmp_path / "ring"), "--nodes", "2")
     assert [Path(file).name for file in found["files"]] == ["n1.toml", "n2.toml"]
     assert any("node start" in line for line in found["next"])
@@ -394,7 +388,7 @@ def moving(ring: FakeRing) -> FakeRing:
     return ring
 
 
-def test_tasks_and_one_of_them(moving: FakeRing, capsys: Out) -> None:
+def test_tasks_lists_all_tasks_or_shows_one(moving: FakeRing, capsys: Out) -> None:
     text = said(capsys, "tasks")
     assert re.search(r"c3-9f21 +running .* 10 of \d+ \(\d+ %\) +n5 joins", text)
     assert "Next: dynamo tasks c3-9f21 --wait" in text
@@ -407,19 +401,19 @@ def test_tasks_and_one_of_them(moving: FakeRing, capsys: Out) -> None:
     assert "there is no task 'c9'" in said(capsys, "tasks", "c9", code=exits.USAGE)
 
 
-def test_waiting_ends_with_the_task(moving: FakeRing, capsys: Out) -> None:
+def test_tasks_wait_returns_when_the_task_is_done(moving: FakeRing, capsys: Out) -> None:
     moving.step = 7
     assert "DONE: n5 joins. " in said(capsys, "tasks", "--wait")
     assert "No task is running" in said(capsys, "tasks", "--wait")
     assert told(capsys, "tasks", "c3", "--wait")["state"] == "done"
 
 
-def test_a_commit_may_wait_for_its_task(ring: FakeRing, capsys: Out) -> None:
+def test_commit_can_wait_for_its_task(ring: FakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [JOIN], 50
     assert told(capsys, "cluster", "commit", "--yes", "--wait")["state"] == "done"
 
 
-def test_whoever_has_left_is_to_be_stopped(ring: FakeRing, capsys: Out) -> None:
+def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [{"verb": "leave", "node": "n2"}], 50
     text = said(capsys, "cluster", "commit", "--yes", "--wait")
     assert "Next: dynamo node stop -c FILE for n2: it holds no data" in text
@@ -427,16 +421,14 @@ def test_whoever_has_left_is_to_be_stopped(ring: FakeRing, capsys: Out) -> None:
     assert "for n3 and n2: they hold no data" in tasks._after(both)
 
 
-def test_waiting_says_what_the_task_waits_for_and_ends_in_time(
-    moving: FakeRing, capsys: Out
-) -> None:
+def test_tasks_wait_reports_the_blocker_and_times_out(moving: FakeRing, capsys: Out) -> None:
     moving.tasks[0]["waiting"] = ["n5 is down: 12 arcs wait for it"]
     text = said(capsys, "tasks", "--wait", "--timeout", "30ms", code=exits.UNKNOWN)
     assert text.count("c3-9f21 is waiting: n5 is down") == 1
     assert "still running" in text
 
 
-def test_ctrl_c_leaves_the_task_running_and_says_how_to_come_back(
+def test_ctrl_c_leaves_the_task_running_and_suggests_next_commands(
     moving: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(seconds: float) -> None:
@@ -449,7 +441,7 @@ def test_ctrl_c_leaves_the_task_running_and_says_how_to_come_back(
     assert moving.tasks[0]["state"] == "running"
 
 
-def test_waiting_outlives_a_silence_of_all_nodes(
+def test_tasks_wait_survives_a_temporarily_unreachable_ring(
     moving: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = 0
@@ -468,7 +460,7 @@ def test_waiting_outlives_a_silence_of_all_nodes(
     assert calls >= 5
 
 
-def test_abort_and_resume_make_new_tasks_which_are_followed(moving: FakeRing, capsys: Out) -> None:
+def test_abort_and_resume_create_new_tasks(moving: FakeRing, capsys: Out) -> None:
     text = said(capsys, "tasks", "c3", "--abort")
     assert moving.done[-1][1:] == ("abort", {"task": "c3-9f21"})
     assert "10 will move back" in text
@@ -480,14 +472,14 @@ def test_abort_and_resume_make_new_tasks_which_are_followed(moving: FakeRing, ca
     assert "DONE: n5 joins. " in said(capsys, "tasks", "c5", "--wait")
 
 
-def test_abort_dry_run_and_both_at_once(moving: FakeRing, capsys: Out) -> None:
+def test_abort_dry_run_and_abort_with_resume_change_nothing(moving: FakeRing, capsys: Out) -> None:
     assert "Would abort c3-9f21" in said(capsys, "tasks", "--abort", "--dry-run")
     assert told(capsys, "tasks", "--abort", "--dry-run")["would"] == "abort"
     assert "cannot be used" in said(capsys, "tasks", "--abort", "--resume", code=exits.USAGE)
     assert moving.done == []
 
 
-def test_no_task_at_all(ring: FakeRing, capsys: Out) -> None:
+def test_empty_task_list(ring: FakeRing, capsys: Out) -> None:
     assert "No ring changes" in said(capsys, "tasks")
     assert told(capsys, "tasks") == {"tasks": []}
 
@@ -495,7 +487,7 @@ def test_no_task_at_all(ring: FakeRing, capsys: Out) -> None:
 # --- status and health --------------------------------------------------------------------------
 
 
-def test_status_shows_who_joins_how_many_arcs_are_left_and_what_to_type(
+def test_status_shows_joining_node_remaining_partitions_and_next_command(
     moving: FakeRing, capsys: Out
 ) -> None:
     text = said(capsys, "status")
@@ -518,7 +510,7 @@ def test_status_does_not_suggest_joining_a_node_that_is_down(ring: FakeRing, cap
     assert "cluster join" not in text
 
 
-def test_status_shows_who_leaves_who_is_outside_and_what_is_staged(
+def test_status_shows_leaving_nodes_non_members_and_staged_changes(
     ring: FakeRing, capsys: Out
 ) -> None:
     text = said(capsys, "status")
@@ -533,7 +525,7 @@ def test_status_shows_who_leaves_who_is_outside_and_what_is_staged(
     assert re.search(r"n2 .* up, leaving −\d+ ", said(capsys, "status"))
 
 
-def test_health_waits_for_the_moves_to_end(moving: FakeRing, capsys: Out) -> None:
+def test_health_waits_for_rebalancing_to_finish(moving: FakeRing, capsys: Out) -> None:
     text = said(capsys, "health", code=exits.UNHEALTHY)
     assert "CHANGING" in text
     moving.step = 9
@@ -542,7 +534,7 @@ def test_health_waits_for_the_moves_to_end(moving: FakeRing, capsys: Out) -> Non
     assert "HEALTHY" in text
 
 
-def test_health_waits_for_no_node_that_was_removed_meanwhile(ring: FakeRing, capsys: Out) -> None:
+def test_health_stops_waiting_for_a_removed_node(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n4"].state = "down"
     ring.staged = [{"verb": "remove", "node": "n4"}]
     ring._do_commit({"plan": ring.plan_id})
@@ -551,7 +543,7 @@ def test_health_waits_for_no_node_that_was_removed_meanwhile(ring: FakeRing, cap
     assert "HEALTHY: all 3 nodes are up" in said(capsys, "health", "--wait", "5s")
 
 
-def test_nodes_that_know_different_rings_are_not_healthy(ring: FakeRing, capsys: Out) -> None:
+def test_ring_state_disagreement_is_unhealthy(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n3"].hash = "44aa" * 4
     text = said(capsys, "health", code=exits.UNHEALTHY)
     assert "nodes disagree on the ring state: n1 n2 n4 | n3" in text
@@ -565,7 +557,7 @@ def test_routine_gossip_does_not_affect_health(ring: FakeRing, capsys: Out) -> N
     assert "NOT CONVERGED" in said(capsys, "gossip")
 
 
-def test_a_member_that_refuses_requests_is_trouble(ring: FakeRing, capsys: Out) -> None:
+def test_member_that_refuses_requests_is_unhealthy(ring: FakeRing, capsys: Out) -> None:
     ring.nodes["n2"].closed = "n2 is being drained"
     text = said(capsys, "health", code=exits.UNHEALTHY)
     assert "n2 refuses requests: n2 is being drained" in text
@@ -575,7 +567,9 @@ def test_a_member_that_refuses_requests_is_trouble(ring: FakeRing, capsys: Out) 
 # --- transfers, gossip, drain -------------------------------------------------------------------
 
 
-def test_transfers_show_copies_first_and_why_others_wait(moving: FakeRing, capsys: Out) -> None:
+def test_transfers_lists_active_copies_first_and_explains_waits(
+    moving: FakeRing, capsys: Out
+) -> None:
     copy = {"what": "copy", "arc": 3, "from": ["n1", "n3"], "to": "n5", "phase": 1}
     wait = copy | {"what": "propose", "arc": 1, "phase": 0, "rows": 0, "bytes": 0}
     copy |= {"rows": 1204, "bytes": 96_000, "since_ms": 4200, "why": "", "retry_ms": 0}
@@ -592,7 +586,7 @@ def test_transfers_show_copies_first_and_why_others_wait(moving: FakeRing, capsy
     assert len([item for node in found["nodes"] for item in node["transfers"]]) == 2
 
 
-def test_nothing_moves_and_all_know_the_same(ring: FakeRing, capsys: Out) -> None:
+def test_transfers_and_gossip_on_an_idle_ring(ring: FakeRing, capsys: Out) -> None:
     assert "No transfers" in said(capsys, "transfers")
     text = said(capsys, "gossip")
     assert "CONVERGED: all 4 responding nodes agree on the ring." in text
@@ -600,9 +594,7 @@ def test_nothing_moves_and_all_know_the_same(ring: FakeRing, capsys: Out) -> Non
     assert set(told(capsys, "gossip")) == {"views", "nodes", "silent"}
 
 
-def test_drain_waits_until_the_node_owes_nothing_to_anybody_who_is_there(
-    ring: FakeRing, capsys: Out
-) -> None:
+def test_drain_waits_for_hinted_handoff_to_live_nodes(ring: FakeRing, capsys: Out) -> None:
     text = said(capsys, "node", "drain", "n2")
     assert ring.done == [("n2", "drain", {"node": "n2"})]
     assert "it accepts no requests and has no pending hints" in text
@@ -615,7 +607,7 @@ def test_drain_waits_until_the_node_owes_nothing_to_anybody_who_is_there(
     assert told(capsys, "node", "drain", "n2", "--off") == {"node": "n2", "draining": False}
 
 
-def test_a_node_that_is_not_there_cannot_be_drained(down: FakeRing, capsys: Out) -> None:
+def test_down_or_unknown_node_cannot_be_drained(down: FakeRing, capsys: Out) -> None:
     assert "cannot be drained" in said(capsys, "node", "drain", "n4", code=exits.REFUSED)
     assert "no member 'n9'" in said(capsys, "node", "drain", "n9", code=exits.REFUSED)
 
@@ -623,9 +615,7 @@ def test_a_node_that_is_not_there_cannot_be_drained(down: FakeRing, capsys: Out)
 # --- the picture --------------------------------------------------------------------------------
 
 
-def test_the_ring_in_the_terminal_has_a_sign_per_arc_and_marks_what_moves(
-    moving: FakeRing, capsys: Out
-) -> None:
+def test_ring_map_has_a_symbol_per_partition_and_marks_moves(moving: FakeRing, capsys: Out) -> None:
     text = said(capsys, "ring")
     assert "OF TARGET" in text
     lines = text.splitlines()
@@ -636,7 +626,7 @@ def test_the_ring_in_the_terminal_has_a_sign_per_arc_and_marks_what_moves(
     assert marks.ljust(64) == "".join("^" if {*goal} != {*cur} else " " for goal, cur in goals)
 
 
-def test_a_ring_at_rest_is_balanced_by_weights_and_zones(
+def test_idle_ring_with_zones_is_shown_as_balanced(
     capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zones = {"n1": "a", "n2": "a", "n3": "b", "n4": "b", "n5": "c"}
@@ -645,7 +635,7 @@ def test_a_ring_at_rest_is_balanced_by_weights_and_zones(
 
 
 @pytest.mark.parametrize(("nodes", "arcs"), [(1, 1), (4, 64), (30, 1024), (3, 4096)])
-def test_the_drawing_is_whole_xml_and_shows_every_node(
+def test_svg_is_well_formed_and_shows_every_node(
     nodes: int, arcs: int, tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring = use(FakeRing({f"n{i:02}": f"z{i % 3}" for i in range(nodes)}, (), arcs), monkeypatch)
@@ -661,7 +651,7 @@ def test_the_drawing_is_whole_xml_and_shows_every_node(
     assert len(text) < 1_000_000
 
 
-def test_the_drawing_goes_with_json_and_not_with_a_key(
+def test_svg_option_works_with_json_but_not_with_key(
     ring: FakeRing, tmp_path: Path, capsys: Out
 ) -> None:
     file = str(tmp_path / "ring.svg")
@@ -674,7 +664,7 @@ def test_the_drawing_goes_with_json_and_not_with_a_key(
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_a_ring_grows_and_shrinks_by_commands_alone(
+def test_nodes_join_and_leave_a_real_ring_through_the_cli(
     tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ports = dict(zip(("--client-port", "--peer-port"), _two_ranges(), strict=True))

@@ -1,6 +1,6 @@
-"""The command line against real nodes: the shape of every JSON object, every exit code, Ctrl-C.
+"""CLI tests against real nodes: JSON output, exit codes and Ctrl-C.
 
-One ring of three for the whole module; tests that stop a node bring it back.
+The module shares one three-node ring. A test that stops a node restarts it.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def test_bucket_clear_needs_confirmation(ring: Ring, capsys: Out) -> None:
     assert run_json(capsys, *clear, "--yes")["deleted"] == 1
 
 
-def test_explain_tells_how_a_call_was_served_beside_the_data(ring: Ring, capsys: Out) -> None:
+def test_explain_flag_prints_a_trace_along_with_the_result(ring: Ring, capsys: Out) -> None:
     out, err = run_text(capsys, "put", "traced", "tea", "--explain")
     assert out.startswith("Acknowledged by")
     assert "ms  client asks n" in err
@@ -105,7 +105,7 @@ def test_explain_tells_how_a_call_was_served_beside_the_data(ring: Ring, capsys:
     assert main(["put", "traced", "jam", "--w", "4", "--explain"]) == exits.USAGE
 
 
-def test_put_get_delete_in_the_shapes_of_the_contract(capsys: Out) -> None:
+def test_put_get_and_delete_json_output(capsys: Out) -> None:
     told = run_json(capsys, "put", "a", '{"x": [1, null]}', "--as", "json")
     assert {"key", "context", "acked_by", "stand_ins"} <= set(told)
     assert told["key"] == "a"
@@ -142,13 +142,13 @@ def test_text_bytes_and_control_characters(capsysbinary: pytest.CaptureFixture[b
     assert told["siblings"] == [{"b64": "/wA="}]
 
 
-def test_a_bucket_is_another_place(capsys: Out) -> None:
+def test_buckets_are_separate_namespaces(capsys: Out) -> None:
     assert main(["put", "a", "here", "-b", "shop"]) == exits.OK
     assert run_text(capsys, "get", "a", "-b", "shop")[0] == "here\n"
     assert run_text(capsys, "get", "a", "-b", "other", code=exits.ABSENT)[0] == ""
 
 
-def test_a_bucket_is_given_properties_and_gets_rid_of_them(capsys: Out) -> None:
+def test_bucket_properties_can_be_set_and_reset(capsys: Out) -> None:
     given = ["--conflicts", "newest", "--ttl", "30d"]
     run_json(capsys, "bucket", "set", "sessions", *given)
     told = run_json(capsys, "bucket", "set", "sessions", "--r", "all")
@@ -173,20 +173,18 @@ def test_a_bucket_is_given_properties_and_gets_rid_of_them(capsys: Out) -> None:
 
 
 @pytest.mark.parametrize("given", [[], ["--r", "1", "--default", "r"], ["--type", "list"]])
-def test_what_cannot_be_meant_of_a_bucket_is_an_error_of_the_command(
-    given: list[str], capsys: Out
-) -> None:
+def test_invalid_bucket_properties_are_usage_errors(given: list[str], capsys: Out) -> None:
     failure(capsys, "bucket", "set", "sessions", *given, code=exits.USAGE)
 
 
-def test_a_value_that_expires(capsys: Out) -> None:
+def test_expired_value_is_absent(capsys: Out) -> None:
     assert main(["put", "brief", "x", "--ttl", "50ms"]) == exits.OK
     time.sleep(0.06)
     run_text(capsys, "get", "brief", code=exits.ABSENT)
     assert run_json(capsys, "explain", "brief", code=exits.ABSENT)["headline"].startswith("expired")
 
 
-def test_siblings_stop_a_put_with_6_and_a_way_out(capsys: Out) -> None:
+def test_write_over_siblings_exits_6_and_suggests_resolve(capsys: Out) -> None:
     conflict("cart:6")
     out, err = run_text(capsys, "put", "cart:6", "x", code=exits.CONFLICT)
     assert out == ""
@@ -252,7 +250,7 @@ def test_a_context_of_another_key_is_refused(capsys: Out) -> None:
 # --- the ring -----------------------------------------------------------------------------------
 
 
-def test_status_in_the_shape_of_the_contract(ring: Ring, capsys: Out) -> None:
+def test_status_json_and_text_output(ring: Ring, capsys: Out) -> None:
     run_json(capsys, "health", "--wait", "30s")
     told = run_json(capsys, "status")
     assert {"cluster", "nodes", "hints", "ring"} <= set(told)
@@ -269,13 +267,13 @@ def test_status_in_the_shape_of_the_contract(ring: Ring, capsys: Out) -> None:
     assert max(map(len, out.splitlines())) <= 80
 
 
-def test_health_is_0_when_all_is_well(ring: Ring, capsys: Out) -> None:
+def test_health_exits_0_on_a_healthy_ring(ring: Ring, capsys: Out) -> None:
     told = run_json(capsys, "health", "--wait", "10s")
     assert told["healthy"] is True
     assert told["problems"] == []
 
 
-def test_ring_and_a_key_of_it(capsys: Out) -> None:
+def test_ring_layout_and_key_placement(capsys: Out) -> None:
     told = run_json(capsys, "ring")
     assert {"cluster", "version", "partitions", "n", "nodes", "owners"} <= set(told)
     assert sum(node["primary"] for node in told["nodes"]) == pytest.approx(1)
@@ -291,7 +289,7 @@ def test_ring_and_a_key_of_it(capsys: Out) -> None:
     assert "replicas" in run_text(capsys, "ring", "--key", "cart:7")[0]
 
 
-def test_hints_when_nobody_is_away(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hints_with_all_nodes_up(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     told = run_json(capsys, "hints")
     assert {"hints", "nodes", "silent"} <= set(told)
     assert told["hints"] == 0
@@ -301,7 +299,7 @@ def test_hints_when_nobody_is_away(capsys: Out, monkeypatch: pytest.MonkeyPatch)
     assert max(map(len, lines)) <= 50
 
 
-def test_explain_tells_values_dots_and_why(ring: Ring, capsys: Out) -> None:
+def test_explain_shows_values_dots_and_the_cause_of_siblings(ring: Ring, capsys: Out) -> None:
     conflict("cart:10")
     main(["get", "cart:10", "--r", "all"])
     told = run_json(capsys, "explain", "cart:10")
@@ -318,7 +316,7 @@ def test_explain_tells_values_dots_and_why(ring: Ring, capsys: Out) -> None:
     assert "dynamo get b64:YQli" in err
 
 
-def test_questions_change_nothing(ring: Ring, capsys: Out) -> None:
+def test_inspection_commands_do_not_modify_data(ring: Ring, capsys: Out) -> None:
     main(["put", "quiet", "x", "--w", "all"])
     ring.wait_converged(10)
     before = ring._asking.status(ring._addresses(ring.nodes), "roots", 2.0)
@@ -331,9 +329,7 @@ def test_questions_change_nothing(ring: Ring, capsys: Out) -> None:
 # --- with a node that is away -------------------------------------------------------------------
 
 
-def test_a_write_that_cannot_be_counted_is_7_and_one_refused_at_once_is_1(
-    ring: Ring, capsys: Out
-) -> None:
+def test_quorum_timeout_exits_7_and_quorum_unavailable_exits_1(ring: Ring, capsys: Out) -> None:
     strict = ("--w", "all", "--no-sloppy", "--timeout", "400ms")
     ring.pause("n3")
     try:
@@ -349,7 +345,7 @@ def test_a_write_that_cannot_be_counted_is_7_and_one_refused_at_once_is_1(
 
 
 @pytest.mark.thorough
-def test_one_node_down_seen_from_every_command(ring: Ring, capsys: Out) -> None:
+def test_every_command_reports_a_down_node(ring: Ring, capsys: Out) -> None:
     main(["put", "half", "old", "--w", "all"])
     ring.kill("n3")
     try:
@@ -384,7 +380,7 @@ def test_one_node_down_seen_from_every_command(ring: Ring, capsys: Out) -> None:
     assert run_json(capsys, "explain", "half")["headline"] == "1 value; all 3 replicas agree"
 
 
-def test_stop_waits_until_the_process_has_ended(ring: Ring, capsys: Out) -> None:
+def test_stop_waits_for_the_process_to_exit(ring: Ring, capsys: Out) -> None:
     assert main(["health", "--wait", "15s"]) == exits.OK
     process = ring._process("n1")
     told = run_json(capsys, "node", "stop", "-c", str(ring.path / "n1" / "node.toml"))
@@ -412,7 +408,7 @@ def start(*argv: str, **more: Any) -> subprocess.Popen[str]:
     ("argv", "ready"),
     [(["health", "--watch"], "stdout"), (["health", "--wait", "60s"], "stderr")],
 )
-def test_ctrl_c_ends_with_130_and_one_line(argv: list[str], ready: str, ring: Ring) -> None:
+def test_ctrl_c_exits_130_with_one_line(argv: list[str], ready: str, ring: Ring) -> None:
     url = ring.url if argv[1] == "--watch" else "dynamo://127.0.0.1:9"
     with start(*argv, "--url", url, "--timeout", "200ms") as process:
         getattr(process, ready).readline()
@@ -422,7 +418,7 @@ def test_ctrl_c_ends_with_130_and_one_line(argv: list[str], ready: str, ring: Ri
     assert err == "Interrupted.\n"
 
 
-def test_a_reader_that_goes_away_is_no_error(ring: Ring) -> None:
+def test_broken_pipe_is_not_an_error(ring: Ring) -> None:
     with start("ring", "--json", "--url", ring.url) as process:
         assert process.stdout is not None
         process.stdout.close()
@@ -432,7 +428,7 @@ def test_a_reader_that_goes_away_is_no_error(ring: Ring) -> None:
     assert process.returncode == 0
 
 
-def test_from_init_to_the_first_value_and_a_clean_stop(tmp_path: Path, capsys: Out) -> None:
+def test_init_start_write_and_stop_a_node(tmp_path: Path, capsys: Out) -> None:
     client, peer = free_ports(2)
     ports = ["--client-port", str(client), "--peer-port", str(peer)]
     told = run_json(capsys, "config", "init", str(tmp_path), *ports)

@@ -1,5 +1,4 @@
-"""What the screens say of versions, of a second process under a node's name, and of a disk that is
-not mounted: on a ring that is made of its answers."""
+"""CLI output for mixed versions, duplicate nodes and unmounted disks, on a fake ring."""
 
 from __future__ import annotations
 
@@ -49,16 +48,14 @@ def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
 # --- versions -------------------------------------------------------------------------------------
 
 
-def test_a_ring_of_one_version_does_not_speak_of_it_but_to_scripts(
-    ring: Troubled, capsys: Out
-) -> None:
+def test_status_reports_a_uniform_version_only_in_json(ring: Troubled, capsys: Out) -> None:
     assert "ersion" not in said(capsys, "status")
     assert {node["version"] for node in told(capsys, "status")["nodes"]} == {VERSION}
     assert f"all 3 responding nodes run {VERSION}" in said(capsys, "version")
     assert said(capsys, "doctor").endswith("No problems found.")
 
 
-def test_who_runs_what_is_said_where_nodes_differ(ring: Troubled, capsys: Out) -> None:
+def test_mixed_versions_are_listed_per_node(ring: Troubled, capsys: Out) -> None:
     ring.says["n2"] = {}  # a node of the first release says nothing of it
     ring.nodes["n3"].state = "down"
     who = f"n2 runs 0.1.0; n1 runs {VERSION}"
@@ -71,12 +68,12 @@ def test_who_runs_what_is_said_where_nodes_differ(ring: Troubled, capsys: Out) -
     assert f"the nodes run different versions: n2: 0.1.0; n1: {VERSION}" in found
 
 
-def test_a_mixed_ring_is_healthy_since_upgrades_wait_for_that(ring: Troubled, capsys: Out) -> None:
+def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(ring: Troubled, capsys: Out) -> None:
     ring.says["n2"] = {}
     assert told(capsys, "health")["healthy"] is True
 
 
-def test_two_builds_of_one_version_are_told_apart(ring: Troubled, capsys: Out) -> None:
+def test_builds_of_the_same_version_are_distinguished(ring: Troubled, capsys: Out) -> None:
     ring.says["n2"] = {"version": VERSION, "build": "bb"}
     who = f"n1 and n3 run {VERSION} (build aa); n2 runs {VERSION} (build bb)"
     assert who in said(capsys, "status")
@@ -89,7 +86,7 @@ def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -
     assert (found["version"], found["format"], found["protocol"]) == (VERSION, 2, 1)
 
 
-def test_nodes_that_ask_for_a_key_do_not_keep_the_version_back(
+def test_version_is_printed_when_the_ring_denies_access(
     ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     def denied(*_: Any) -> Any:
@@ -115,7 +112,7 @@ def test_nodes_that_ask_for_a_key_do_not_keep_the_version_back(
         (None, f"stop the one at {TWIN}, and check its data directory before you delete it"),
     ],
 )  # fmt: skip
-def test_a_node_that_runs_twice_is_named_with_both_addresses(
+def test_duplicate_node_is_reported_with_both_addresses(
     alone: int | None, fix: str, ring: Troubled, capsys: Out
 ) -> None:
     run_twice(ring, alone)
@@ -132,7 +129,7 @@ def test_a_node_that_runs_twice_is_named_with_both_addresses(
 
 
 @pytest.mark.parametrize("twin_is_member", [False, True])
-def test_asked_itself_it_is_said_first_that_it_is_not_the_node(
+def test_status_of_a_duplicate_starts_with_a_warning(
     twin_is_member: bool, ring: Troubled, capsys: Out
 ) -> None:
     run_twice(ring, 20)
@@ -152,7 +149,7 @@ def test_asked_itself_it_is_said_first_that_it_is_not_the_node(
 # --- a disk that is not mounted -------------------------------------------------------------------
 
 
-def test_a_node_that_lacks_its_data_is_named_until_that_is_over(
+def test_node_started_with_empty_data_directory_is_reported_until_restored(
     ring: Troubled, capsys: Out
 ) -> None:
     ring.says["n2"] |= {"began_empty": True}
@@ -175,14 +172,16 @@ def test_a_node_that_lacks_its_data_is_named_until_that_is_over(
 # --- tables ---------------------------------------------------------------------------------------
 
 
-def test_n10_stands_behind_n2(monkeypatch: pytest.MonkeyPatch, ring: Troubled, capsys: Out) -> None:
+def test_node_names_sort_naturally(
+    monkeypatch: pytest.MonkeyPatch, ring: Troubled, capsys: Out
+) -> None:
     many = FakeRing({f"n{number}": "" for number in range(1, 12)})
     monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: many)
     names = [node["name"] for node in told(capsys, "status")["nodes"]]
     assert names == [f"n{number}" for number in range(1, 12)]
 
 
-def test_hints_begin_with_their_totals(
+def test_hints_output_starts_with_totals(
     ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     for homes, total in (

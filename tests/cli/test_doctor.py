@@ -1,5 +1,4 @@
-"""`dynamo doctor` and `dynamo metrics`: each check against the answers that it is there for, and
-both commands against a real ring."""
+"""`dynamo doctor` and `dynamo metrics`: each check on canned responses, then on a real ring."""
 
 from __future__ import annotations
 
@@ -97,7 +96,7 @@ def findings(given: Facts) -> dict[str, list[Finding]]:
     return {name: each for name, each in found.items() if each}
 
 
-def test_a_ring_that_is_well_has_no_finding() -> None:
+def test_healthy_ring_has_no_findings() -> None:
     assert findings(facts(well())) == {}
 
 
@@ -207,7 +206,7 @@ def transfer(why: str) -> dict[str, Any]:
          lambda told: put_figure(told, "process_open_fds", 60_000)),
     ],
 )  # fmt: skip
-def test_each_check_finds_what_it_is_for_and_says_what_to_do(
+def test_each_check_detects_its_problem_and_suggests_a_fix(
     check: str, what: str, fix: str, break_it: Callable[[Told], Any]
 ) -> None:
     told = well()
@@ -247,7 +246,7 @@ def test_each_check_finds_what_it_is_for_and_says_what_to_do(
          lambda told: told["status"]["n3"]["settings"].update(value_bytes_max=8192)),
     ],
 )  # fmt: skip
-def test_the_verdict_is_that_of_the_worst_finding(
+def test_verdict_follows_the_worst_finding(
     level: str, sentence: str, break_it: Callable[[Told], Any]
 ) -> None:
     told = well()
@@ -259,7 +258,7 @@ def test_the_verdict_is_that_of_the_worst_finding(
     assert all(finding in doctors for finding in judged.findings)
 
 
-def test_nodes_that_are_away_are_named_once() -> None:
+def test_down_nodes_are_reported_once() -> None:
     told = well()
     for name in ("n2", "n3"):
         del told["status"][name]
@@ -271,7 +270,7 @@ def test_nodes_that_are_away_are_named_once() -> None:
     assert judged.problems == []
 
 
-def test_a_ring_that_is_smaller_than_what_a_write_needs_wants_nodes() -> None:
+def test_ring_smaller_than_the_write_quorum_suggests_adding_nodes() -> None:
     given = facts(well())
     ring = given.found.ring._replace(w=4)
     judged = verdict(given._replace(found=given.found._replace(ring=ring)))
@@ -279,7 +278,7 @@ def test_a_ring_that_is_smaller_than_what_a_write_needs_wants_nodes() -> None:
     assert judged.fix == "add nodes: dynamo cluster join NODE"
 
 
-def test_damage_that_nobody_can_mend_is_not_called_recovering() -> None:
+def test_unrepairable_corruption_is_degraded_not_recovering() -> None:
     told = well()
     told["status"]["n1"]["corrupt"] = 1
     assert verdict(facts(told)).level == "recovering"
@@ -287,7 +286,7 @@ def test_damage_that_nobody_can_mend_is_not_called_recovering() -> None:
     assert verdict(facts(told)).level == "degraded"
 
 
-def test_how_far_a_node_is_that_is_behind() -> None:
+def test_catch_up_progress_is_reported() -> None:
     told = well()
     told["status"]["n2"].update(behind={"arcs": 312, "of": 614}, counting=1)
     given = facts(told)
@@ -304,7 +303,7 @@ def test_how_far_a_node_is_that_is_behind() -> None:
     assert findings(given) == {}, "it passes, so doctor has nothing to mend"
 
 
-def test_a_node_that_was_removed_may_be_down() -> None:
+def test_removed_node_being_down_is_not_a_finding() -> None:
     told = well()
     kill_n3(told)
     for member in told["members"]["n1"]["members"]:
@@ -312,7 +311,7 @@ def test_a_node_that_was_removed_may_be_down() -> None:
     assert findings(facts(told)) == {}
 
 
-def test_too_few_nodes_and_a_split_are_told() -> None:
+def test_too_few_nodes_and_network_partitions_are_reported() -> None:
     assert "N=4, but the ring has only 3 nodes" in findings(facts(well(), n=4))["copies"][0].what
     told = well()
     for one, other in (("n1", "n3"), ("n2", "n3")):
@@ -320,14 +319,14 @@ def test_too_few_nodes_and_a_split_are_told() -> None:
     assert findings(facts(told))["nodes"][0].what == "network partition: n1 n2 | n3"
 
 
-def test_of_two_clocks_nobody_can_tell_which_is_right() -> None:
+def test_clock_skew_between_two_nodes_blames_neither() -> None:
     told = well()
     told["clocks"] = {"n1": {"s": 1_000.0}, "n2": {"s": 4_600.0}}
     (found,) = findings(facts(told))["clocks"]
     assert found.what == "the clocks of n1 and n2 are 1h 0m apart"
 
 
-def test_what_may_be_the_time_of_asking_is_no_skew() -> None:
+def test_clock_difference_within_request_latency_is_not_skew() -> None:
     told = well()
     told["clocks"]["n2"]["s"] += 1.4
     assert "clocks" in findings(facts(told))
@@ -348,7 +347,7 @@ Out = pytest.CaptureFixture[str]
 
 
 @pytest.mark.net
-def test_doctor_is_content_with_a_ring_that_works_and_names_the_node_that_does_not(
+def test_doctor_passes_a_healthy_ring_and_reports_a_down_node(
     ring: Local, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     monkeypatch.setenv("DYNAMO_URL", ring.url)
@@ -382,7 +381,7 @@ def findings_of_the_ring(capsys: Out, wanted: Callable[[Any], bool]) -> dict[str
 
 
 @pytest.mark.net
-def test_metrics_come_by_the_client_port_too(
+def test_metrics_are_available_on_the_client_port(
     ring: Local, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     parser = pytest.importorskip("prometheus_client.parser", reason="needs the metrics extra")

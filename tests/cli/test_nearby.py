@@ -1,4 +1,4 @@
-"""Commands that were told no ring, with nobody at the default address."""
+"""Ring discovery when no URL is given and no node is at the default address."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def enter(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(ring.path))
 
 
-def test_a_ring_whose_files_are_here_is_found_and_may_be_changed(ring, monkeypatch, capsys):
+def test_ring_configured_in_the_working_directory_is_found_and_writable(ring, monkeypatch, capsys):
     enter(ring, monkeypatch)
     monkeypatch.setattr(nearby, "PORTS", [])
     _, err = run(capsys, "put", "greeting", "hello")
@@ -60,7 +60,7 @@ def test_a_ring_whose_files_are_here_is_found_and_may_be_changed(ring, monkeypat
     assert run(capsys, "get", "greeting")[0] == "hello\n"
 
 
-def test_a_ring_at_the_next_ports_is_read_and_named(ring, capsys):
+def test_ring_on_nearby_ports_is_read_and_its_url_printed(ring, capsys):
     out, err = run(capsys, "status")
     assert "2 nodes, 2 up" in out
     assert "(n1 and n2), the only ring on nearby ports; n" in err
@@ -71,15 +71,13 @@ def test_a_ring_at_the_next_ports_is_read_and_named(ring, capsys):
     "argv",
     [("put", "a", "1"), ("delete", "a"), ("repair",), ("export", "a.jsonl"), ("status", "--json")],
 )
-def test_a_ring_that_is_only_guessed_is_neither_changed_nor_exported_nor_told_to_scripts(
-    ring, capsys, argv
-):
+def test_guessed_ring_is_not_used_for_writes_exports_or_json(ring, capsys, argv):
     _, err = run(capsys, *argv, code=exits.UNREACHABLE)
     assert "cannot safely select it" in err
     assert f"export DYNAMO_URL={ring.url}" in err
 
 
-def test_of_two_rings_the_one_is_meant_whose_files_are_here(ring, monkeypatch, capsys):
+def test_local_config_files_select_between_two_rings(ring, monkeypatch, capsys):
     with local(1, durability="memory") as other:
         monkeypatch.setattr(nearby, "PORTS", [*ports_of(other), *ports_of(ring)])
         _, err = run(capsys, "status", code=exits.UNREACHABLE)
@@ -89,7 +87,7 @@ def test_of_two_rings_the_one_is_meant_whose_files_are_here(ring, monkeypatch, c
         assert "2 nodes, 2 up" in run(capsys, "status")[0]
 
 
-def test_files_of_another_ring_make_nothing_certain(ring, monkeypatch, capsys):
+def test_config_files_of_another_ring_do_not_authorize_writes(ring, monkeypatch, capsys):
     """They name the address at which a ring answers that has another secret."""
     enter(ring, monkeypatch)
     with local(1, Path("../other"), durability="memory") as other:
@@ -101,7 +99,7 @@ def test_files_of_another_ring_make_nothing_certain(ring, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("how", ["--url", "DYNAMO_URL"])
-def test_a_ring_that_is_named_is_taken_as_it_is(monkeypatch, capsys, how):
+def test_explicit_url_disables_discovery(monkeypatch, capsys, how):
     (port,) = free_ports(1)
     url = f"dynamo://127.0.0.1:{port}"
     monkeypatch.setenv("DYNAMO_URL", url if how == "DYNAMO_URL" else "")
@@ -110,7 +108,7 @@ def test_a_ring_that_is_named_is_taken_as_it_is(monkeypatch, capsys, how):
     assert f"no node reachable at 127.0.0.1:{port}" in err
 
 
-def test_all_commands_that_read_a_guessed_ring_exist():
+def test_all_commands_allowed_on_a_guessed_ring_exist():
     for path in nearby.READING:
         command: click.Command | None = cli
         for word in path.split():

@@ -1,4 +1,4 @@
-"""`dynamo repair` on real nodes whose records were damaged below their own checksums."""
+"""`dynamo repair` on real nodes with corruption that the storage engine does not detect."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
 
 
 @pytest.mark.thorough
-def test_rot_is_found_by_reading_and_healed(ring: Ring, capsys: Out) -> None:
+def test_bit_rot_is_found_by_a_scrub_and_repaired(ring: Ring, capsys: Out) -> None:
     told = run_json(capsys, "repair")
     assert (told["arcs"], told["differing"], told["lost"]) == (PARTITIONS, [], [])
     ring.stop("n2")
@@ -73,13 +73,13 @@ def test_rot_is_found_by_reading_and_healed(ring: Ring, capsys: Out) -> None:
     "words",
     ["status --rate 2", "pause --node n1", "resume --read", "--dry-run --rate 2"],
 )
-def test_an_option_that_would_do_nothing_is_refused(ring: Ring, words: str, capsys: Out) -> None:
+def test_inapplicable_option_is_rejected(ring: Ring, words: str, capsys: Out) -> None:
     """It was ignored, and whoever slowed repair down that way found out when it was too late."""
     _, error = run_text(capsys, "repair", *words.split(), code=exits.USAGE)
     assert "cannot be used with" in error
 
 
-def test_what_is_refused_does_not_change_the_rate(ring: Ring, capsys: Out) -> None:
+def test_refused_command_does_not_change_the_rate(ring: Ring, capsys: Out) -> None:
     def rates() -> list[int]:
         return [x["rate_bytes_per_s"] for x in run_json(capsys, "repair", "status")["nodes"]]
 
@@ -89,7 +89,7 @@ def test_what_is_refused_does_not_change_the_rate(ring: Ring, capsys: Out) -> No
 
 
 @pytest.mark.thorough
-def test_a_key_without_a_good_copy_is_named_and_not_called_absent(
+def test_key_with_no_intact_replica_is_reported_as_lost(
     ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ring.nodes:

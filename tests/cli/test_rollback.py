@@ -177,7 +177,7 @@ class TestCommand:
             del kv["deleted"]
             yield kv
 
-    def test_it_previews_and_asks_before_writing(self, kv, capsys, monkeypatch):
+    def test_previews_and_asks_before_writing(self, kv, capsys, monkeypatch):
         before = state(kv)
         assert run_json(capsys, "rollback", "f", "--dry-run")["plan"] == {
             "create": 1, "overwrite": 2, "leave": 1, "expire": 0, "delete": 0, "keep": 1,
@@ -211,7 +211,7 @@ class TestCommand:
             assert [entry.value for entry in group.range()] == values
         assert kv["a"] == kv.group("ab")[0] == "later"
 
-    def test_a_doubtful_source_changes_nothing(self, kv, capsys):
+    def test_incomplete_or_invalid_source_changes_nothing(self, kv, capsys):
         text, before = Path("f").read_text(), state(kv)
         files = {"cut": text[:-9], "twice": text * 2, "empty": "", "f.partial": text}
         for name, content in files.items():
@@ -221,7 +221,7 @@ class TestCommand:
             run_text(capsys, "rollback", name, "--yes", "--delete-new", code=exits.REFUSED)
         assert state(kv) == before
 
-    def test_keys_of_other_writers_are_listed(self, kv, capsys, monkeypatch):
+    def test_keys_changed_by_concurrent_writers_are_listed(self, kv, capsys, monkeypatch):
         real = Rollback.apply
         with monkeypatch.context() as patch:
             patch.setattr(Rollback, "apply", lambda *given: (real(*given), kv.put("same", "bad")))

@@ -1,4 +1,4 @@
-"""`dynamo salvage`: what is printed of data at rest, what is told of the rest, and what stays."""
+"""`dynamo salvage`: recovering data from stopped nodes and reporting what is lost."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def blot(file: Path, at: int, size: int = 512) -> None:
 
 
 @pytest.mark.parametrize("which", [".", "n1", "n2/data"])
-def test_it_prints_what_an_export_has_written(ring: Path, capfdbinary: Any, which: str) -> None:
+def test_output_matches_an_export(ring: Path, capfdbinary: Any, which: str) -> None:
     before = everything(ring)
     assert main(["salvage", str(ring / which)]) == exits.OK
     out, err = capfdbinary.readouterr()
@@ -110,7 +110,7 @@ def test_it_prints_what_an_export_has_written(ring: Path, capfdbinary: Any, whic
     assert everything(ring) == before
 
 
-def test_a_spot_costs_the_rows_of_a_block_and_other_nodes_have_them(
+def test_corrupt_block_loses_only_its_rows_and_other_replicas_have_them(
     copy: Path, capfdbinary: Any
 ) -> None:
     blot(tables(copy / "n1/data")[-1], 100_000)
@@ -136,7 +136,7 @@ def skey(key: str) -> bytes:
 
 
 @pytest.mark.parametrize("harm", ["manifest", "current", "log", "end"])
-def test_it_reads_what_does_not_open(copy: Path, capfdbinary: Any, harm: str) -> None:
+def test_reads_a_store_that_cannot_be_opened(copy: Path, capfdbinary: Any, harm: str) -> None:
     data = copy / "n1/data"
     if harm == "manifest":
         for manifest in data.glob("MANIFEST*"):
@@ -161,9 +161,7 @@ def change(data: Path, space: int, key: bytes, value: bytes) -> None:
     opened.close()
 
 
-def test_rows_that_rot_below_the_checksums_are_set_right_or_named(
-    copy: Path, capfdbinary: Any
-) -> None:
+def test_corrupt_records_are_corrected_or_reported(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
     opened = open_database(data, False).database
     records = {key: bytearray(opened[b"\0" + skey(key)]) for key in ("k1", "k2", "k3", "k4")}
@@ -185,7 +183,7 @@ def test_rows_that_rot_below_the_checksums_are_set_right_or_named(
     assert all(found.lines[key] == written[key] for key in ("k1", "k2", "k3"))
 
 
-def test_what_was_set_aside_is_printed_on_request(copy: Path, capfdbinary: Any) -> None:
+def test_keys_set_aside_are_printed_only_with_aside_flag(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
     opened = open_database(data, False).database
     record = opened[b"\0" + skey("k5")]
@@ -197,9 +195,7 @@ def test_what_was_set_aside_is_printed_on_request(copy: Path, capfdbinary: Any) 
     assert "k5" in salvage(capfdbinary, data, "--aside").lines
 
 
-def test_of_a_lost_row_the_version_before_is_printed_on_request(
-    copy: Path, capfdbinary: Any
-) -> None:
+def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbinary: Any) -> None:
     data = copy / "n1/data"
     opened = open_database(data, False).database
     opened.flush()
@@ -216,7 +212,7 @@ def test_of_a_lost_row_the_version_before_is_printed_on_request(
     assert len(salvage(capfdbinary, data, "--older").lines) == KEYS + 4
 
 
-def test_a_write_that_is_kept_for_others_is_there(tmp_path: Path, capfdbinary: Any) -> None:
+def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
     with dynamo.local(nodes=5, path=tmp_path / "ring") as ring:
         ring.partition({"n1"}, {"n2", "n3", "n4", "n5"})
         with ring.client(via="n1", w=1) as alone:
@@ -232,7 +228,7 @@ def test_a_write_that_is_kept_for_others_is_there(tmp_path: Path, capfdbinary: A
 # --- a data directory -----------------------------------------------------------------------------
 
 
-def test_a_node_goes_on_with_what_was_left_of_its_data(copy: Path, capfdbinary: Any) -> None:
+def test_node_restarts_from_salvaged_data(copy: Path, capfdbinary: Any) -> None:
     node = copy / "n1"
     blot(tables(node / "data")[-1], 100_000)
     (node / "data").rename(node / "old")
@@ -249,7 +245,7 @@ def test_a_node_goes_on_with_what_was_left_of_its_data(copy: Path, capfdbinary: 
             assert all(held[f"k{i}"]["n"] == i for i in range(KEYS))
 
 
-def test_a_store_that_has_lost_its_name_gets_that_of_its_node(
+def test_store_without_an_identity_gets_that_of_its_node(
     copy: Path, tmp_path: Path, capfdbinary: Any
 ) -> None:
     data, new = copy / "n1/data", tmp_path / "new"
@@ -277,7 +273,9 @@ def refused(capfdbinary: Any, *arguments: object) -> tuple[int, str]:
     return code, err.decode()
 
 
-def test_what_is_no_data_is_said(ring: Path, tmp_path: Path, capfdbinary: Any) -> None:
+def test_invalid_source_or_destination_is_rejected(
+    ring: Path, tmp_path: Path, capfdbinary: Any
+) -> None:
     assert refused(capfdbinary, tmp_path / "none")[0] == exits.USAGE
     code, words = refused(capfdbinary, tmp_path)
     assert code == exits.USAGE
@@ -291,7 +289,7 @@ def test_what_is_no_data_is_said(ring: Path, tmp_path: Path, capfdbinary: Any) -
     assert not inside.exists()
 
 
-def test_data_in_use_is_left_alone_and_no_node_opens_what_is_being_read(
+def test_salvage_and_a_running_node_lock_each_other_out(
     copy: Path, tmp_path: Path, capfdbinary: Any
 ) -> None:
     with dynamo.local(nodes=3, path=copy, partitions=PARTITIONS):
@@ -309,7 +307,7 @@ def test_data_in_use_is_left_alone_and_no_node_opens_what_is_being_read(
     assert b"StoreLocked" in done.stderr
 
 
-def test_a_full_disk_is_said_and_leaves_nothing(
+def test_full_disk_is_reported_and_leaves_no_files(
     ring: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Any
 ) -> None:
     with open("/dev/full", "wb") as full:

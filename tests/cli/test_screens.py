@@ -1,4 +1,4 @@
-"""Tables on a terminal of 80 columns, for a ring of 14 nodes with short names and long ones."""
+"""Table layout on an 80-column terminal, for 14 nodes with short and long names."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def rows(lines: list[str]) -> list[list[str]]:
     return [line.split() for line in lines if line.partition(" ")[0] in (*NAMES, "n11")]
 
 
-def test_status_keeps_names_addresses_and_hints_whole(capsys):
+def test_status_does_not_truncate_names_addresses_or_hints(capsys):
     lines = screen(capsys, "status")
     found = rows(lines)
     assert [row[0] for row in found] == [*NAMES, "n11"]
@@ -80,20 +80,20 @@ def test_status_keeps_names_addresses_and_hints_whole(capsys):
     assert f"120,400 → {LONG[1]}" in " ".join(" ".join(lines).split())
 
 
-def test_repair_status_breaks_no_number(capsys):
+def test_repair_status_does_not_wrap_numbers(capsys):
     found = rows(screen(capsys, "repair status"))
     assert [row[0] for row in found] == NAMES
     assert found[0] == ["n1", "on", "1d", "0h", "ago", "1,204", "1,204,332", "(66", "%)", "3"]
 
 
 @pytest.mark.parametrize("command", ["gossip", "cluster plan"])
-def test_nodes_stand_in_the_order_in_which_people_count(capsys, command):
+def test_nodes_are_listed_in_natural_order(capsys, command):
     main(["cluster", "join", "n11"])
     order = [row[0] for row in rows(screen(capsys, command))]
     assert [name for name in order if name != "n11"] == NAMES
 
 
-def test_groups_that_know_different_things_are_in_that_order_too(ring, capsys):
+def test_disagreeing_groups_are_listed_in_natural_order(ring, capsys):
     for name in ("n10", "n2", "n9"):
         ring.nodes[name].hash = "other"
         ring.nodes[name].state = "up"
@@ -101,13 +101,13 @@ def test_groups_that_know_different_things_are_in_that_order_too(ring, capsys):
     assert f"not all agree: n1 n3 n4 n5 n6 n7 n8 {LONG[0]} {LONG[2]} {LONG[3]} | n2 n9 n10)" in told
 
 
-def test_ring_and_hints_keep_names_whole(capsys):
+def test_ring_and_hints_do_not_truncate_names(capsys):
     for command in ("ring", "hints"):
         words = " ".join(screen(capsys, command)).split()
         assert {"n10", LONG[1]} <= {*words}
 
 
-def test_a_table_spares_columns_before_it_cuts_words(monkeypatch):
+def test_narrow_table_drops_optional_columns_before_splitting_words(monkeypatch):
     def drawn(columns: int) -> str:
         monkeypatch.setenv("COLUMNS", str(columns))
         made = show.table(["NODE", ">KEYS", "HOLDS"], [["n1", "1,000", "a b, c d"]], ["KEYS"])
@@ -125,7 +125,7 @@ def lines_of(table: object) -> list[str]:
     return captured.get().splitlines()
 
 
-def test_styles_stay_where_a_list_is_broken(monkeypatch):
+def test_styled_list_wraps_between_items(monkeypatch):
     monkeypatch.setenv("COLUMNS", "6")
     cell = Text("n1 a, ").append("n2 b", "bold")
     lines = lines_of(show.table(["X"], [[cell]]))

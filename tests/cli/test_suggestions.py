@@ -72,7 +72,7 @@ class TestOnARing:
             yield kv.bucket(self.where[-1])
 
     @pytest.mark.parametrize("group", [None, "int:1", b"-\xff"])
-    def test_every_way_to_a_conflict_leads_to_its_resolution(self, kv, capsys, group):
+    def test_every_conflict_suggests_a_working_resolve_command(self, kv, capsys, group):
         keys, where, place = [*AWKWARD, b"\0\xff"], self.where, kv
         if group is not None:
             keys += [0, -7, datetime(2030, 1, 1, tzinfo=UTC)]

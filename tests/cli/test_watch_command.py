@@ -21,7 +21,7 @@ def ring():
         yield found
 
 
-def test_each_state_reaches_a_pipe_at_once_until_ctrl_c(ring):
+def test_each_change_is_flushed_to_a_pipe_until_ctrl_c(ring):
     command = [sys.executable, "-m", "dynamo", "watch", "k", "--url", ring.url]
     with ring.client() as kv, subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as cli:
         try:
