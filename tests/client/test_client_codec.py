@@ -1,4 +1,4 @@
-"""Values and contexts survive the way to bytes and back, as the type they were."""
+"""Values and contexts round-trip through their encodings and keep their types."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def same(a: Any, b: Any) -> bool:
 
 @given(VALUES)
 @settings(max_examples=300, deadline=None)
-def test_auto_gives_back_what_went_in(value: Any) -> None:
+def test_auto_codec_round_trips_any_value(value: Any) -> None:
     coder = Coder()
     assert same(coder.decode("k", coder.encode("k", value)), value)
 
@@ -93,7 +93,7 @@ def test_auto_gives_back_what_went_in(value: Any) -> None:
         [[], {}, (), set(), frozenset(), "", b"", 0, None],
     ],
 )
-def test_auto_at_the_edges(value: Any) -> None:
+def test_auto_codec_round_trips_edge_values(value: Any) -> None:
     coder = Coder()
     assert same(coder.decode("k", coder.encode("k", value)), value)
 
@@ -132,7 +132,7 @@ class Stamp(dt.datetime):
     """As pandas, pendulum and freezegun have one."""
 
 
-def test_a_datetime_keeps_its_zone_and_so_its_time_of_day_in_winter() -> None:
+def test_datetime_keeps_its_named_zone_across_dst() -> None:
     coder = Coder()
     meeting = dt.datetime(2026, 7, 1, 9, tzinfo=BERLIN)
     back = coder.decode("k", coder.encode("k", meeting))
@@ -154,7 +154,7 @@ def test_a_datetime_keeps_its_zone_and_so_its_time_of_day_in_winter() -> None:
         *(defaultdict(int, a=1), defaultdict(None, a=1), defaultdict(list, a=defaultdict(set))),
     ],
 )
-def test_types_of_the_standard_library_come_back_as_themselves(value: Any) -> None:
+def test_standard_library_types_round_trip(value: Any) -> None:
     coder = Coder()
     back = coder.decode("k", coder.encode("k", value))
     assert same(back, value)
@@ -170,7 +170,7 @@ def numbers() -> list[tuple[Any, Any]]:
     ]
 
 
-def test_what_only_its_class_tells_from_a_plain_value_comes_back_as_that() -> None:
+def test_subclasses_and_numpy_scalars_decode_as_plain_values() -> None:
     coder = Coder()
     pair = namedtuple("pair", "x y")
     at = (2026, 7, 1, 9, 0, 0, 5, BERLIN)
@@ -207,14 +207,12 @@ def test_what_only_its_class_tells_from_a_plain_value_comes_back_as_that() -> No
         ),
     ],
 )
-def test_what_would_come_back_as_something_else_is_refused_with_the_way_out(
-    value: Any, way: str
-) -> None:
+def test_value_that_would_not_round_trip_is_rejected_with_advice(value: Any, way: str) -> None:
     with pytest.raises(CodecError, match=way):
         Coder().encode("k", value)
 
 
-def test_arrays_of_numpy_are_refused_and_so_is_what_is_more_exact_than_python() -> None:
+def test_numpy_arrays_and_high_precision_types_are_rejected() -> None:
     np = pytest.importorskip("numpy")
     for value, way in (
         (np.arange(3), r"value\.tolist\(\)"),
@@ -225,7 +223,7 @@ def test_arrays_of_numpy_are_refused_and_so_is_what_is_more_exact_than_python() 
             Coder().encode("k", value)
 
 
-def test_a_zone_that_nobody_knows_is_an_error_that_says_what_to_install() -> None:
+def test_unknown_time_zone_error_suggests_tzdata() -> None:
     coder = Coder()
     data = coder.encode("k", dt.time(9, tzinfo=BERLIN))
     for name in (b"Europe/Bonnnn", b"../../../etc/p", b"os.path/Berlin"):
@@ -233,7 +231,7 @@ def test_a_zone_that_nobody_knows_is_an_error_that_says_what_to_install() -> Non
             coder.decode("k", data.replace(b"Europe/Berlin", name))
 
 
-def test_nan_comes_back_as_nan() -> None:
+def test_nan_round_trips() -> None:
     coder = Coder()
     assert math.isnan(coder.decode("k", coder.encode("k", math.nan)))
 
@@ -287,7 +285,7 @@ class Held:
         ),
     ],
 )
-def test_values_have_the_bytes_that_they_had_in_version_1(value: Any, was: str) -> None:
+def test_encoding_is_unchanged_since_version_1(value: Any, was: str) -> None:
     """Else an element could not be taken out of a set that an older client has put it into."""
     coder = Coder()
     assert coder.encode("k", value).hex() == was
@@ -309,7 +307,7 @@ def test_version_1_reads_a_datetime_in_a_named_zone_at_its_offset() -> None:
         assert type(read.tzinfo) is dt.timezone
 
 
-def test_an_element_that_version_1_wrote_is_the_same_to_python_as_its_new_form() -> None:
+def test_datetime_encoded_by_version_1_equals_its_new_encoding() -> None:
     coder = Coder()
     meeting = dt.datetime(2026, 7, 1, 9, tzinfo=BERLIN)
     was = bytes.fromhex("01c71a0400323032362d30372d30315430393a30303a30302b30323a3030")
@@ -333,7 +331,7 @@ class Point:
     at: dt.datetime | None = None
 
 
-def test_structs_and_dataclasses_come_back_as_their_type() -> None:
+def test_structs_and_dataclasses_round_trip_in_a_typed_bucket() -> None:
     user = User("Ada", dt.date(1815, 12, 10), [uuid4()], Decimal("1.50"))
     users = Coder(type_=User)
     assert users.decode("k", users.encode("k", user)) == user
@@ -342,7 +340,7 @@ def test_structs_and_dataclasses_come_back_as_their_type() -> None:
     assert points.decode("k", points.encode("k", point)) == point
 
 
-def test_without_a_type_they_come_back_as_maps() -> None:
+def test_struct_decodes_as_a_dict_in_an_untyped_bucket() -> None:
     coder = Coder()
     plain = coder.decode("k", coder.encode("k", User("Ada", dt.date(1815, 12, 10))))
     assert plain["name"] == "Ada"
@@ -378,7 +376,7 @@ class Letters(Words):
         *((dt.timedelta, dt.timedelta(1)), (int | None, None), (tuple[int, str], (1, "a"))),
     ],
 )
-def test_a_typed_bucket_gives_back_classes(type_: Any, value: Any) -> None:
+def test_typed_bucket_restores_the_declared_type(type_: Any, value: Any) -> None:
     coder = Coder(type_=type_)
     back = coder.decode("k", coder.encode("k", value))
     assert type(back) is type(value)
@@ -394,26 +392,26 @@ def test_a_typed_bucket_gives_back_classes(type_: Any, value: Any) -> None:
         *((Order, {"color": 7, "tags": []}), (dict, {"a": Color.RED}), (Any, Color.RED)),
     ],
 )
-def test_a_typed_bucket_refuses_what_it_could_not_give_back(type_: Any, value: Any) -> None:
+def test_typed_bucket_rejects_values_it_could_not_decode(type_: Any, value: Any) -> None:
     with pytest.raises(CodecError, match=r"'k' cannot be encoded: .*bucket"):
         Coder(type_=type_).encode("k", value)
 
 
-def test_so_does_one_with_another_codec() -> None:
+def test_typed_bucket_with_json_codec_checks_the_type() -> None:
     words = Coder("json", Words)
     assert words.decode("k", words.encode("k", Words(Counter(a=2)))) == Words(Counter(a=2))
     with pytest.raises(CodecError, match="this bucket holds Words, and this int does not fit"):
         words.encode("k", 5)
 
 
-def test_a_typed_bucket_takes_all_that_fits_its_type() -> None:
+def test_typed_bucket_accepts_any_value_convertible_to_its_type() -> None:
     words = Coder(type_=Words)
     for value in ({"seen": {"a": 2}}, Letters(Counter(a=2), more=1), Words(Counter(a=2))):
         assert words.decode("k", words.encode("k", value)) == Words(Counter(a=2))
     assert Coder(type_=list[int]).encode("k", (1, 2)) == Coder().encode("k", (1, 2))
 
 
-def test_a_value_that_does_not_fit_the_type_is_an_error_that_names_the_key() -> None:
+def test_decoding_the_wrong_type_raises_an_error_naming_the_key() -> None:
     data = Coder().encode("k", {"name": 7})
     with pytest.raises(CodecError, match=r"'user:1'.*name") as caught:
         Coder(type_=User).decode("user:1", data)
@@ -450,7 +448,7 @@ def test_raw_costs_one_byte_and_takes_any_buffer() -> None:
         ("auto", Point),
     ],
 )
-def test_what_a_codec_cannot_say_is_refused(codec: str, value: Any) -> None:
+def test_unencodable_value_is_rejected(codec: str, value: Any) -> None:
     with pytest.raises(CodecError, match="'k' cannot be encoded"):
         Coder(codec).encode("k", value)
 
@@ -481,7 +479,7 @@ class Upper:
         return data.decode()
 
 
-def test_a_codec_of_ones_own() -> None:
+def test_custom_codec() -> None:
     coder = Coder(Upper())
     data = coder.encode("k", "abc")
     assert data == b"\xc8ABC"
@@ -514,7 +512,7 @@ def test_encode_and_decode_are_all_that_a_codec_needs() -> None:
         coder.decode("k", data[:5])
 
 
-def test_a_codec_of_ones_own_in_a_bucket_with_a_type() -> None:
+def test_custom_codec_in_a_typed_bucket() -> None:
     for type_, value in ((Color, Color.RED), (Text, Text("a")), (User, User("a", dt.date.min))):
         coder = Coder(Pickled(), type_)
         assert coder.decode("k", coder.encode("k", value)) == value
@@ -522,7 +520,7 @@ def test_a_codec_of_ones_own_in_a_bucket_with_a_type() -> None:
             coder.encode("k", 5)
 
 
-def test_a_codec_that_lacks_something_is_refused_when_the_bucket_is_made() -> None:
+def test_incomplete_codec_is_rejected_up_front() -> None:
     class Half:
         encode = staticmethod(pickle.dumps)
 
@@ -540,7 +538,7 @@ def test_a_codec_that_lacks_something_is_refused_when_the_bucket_is_made() -> No
     assert Coder(Static).encode("k", 1)[1:] == pickle.dumps(1)
 
 
-def test_a_codec_that_gives_no_bytes_is_named() -> None:
+def test_codec_that_does_not_return_bytes_is_named_in_the_error() -> None:
     class Text:
         encode = staticmethod(json.dumps)
         decode = staticmethod(json.loads)
@@ -549,7 +547,7 @@ def test_a_codec_that_gives_no_bytes_is_named() -> None:
         Coder(Text()).encode("k", 1)
 
 
-def test_codecs_that_do_not_exist_or_take_a_tag_that_is_ours_are_refused() -> None:
+def test_unknown_codec_or_reserved_tag_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match="auto, raw, json, utf8"):
         Coder("yaml")
     mine = Upper()
@@ -562,7 +560,7 @@ def test_codecs_that_do_not_exist_or_take_a_tag_that_is_ours_are_refused() -> No
 
 
 @given(st.binary())
-def test_a_context_survives_its_token(raw: bytes) -> None:
+def test_context_round_trips_through_its_token(raw: bytes) -> None:
     context = Context(raw)
     again = Context.from_token(context.to_token())
     assert again == context
@@ -578,7 +576,7 @@ def test_a_context_compares_with_contexts_only() -> None:
 
 
 @pytest.mark.parametrize("token", ["", "A", "!!!!", "AAAA", "ä", "AQAAAAA=", None, 7, b"AQAA", " "])
-def test_what_is_no_token_is_a_value_error(token: Any) -> None:
+def test_invalid_context_token_raises_value_error(token: Any) -> None:
     with pytest.raises(ValueError, match="token"):
         Context.from_token(token)
 

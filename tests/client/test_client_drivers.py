@@ -1,4 +1,4 @@
-"""Both drivers over real sockets, against fake nodes on loopback."""
+"""The blocking and asyncio drivers over real sockets, against fake nodes on loopback."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def ring() -> Iterator[FakeRing]:
 # --- the same story with both drivers ---------------------------------------------------------
 
 
-def test_a_story_with_the_blocking_client(ring: FakeRing) -> None:
+def test_basic_operations_with_the_blocking_client(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, wait=5) as kv:
         assert kv.get("a") is None
         assert kv.get("a", default=[]) == []
@@ -60,7 +60,7 @@ def test_a_story_with_the_blocking_client(ring: FakeRing) -> None:
         assert kv.ping() < 5
 
 
-def test_the_same_story_with_the_asyncio_client(ring: FakeRing) -> None:
+def test_basic_operations_with_the_asyncio_client(ring: FakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, wait=5) as kv:
             assert await kv.get("a") is None
@@ -107,7 +107,7 @@ def test_both_clients_have_the_same_calls_with_the_same_arguments() -> None:
         assert one.__doc__ == other.__doc__
 
 
-def test_buckets_share_connections_and_not_keys(ring: FakeRing) -> None:
+def test_buckets_of_one_client_have_separate_keys(ring: FakeRing) -> None:
     with dynamo.connect(ring.url) as kv:
         carts = kv.bucket("carts", type=list[str], merge=dynamo.merge.union)
         carts["a"] = ["tea"]
@@ -119,7 +119,7 @@ def test_buckets_share_connections_and_not_keys(ring: FakeRing) -> None:
         assert raw["a"] == b"\x00"
 
 
-def test_scans_are_refused_with_advice(ring: FakeRing) -> None:
+def test_len_iteration_and_clear_are_rejected_with_advice(ring: FakeRing) -> None:
     with dynamo.connect(ring.url) as kv:
         for scan in (lambda: len(kv), lambda: list(kv), lambda: kv.clear()):
             with pytest.raises(TypeError, match=r"whole ring|use delete_all"):
@@ -127,7 +127,7 @@ def test_scans_are_refused_with_advice(ring: FakeRing) -> None:
         assert kv
 
 
-def test_one_conflict_resolved_with_either_driver() -> None:
+def test_conflict_can_be_resolved_with_either_driver() -> None:
     def two_values(name: str, message: Message) -> Any:
         if not isinstance(message, m.Get):
             return NotImplemented
@@ -165,7 +165,7 @@ async def connected(kv: dynamo.AsyncClient) -> None:
             await asyncio.sleep(0.001)
 
 
-def test_what_one_turn_of_the_loop_issues_arrives_in_one_frame(ring: FakeRing) -> None:
+def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url) as kv:
             await connected(kv)
@@ -180,7 +180,7 @@ def test_what_one_turn_of_the_loop_issues_arrives_in_one_frame(ring: FakeRing) -
     asyncio.run(story())
 
 
-def test_reads_go_out_while_others_of_their_turn_still_come(ring: FakeRing) -> None:
+def test_concurrent_reads_are_flushed_in_groups_of_32(ring: FakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url) as kv:
             await connected(kv)
@@ -203,7 +203,7 @@ def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> 
 # --- failures ---------------------------------------------------------------------------------
 
 
-def test_a_killed_node_is_left_at_once_and_not_by_timeout(ring: FakeRing) -> None:
+def test_killed_node_causes_failover_without_waiting_for_the_timeout(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=20) as kv:
         kv["a"] = 1
         ring.answer = lambda name, message: None if name == "n1" else NotImplemented
@@ -220,7 +220,7 @@ def test_a_killed_node_is_left_at_once_and_not_by_timeout(ring: FakeRing) -> Non
         assert time.monotonic() - began < 2  # a third of the timeout would be 6.7 s
 
 
-def test_deadlines_are_kept_by_both_drivers() -> None:
+def test_both_drivers_enforce_deadlines() -> None:
     async def story(url: str) -> float:
         async with dynamo.connect_async(url) as kv:
             await kv.ping()
@@ -240,7 +240,7 @@ def test_deadlines_are_kept_by_both_drivers() -> None:
         assert 0.149 <= asyncio.run(story(fake.url)) < 1
 
 
-def test_a_deadline_block_only_shrinks_and_covers_several_calls() -> None:
+def test_deadline_block_spans_calls_and_cannot_be_extended() -> None:
     with FakeRing(answer=silent) as fake, dynamo.connect(fake.url, timeout=30) as kv:
         kv.ping()
         began = time.monotonic()
@@ -253,7 +253,7 @@ def test_a_deadline_block_only_shrinks_and_covers_several_calls() -> None:
             dynamo.deadline(0)
 
 
-def test_unreachable_seeds_are_listed_one_by_one() -> None:
+def test_connection_error_lists_each_unreachable_seed() -> None:
     with socket.socket() as taken:  # bound and not listening: connections are refused
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -264,7 +264,7 @@ def test_unreachable_seeds_are_listed_one_by_one() -> None:
         assert isinstance(caught.value, ConnectionError)
 
 
-def test_refusals_reach_the_caller_with_their_numbers() -> None:
+def test_quorum_unavailable_reports_required_and_alive_counts() -> None:
     def refuse(name: str, message: Message) -> Any:
         if isinstance(message, m.Ring):
             return NotImplemented
@@ -313,7 +313,7 @@ def test_eight_threads_share_one_client(ring: FakeRing) -> None:
     assert errors == []
 
 
-def test_a_thread_with_a_short_call_leaves_the_lead_to_one_with_a_long_call() -> None:
+def test_follower_thread_takes_over_polling_when_the_leader_returns() -> None:
     """The leader leaves while a follower still waits: somebody must go on receiving."""
     release = threading.Event()
 
@@ -397,7 +397,7 @@ def test_closing_ends_calls_of_other_threads() -> None:
             kv.get("k")
 
 
-def test_a_client_that_nobody_closed_warns_with_the_line_that_made_it(ring: FakeRing) -> None:
+def test_unclosed_client_warns_with_its_creation_site(ring: FakeRing) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         kv = dynamo.connect(ring.url)
@@ -418,7 +418,7 @@ def test_a_client_that_nobody_closed_warns_with_the_line_that_made_it(ring: Fake
 # --- asyncio ----------------------------------------------------------------------------------
 
 
-def test_a_cancelled_call_is_forgotten() -> None:
+def test_cancelled_call_is_no_longer_in_flight() -> None:
     async def story(url: str) -> None:
         async with dynamo.connect_async(url, timeout=20) as kv:
             await kv.ping()
@@ -467,7 +467,7 @@ def test_closing_ends_calls_of_other_tasks() -> None:
         asyncio.run(story(fake.url))
 
 
-def test_more_calls_at_once_than_allowed_are_shed_and_batches_wait(ring: FakeRing) -> None:
+def test_calls_beyond_max_in_flight_are_shed_but_batches_wait(ring: FakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, max_in_flight=10) as kv:
             await kv.ping()
@@ -479,7 +479,7 @@ def test_more_calls_at_once_than_allowed_are_shed_and_batches_wait(ring: FakeRin
     asyncio.run(story())
 
 
-def test_large_values_and_many_frames_arrive_whole(ring: FakeRing) -> None:
+def test_large_values_across_many_frames_arrive_intact(ring: FakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, timeout=20) as kv:
             big = {f"k{i}": os.urandom(300_000) for i in range(20)}
@@ -535,7 +535,7 @@ class Changing:
         return [f"{host}:{port}" for _, host, port in self.fake.members]
 
 
-def test_the_blocking_client_follows_a_ring_in_which_nodes_come_and_go() -> None:
+def test_blocking_client_follows_membership_changes() -> None:
     changing = Changing()
     with changing.fake as fake, dynamo.connect(fake.url_of("n1"), timeout=10) as kv:
         wires = kv._core._wires
@@ -555,7 +555,7 @@ def test_the_blocking_client_follows_a_ring_in_which_nodes_come_and_go() -> None
         assert "n1" not in [name for name, _ in fake.frames]
 
 
-def test_threads_share_a_client_while_nodes_come_and_go() -> None:
+def test_threads_share_a_client_during_membership_changes() -> None:
     changing = Changing()
     errors: list[BaseException] = []
     over = threading.Event()
@@ -585,7 +585,7 @@ def test_threads_share_a_client_while_nodes_come_and_go() -> None:
         assert sorted(kv._core._wires._sockets) == sorted(changing.addresses[1:])
 
 
-def test_the_asyncio_client_follows_a_ring_in_which_nodes_come_and_go() -> None:
+def test_asyncio_client_follows_membership_changes() -> None:
     changing = Changing()
 
     async def story(fake: FakeRing) -> None:
@@ -607,7 +607,7 @@ def test_the_asyncio_client_follows_a_ring_in_which_nodes_come_and_go() -> None:
         asyncio.run(story(fake))
 
 
-def test_a_node_that_leaves_while_its_answer_is_waited_for_may_still_give_it() -> None:
+def test_node_that_leaves_can_still_answer_a_pending_request() -> None:
     changing = Changing()
     release = threading.Event()
     ordinary = changing.answer

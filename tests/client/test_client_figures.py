@@ -1,4 +1,4 @@
-"""What a client counts, and tells Prometheus."""
+"""Client metrics, their Prometheus collector, and client logging."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dynamo.testing import FakeClient, Ring
 from tests.support.client_fakes import FakeRing
 
 
-def test_each_outcome_is_counted_under_its_name() -> None:
+def test_requests_are_counted_by_outcome() -> None:
     with Ring(nodes=3) as ring:
         kv = ring.client(merge=dynamo.merge.union)
         kv.put("k", ["a"], context=None)
@@ -37,7 +37,7 @@ def test_each_outcome_is_counted_under_its_name() -> None:
         assert json.loads(json.dumps(found)) == found
 
 
-def test_quantiles_buckets_and_the_sum_are_those_of_the_answers() -> None:
+def test_latency_statistics_cover_only_successful_requests() -> None:
     kv = FakeClient()
     for ms in (3, 3, 3, 700):
         kv.slow(ms / 1000, times=1)
@@ -54,7 +54,7 @@ def test_quantiles_buckets_and_the_sum_are_those_of_the_answers() -> None:
     assert found["latency"]["put"]["count"] == 0
 
 
-def test_what_is_remembered_of_long_times_has_a_limit_and_no_figure_falls() -> None:
+def test_thinning_latency_samples_bounds_memory_and_keeps_totals() -> None:
     figures, rng = Figures(), random.Random(1)
     for ms in [*range(5_000), *[rng.randrange(20_000) for _ in range(5_000)]]:
         figures.took[ms << ANSWER_BITS | m.NUMBERS[m.GetOk]] += 1
@@ -68,7 +68,7 @@ def test_what_is_remembered_of_long_times_has_a_limit_and_no_figure_falls() -> N
         assert after[name] == pytest.approx(before[name], rel=0.04)
 
 
-def test_prometheus_gets_every_figure_of_every_client() -> None:
+def test_collector_exports_every_metric_of_every_client() -> None:
     prometheus = pytest.importorskip("prometheus_client")
     registry = prometheus.CollectorRegistry()
     with Ring(nodes=3) as ring:
@@ -90,7 +90,7 @@ def test_prometheus_gets_every_figure_of_every_client() -> None:
 
 
 @pytest.mark.net
-def test_the_log_tells_of_nodes_and_of_the_ring(caplog: pytest.LogCaptureFixture) -> None:
+def test_ring_and_node_reachability_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "dynamo")
     with FakeRing() as ring, dynamo.connect(ring.url) as kv:
         kv["a"] = 1

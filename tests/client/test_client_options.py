@@ -1,4 +1,4 @@
-"""URLs, keywords and the public face of the package."""
+"""Connection URLs, keyword options and the package's public names."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_the_key_file_comes_from_keyword_url_or_environment_in_this_order() -> N
         ("dynamo://[::1", "not a valid URL"),
     ],
 )
-def test_a_url_that_is_wrong_says_what_is_allowed(url: str, says: str) -> None:
+def test_invalid_url_error_says_what_is_allowed(url: str, says: str) -> None:
     with pytest.raises(ValueError) as caught:
         parse_url(url)
     assert isinstance(caught.value, dynamo.ConfigurationError)
@@ -104,13 +104,13 @@ def test_a_url_that_is_wrong_says_what_is_allowed(url: str, says: str) -> None:
         ({"max_in_flight": 0}, "at least 1"),
     ],
 )
-def test_a_keyword_that_is_wrong_says_what_is_allowed(keywords: dict[str, Any], says: str) -> None:
+def test_invalid_keyword_error_says_what_is_allowed(keywords: dict[str, Any], says: str) -> None:
     with pytest.raises(dynamo.ConfigurationError) as caught:
         resolve("dynamo://h", {}, keywords)
     assert says in str(caught.value)
 
 
-def test_a_view_changes_calls_and_not_the_connection() -> None:
+def test_view_can_change_call_options_but_not_connection_options() -> None:
     changed = for_view(Options(r=2), {"w": "all", "timeout": 0.1})
     assert (changed.r, changed.w, changed.timeout_ms) == (2, ALL, 100)
     with pytest.raises(dynamo.ConfigurationError, match="when connecting"):
@@ -137,7 +137,7 @@ def test_importing_dynamo_loads_neither_sockets_nor_engines() -> None:
     )
 
 
-def test_every_public_name_exists_and_strangers_do_not() -> None:
+def test_public_names_resolve_and_unknown_names_raise() -> None:
     for name in dynamo.__all__:
         if name not in ("local", "__version__"):  # need the other layers, or an installation
             assert getattr(dynamo, name) is not None
@@ -164,7 +164,7 @@ def test_every_public_name_exists_and_strangers_do_not() -> None:
         ("BadContext", ValueError),
     ],
 )
-def test_errors_are_dynamo_errors_and_the_built_in_one_expects(name: str, builtin: type) -> None:
+def test_errors_subclass_dynamo_error_and_the_matching_builtin(name: str, builtin: type) -> None:
     error = getattr(dynamo, name)
     assert issubclass(error, dynamo.DynamoError)
     assert issubclass(error, builtin)

@@ -1,4 +1,4 @@
-"""The client across processes: what calls return and raise, clients as arguments, and forks."""
+"""The client across processes: pickling errors, results and clients, and forking."""
 
 from __future__ import annotations
 
@@ -122,7 +122,9 @@ TRACE = dynamo.Trace("n1", ["n1"], ["n1", "n2"], 0.25, ("n1",), (), (STEP,))
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("kind", list(all_errors()), ids=lambda kind: kind.__name__)
-def test_every_error_arrives_as_it_was(kind: type[errors.DynamoError], way: Any) -> None:
+def test_every_error_survives_pickling_and_copying(
+    kind: type[errors.DynamoError], way: Any
+) -> None:
     error = made(kind)
     again = way(error)
     assert again is not error
@@ -130,7 +132,7 @@ def test_every_error_arrives_as_it_was(kind: type[errors.DynamoError], way: Any)
     assert facts(there_and_back(again)) == facts(error)
 
 
-def test_the_errors_that_are_found_are_all_that_are_public() -> None:
+def test_error_discovery_covers_all_public_errors() -> None:
     public = {
         found
         for name in dynamo.__all__
@@ -180,18 +182,18 @@ OTHERS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", RESULTS)
-def test_every_result_arrives_as_it_was(name: str, way: Any) -> None:
+def test_every_result_survives_pickling_and_copying(name: str, way: Any) -> None:
     result = RESULTS[name]()
     assert facts(way(result)) == facts(result)
 
 
-def test_every_public_class_is_known_here() -> None:
+def test_every_public_class_is_classified_in_this_module() -> None:
     found = {name for name in dynamo.__all__ if inspect.isclass(getattr(dynamo, name))}
     found -= {name for name in found if issubclass(getattr(dynamo, name), Exception)}
     assert found == {*RESULTS, *OTHERS}
 
 
-def test_a_conflict_from_another_process_says_what_to_do_instead() -> None:
+def test_resolving_an_unpickled_conflict_suggests_put_with_context() -> None:
     error = dynamo.ConflictError(
         "two values",
         key="k",
@@ -206,7 +208,7 @@ def test_a_conflict_from_another_process_says_what_to_do_instead() -> None:
         again.resolve(3)
 
 
-def test_an_entry_from_another_process_still_tells_of_its_conflict() -> None:
+def test_unpickled_entry_still_raises_its_conflict() -> None:
     assert there_and_back(entry(1)).value == 1
     with pytest.raises(dynamo.ConflictError, match="at home"):
         _ = copy.copy(entry(2, 1)).value
@@ -223,7 +225,7 @@ class Strange(Exception):
         super().__init__(f"{one} and {other}")
 
 
-def test_a_batch_with_an_error_that_cannot_travel_arrives_all_the_same() -> None:
+def test_batch_result_pickles_even_if_one_error_does_not() -> None:
     failed = {"a": Strange(1, 2), "b": errors.DiskFull("full", key="b")}
     some = dynamo.Results()
     some.failed.update(failed)
@@ -237,7 +239,7 @@ def raising(error: Exception) -> None:
     raise error
 
 
-def test_an_executor_hands_on_errors_and_results() -> None:
+def test_process_pool_returns_errors_and_results() -> None:
     with ProcessPoolExecutor(1) as pool:
         for kind in (errors.ConnectionFailed, errors.ConflictError, errors.BatchError):
             error = made(kind)
@@ -278,7 +280,7 @@ def put_ids(fake: FakeRing) -> list[bytes]:
     return [each.put_id for _, asked in fake.frames for each in asked if isinstance(each, m.Put)]
 
 
-def test_a_client_goes_on_in_a_forked_child_and_the_parent_is_unharmed(ring: FakeRing) -> None:
+def test_client_works_in_both_child_and_parent_after_fork(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = 1
 
@@ -319,7 +321,7 @@ other._core.close()
 """
 
 
-def test_a_fork_without_the_hooks_of_python_is_noticed(ring: FakeRing) -> None:
+def test_fork_that_bypasses_python_hooks_is_detected(ring: FakeRing) -> None:
     """As uWSGI forks. From a process with one thread: such a fork frees no lock of Python's own."""
     command = [sys.executable, "-c", BARE_FORK, ring.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
@@ -332,7 +334,7 @@ def test_a_client_that_was_closed_before_the_fork_stays_closed(ring: FakeRing) -
     assert type(in_a_fork(lambda: kv.get("a"))) is dynamo.ClientClosed
 
 
-def test_a_fork_of_a_fork(ring: FakeRing) -> None:
+def test_client_works_across_nested_forks(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = [0]
 
@@ -347,7 +349,7 @@ def test_a_fork_of_a_fork(ring: FakeRing) -> None:
         assert len({each[:8] for each in ids}) == 3
 
 
-def test_forks_in_the_middle_of_calls_of_other_threads(ring: FakeRing) -> None:
+def test_fork_while_other_threads_are_making_calls(ring: FakeRing) -> None:
     stop = threading.Event()
     failures: list[BaseException] = []
 
@@ -390,7 +392,7 @@ def test_forks_in_the_middle_of_calls_of_other_threads(ring: FakeRing) -> None:
         assert failures == []
 
 
-def test_no_lock_that_another_thread_held_stays_locked_in_the_child(ring: FakeRing) -> None:
+def test_locks_held_by_other_threads_are_reset_after_fork(ring: FakeRing) -> None:
     session = dynamo.Session()
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv.with_session(session)
@@ -420,7 +422,7 @@ def test_no_lock_that_another_thread_held_stays_locked_in_the_child(ring: FakeRi
             holder.join(5)
 
 
-def test_an_asyncio_client_goes_on_in_a_child_with_a_loop_of_its_own(ring: FakeRing) -> None:
+def test_asyncio_client_works_after_fork_only_in_a_new_event_loop(ring: FakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=10)
 
     async def count() -> Any:
@@ -439,7 +441,7 @@ def test_an_asyncio_client_goes_on_in_a_child_with_a_loop_of_its_own(ring: FakeR
     asyncio.run(story())
 
 
-def test_an_asyncio_client_that_was_in_use_before_the_fork(ring: FakeRing) -> None:
+def test_asyncio_client_used_before_fork_works_in_both_processes(ring: FakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=10)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(kv.put("a", 1))
@@ -449,7 +451,7 @@ def test_an_asyncio_client_that_was_in_use_before_the_fork(ring: FakeRing) -> No
     loop.close()
 
 
-def test_an_asyncio_client_whose_process_forks_in_the_middle_of_a_turn(ring: FakeRing) -> None:
+def test_asyncio_client_survives_fork_with_an_unsent_request(ring: FakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=5)
 
     async def story() -> None:
@@ -520,7 +522,7 @@ def test_a_client_as_an_argument_opens_one_connection_in_each_worker(
         assert kv["a"] == 1
 
 
-def test_an_arrival_is_a_client_of_its_own_with_shared_connections(ring: FakeRing) -> None:
+def test_unpickled_clients_share_connections_but_close_independently(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         one, other = there_and_back([kv, kv.bucket("default")])
         again = there_and_back(one)
@@ -537,7 +539,7 @@ def test_an_arrival_is_a_client_of_its_own_with_shared_connections(ring: FakeRin
         assert there_and_back(kv).metrics()["requests"]["get"]["ok"] == 0
 
 
-def test_a_view_arrives_with_its_options_type_merge_function_and_codec(ring: FakeRing) -> None:
+def test_pickled_view_keeps_its_options_type_merge_function_and_codec(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=7.5, merge=dynamo.merge.newest, codec="json") as kv:
         view = kv.bucket("carts", type=dict[str, int], merge=dynamo.merge.union).with_options(r=1)
         again = there_and_back(view)
@@ -563,7 +565,7 @@ class Own:
         return data.decode()
 
 
-def test_merge_functions_that_are_made_of_others_go_along(ring: FakeRing) -> None:
+def test_composed_merge_functions_can_be_pickled(ring: FakeRing) -> None:
     by_field = dynamo.merge.by_field({"tags": dynamo.merge.union}, dynamo.merge.greatest(len))
     with dynamo.connect(ring.url, merge=by_field) as kv:
         merge = there_and_back(kv)._merge
@@ -571,7 +573,7 @@ def test_merge_functions_that_are_made_of_others_go_along(ring: FakeRing) -> Non
     assert merge(siblings) == by_field(siblings) == {"tags": [2, 1], "name": "Adele"}
 
 
-def test_a_fork_of_a_process_that_was_sent_a_client(ring: FakeRing) -> None:
+def test_unpickled_client_works_after_fork(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         there = there_and_back(kv)
         there["a"] = 1
@@ -579,7 +581,7 @@ def test_a_fork_of_a_process_that_was_sent_a_client(ring: FakeRing) -> None:
         assert there["a"] == 1
 
 
-def test_a_session_goes_along_as_its_token() -> None:
+def test_pickled_views_keep_their_session_and_crdt_handles_work() -> None:
     with dynamo.local(nodes=1, durability="memory") as ring, ring.client() as kv:
         mine = kv.with_session(dynamo.Session(keys_max=7))
         mine["a"] = 1
@@ -593,7 +595,7 @@ def test_a_session_goes_along_as_its_token() -> None:
         assert (kv.counter("hits").value, kv.map("user").value) == (1, {"visits": 2})
 
 
-def test_a_copy_of_a_client_is_the_same_client(ring: FakeRing) -> None:
+def test_copied_client_shares_the_original_connections(ring: FakeRing) -> None:
     with dynamo.connect(ring.url) as kv:
         for view in (kv, kv.bucket("other"), an_async_client(ring)):
             for twin in (copy.copy(view), copy.deepcopy({"kv": view})["kv"]):
@@ -602,7 +604,7 @@ def test_a_copy_of_a_client_is_the_same_client(ring: FakeRing) -> None:
                 assert twin.name == view.name
 
 
-def test_a_key_goes_by_the_path_of_its_file(
+def test_access_key_is_pickled_as_a_path_without_the_secret(
     ring: FakeRing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = "s" * 40
@@ -619,14 +621,14 @@ def test_a_key_goes_by_the_path_of_its_file(
             again.get("a")
 
 
-def test_what_cannot_go_to_another_process_says_what_can(ring: FakeRing) -> None:
+def test_pickling_a_fake_client_or_scan_raises_a_helpful_error(ring: FakeRing) -> None:
     with pytest.raises(TypeError, match="FakeClient cannot be pickled"):
         pickle.dumps(dynamo.testing.FakeClient())
     with dynamo.connect(ring.url) as kv, pytest.raises(TypeError, match=r"after=.*cursor"):
         pickle.dumps(kv.scan())
 
 
-def test_clients_that_are_not_used_any_more_are_closed(ring: FakeRing) -> None:
+def test_cache_of_unpickled_clients_is_bounded(ring: FakeRing) -> None:
     before = {*arrivals._cores._all}
     held = None
     for number in range(arrivals.KEPT_MAX + 3):
@@ -639,7 +641,7 @@ def test_clients_that_are_not_used_any_more_are_closed(ring: FakeRing) -> None:
     del held
 
 
-def test_asyncio_clients_as_arguments_share_the_connections_of_their_loop(ring: FakeRing) -> None:
+def test_unpickled_asyncio_clients_share_connections_per_event_loop(ring: FakeRing) -> None:
     async def story(kv: dynamo.AsyncClient) -> Any:
         await asyncio.gather(*(there_and_back(kv).put(f"k{i}", i) for i in range(50)))
         async with there_and_back(kv) as one:
@@ -659,7 +661,7 @@ def test_asyncio_clients_as_arguments_share_the_connections_of_their_loop(ring: 
         assert list(pool.map(count, [kv] * 5)) == [1, 2, 3, 4, 5]
 
 
-def test_nothing_is_left_or_said_when_a_process_ends(ring: FakeRing) -> None:
+def test_process_with_unpickled_clients_exits_without_warnings(ring: FakeRing) -> None:
     """With all warnings on, though nobody closes what arrived."""
     program = (
         "import asyncio, pickle, sys\n"

@@ -1,4 +1,4 @@
-"""What fingers know from other stores gets an error that says what to use instead."""
+"""Methods and arguments familiar from other stores raise an error that names the equivalent."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_arguments_of_other_stores_have_a_hint(call: Callable[[Any], Any], hint:
         asyncio.run(story())
 
 
-def test_the_calls_themselves_look_and_work_as_they_did() -> None:
+def test_hint_wrappers_preserve_behavior_and_signatures() -> None:
     kv = FakeClient()
     kv["a"] = 1
     kv.delete(key="a", w="all")

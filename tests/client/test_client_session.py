@@ -1,6 +1,6 @@
-"""The session alone: virtual time, answers made by hand, no sockets and no sleeps.
+"""The client protocol engine in virtual time, with scripted responses and no sockets.
 
-Invariants CL1-CL4 are those of `dynamo/client/protocol/engine.py`.
+Invariants CL1-CL4 are defined in `dynamo/client/protocol/engine.py`.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Desk:
 # --- routing ----------------------------------------------------------------------------------
 
 
-def test_requests_go_to_the_first_owner_of_their_arc() -> None:
+def test_requests_go_to_the_primary_replica_of_their_partition() -> None:
     desk = Desk(ring=False)
     owners = [[2, 1, 0], [0, 1, 2], [1, 2, 0], [3, 0, 1]] * 2
     desk.get()
@@ -131,7 +131,7 @@ def test_operations_wait_for_the_ring_and_then_go_out_together() -> None:
     assert [(a, [type(x) for x in batch]) for a, batch in frames] == [(A1, [m.Put, m.Get])]
 
 
-def test_the_next_seed_is_asked_when_one_is_silent_or_refuses() -> None:
+def test_next_seed_is_tried_after_a_timeout_or_refused_connection() -> None:
     desk = Desk(seeds=(A1, A2, A3), ring=False)
     desk.refusing = [A2]
     desk.get()
@@ -157,7 +157,7 @@ def test_the_tag_of_the_first_ring_is_pinned() -> None:
     assert desk.session.stats["malformed"] == 1
 
 
-def test_garbage_and_impossible_rings_are_counted_and_dropped() -> None:
+def test_malformed_frames_and_rings_are_counted_and_dropped() -> None:
     desk = Desk(ring=False)
     desk.get()
     req = desk.sent()[0][1].req
@@ -170,7 +170,7 @@ def test_garbage_and_impossible_rings_are_counted_and_dropped() -> None:
     assert isinstance(desk.sent()[0][1], m.Ring)
 
 
-def test_a_pinned_client_asks_nobody_else_whatever_happens() -> None:
+def test_pinned_client_never_contacts_another_node() -> None:
     desk = Desk(ring=False, via=A3, seeds=(A1, A2))
     op = desk.put()
     (address, asked) = desk.sent()[0]
@@ -184,7 +184,7 @@ def test_a_pinned_client_asks_nobody_else_whatever_happens() -> None:
     assert desk.ended() == [op]
 
 
-def test_via_of_a_name_that_is_no_member_is_an_error_that_lists_them() -> None:
+def test_via_unknown_node_raises_an_error_listing_the_members() -> None:
     desk = Desk()
     op = desk.get(pin="n9")
     assert desk.ended() == [op]
@@ -203,7 +203,7 @@ def test_an_old_ring_is_refreshed_with_the_next_request() -> None:
     assert first != second
 
 
-def test_a_newer_ring_moves_requests_to_the_new_owners() -> None:
+def test_newer_ring_routes_requests_to_the_new_replicas() -> None:
     desk = Desk()
     desk.now += 10_001
     desk.get()
@@ -214,7 +214,7 @@ def test_a_newer_ring_moves_requests_to_the_new_owners() -> None:
     assert desk.sent()[0][0] == A4
 
 
-def test_the_same_version_with_other_addresses_is_taken_and_an_older_one_is_not() -> None:
+def test_ring_with_new_addresses_is_accepted_but_an_older_version_is_not() -> None:
     """A ring that was restarted with other ports, and a node that was away."""
     desk = Desk()
     moved = [(name, host, port + 100) for name, host, port in MEMBERS]
@@ -230,7 +230,7 @@ def test_the_same_version_with_other_addresses_is_taken_and_an_older_one_is_not(
 # --- tries ------------------------------------------------------------------------------------
 
 
-def test_a_silent_put_goes_to_the_next_owners_with_one_id_and_rising_attempts() -> None:
+def test_unanswered_put_is_retried_on_other_replicas_with_the_same_id() -> None:
     """CL2. Time is shared out: 900 ms over three tries."""
     desk = Desk()
     desk.put()
@@ -258,7 +258,7 @@ def refuse_all(desk: Desk) -> int:
     return asked
 
 
-def test_a_ring_with_too_much_to_do_is_not_asked_three_times_as_much() -> None:
+def test_retry_budget_limits_load_on_an_overloaded_ring() -> None:
     """A node refused four of five, clients tried each three times, and it had fifteen to refuse."""
     desk = Desk()
     for _ in range(5_000):
@@ -271,14 +271,14 @@ def test_a_ring_with_too_much_to_do_is_not_asked_three_times_as_much() -> None:
     assert desk.session.stats["retries_spared"]
 
 
-def test_after_a_calm_time_a_batch_may_be_refused_and_tried_again() -> None:
+def test_full_retry_budget_lets_every_request_of_a_burst_retry() -> None:
     desk = Desk()
     for _ in range(int(RETRIES[1] / 2)):
         desk.put(timeout_ms=900)
     assert refuse_all(desk) == 3 * int(RETRIES[1] / 2)
 
 
-def test_what_is_refused_of_a_batch_waits_until_it_is_taken_up() -> None:
+def test_overloaded_batch_request_is_retried_until_accepted() -> None:
     """`put_many` has so many under way and no more, and its caller wants all of them done."""
     desk = Desk()
     desk.session._retries.owed = 512.0
@@ -295,7 +295,7 @@ def test_what_is_refused_of_a_batch_waits_until_it_is_taken_up() -> None:
     assert op.error is None
 
 
-def test_a_batch_has_fewer_under_way_where_some_are_refused() -> None:
+def test_batch_window_shrinks_on_overload_and_then_grows() -> None:
     def flow() -> Any:
         yield Op(m.Get, KEY, 10_000, (0, 0, m.SLOPPY))
 
@@ -315,7 +315,7 @@ def test_a_batch_has_fewer_under_way_where_some_are_refused() -> None:
     assert lengths[-1] == pytest.approx(BATCH_OPS_MIN + 1_000 / GROWS_EVERY, abs=1)
 
 
-def test_a_slow_node_that_answers_others_costs_budget_and_a_dead_one_does_not() -> None:
+def test_retries_use_the_budget_for_a_slow_node_but_not_a_dead_one() -> None:
     """Or a client with many requests under way would not get over a node that dies."""
     desk = Desk()
     for _ in range(2_000):
@@ -356,7 +356,7 @@ def test_an_operation_ends_exactly_at_its_deadline() -> None:
     assert desk.session.in_flight == 0
 
 
-def test_late_answers_are_dropped_by_number_and_never_reach_the_next_caller() -> None:
+def test_late_response_never_reaches_the_next_caller() -> None:
     """CL3, and riak-python-client #425: asked for X, given Y's value."""
     desk = Desk()
     first = desk.get(timeout_ms=20)
@@ -371,7 +371,7 @@ def test_late_answers_are_dropped_by_number_and_never_reach_the_next_caller() ->
     assert desk.session.stats["late"] == 1
 
 
-def test_an_answer_from_another_node_than_the_one_asked_does_not_count() -> None:
+def test_response_from_the_wrong_node_is_ignored() -> None:
     """CL3."""
     desk = Desk()
     desk.get()
@@ -380,7 +380,7 @@ def test_an_answer_from_another_node_than_the_one_asked_does_not_count() -> None
     assert desk.ended() == []
 
 
-def test_an_answer_of_the_wrong_kind_is_refused_and_another_node_asked() -> None:
+def test_response_of_the_wrong_type_causes_a_retry_elsewhere() -> None:
     desk = Desk()
     op = desk.get()
     (_, message) = desk.sent()[0]
@@ -390,7 +390,7 @@ def test_an_answer_of_the_wrong_kind_is_refused_and_another_node_asked() -> None
     assert not op.done
 
 
-def test_a_try_that_was_given_up_may_still_answer_first() -> None:
+def test_late_response_to_an_earlier_attempt_completes_the_operation() -> None:
     desk = Desk()
     op = desk.put()
     (_, first) = desk.sent()[0]
@@ -403,7 +403,7 @@ def test_a_try_that_was_given_up_may_still_answer_first() -> None:
     assert desk.session.stats["late"] == 1
 
 
-def test_a_slow_read_is_hedged_once_to_the_next_owner() -> None:
+def test_slow_read_is_hedged_once_to_the_next_replica() -> None:
     desk = Desk()
     op = desk.get()
     desk.sent()
@@ -432,7 +432,7 @@ def test_a_slow_read_pinned_to_a_node_that_has_left_is_not_hedged() -> None:
     assert op.error is None
 
 
-def test_hedges_are_budgeted_so_that_a_slow_ring_is_not_asked_twice_for_everything() -> None:
+def test_hedged_reads_are_limited_by_a_budget() -> None:
     desk = Desk()
     for _ in range(200):
         desk.get()
@@ -480,7 +480,7 @@ def test_a_broken_connection_moves_its_requests_at_once() -> None:
     assert op.error is None
 
 
-def test_what_could_not_be_handed_over_is_no_attempt() -> None:
+def test_unsent_request_does_not_count_as_an_attempt() -> None:
     desk = Desk()
     desk.session.reachable(desk.now, A1)
     desk.refusing = [A1]
@@ -489,7 +489,7 @@ def test_what_could_not_be_handed_over_is_no_attempt() -> None:
     assert (address, put.attempt) == (A2, 0)
 
 
-def test_a_first_connection_is_waited_for_rather_than_passed_over() -> None:
+def test_request_waits_for_the_first_connection_to_its_node() -> None:
     desk = Desk()
     desk.refusing = [A1]
     desk.put()
@@ -499,7 +499,7 @@ def test_a_first_connection_is_waited_for_rather_than_passed_over() -> None:
     assert [address for address, _ in desk.sent()] == [A1]
 
 
-def test_nobody_reachable_names_every_node_and_why() -> None:
+def test_connection_failed_lists_every_seed_and_its_cause() -> None:
     desk = Desk(seeds=(A1, A2), ring=False)
     desk.refusing = [A1, A2]
     op = desk.put()
@@ -513,7 +513,7 @@ def test_nobody_reachable_names_every_node_and_why() -> None:
     assert op.error.maybe_applied is False
 
 
-def test_a_seed_that_speaks_another_version_is_told_apart_from_silence() -> None:
+def test_protocol_version_mismatch_is_named_in_the_error() -> None:
     desk = Desk(ring=False)
     op = desk.get(timeout_ms=90)
     desk.sent()
@@ -540,7 +540,7 @@ FINAL = [
 
 
 @pytest.mark.parametrize(("code", "kind"), FINAL)
-def test_a_request_that_can_never_work_is_not_tried_again(code: int, kind: type) -> None:
+def test_permanent_error_is_not_retried(code: int, kind: type) -> None:
     desk = Desk()
     op = desk.put()
     (_, put) = desk.sent()[0]
@@ -553,7 +553,9 @@ def test_a_request_that_can_never_work_is_not_tried_again(code: int, kind: type)
 
 
 @pytest.mark.parametrize(("code", "kind"), DONE_NOTHING)
-def test_refusals_are_tried_on_other_owners_and_then_reported(code: int, kind: type) -> None:
+def test_temporary_error_is_retried_on_other_replicas_and_then_raised(
+    code: int, kind: type
+) -> None:
     desk = Desk()
     op = desk.put()
     asked = []
@@ -569,7 +571,7 @@ def test_refusals_are_tried_on_other_owners_and_then_reported(code: int, kind: t
     assert not op.error.maybe_applied
 
 
-def test_pauses_between_tries_grow_and_are_jittered() -> None:
+def test_retry_backoff_grows_and_is_jittered() -> None:
     pauses = []
     for seed in range(8):
         desk = Desk()
@@ -587,7 +589,7 @@ def test_pauses_between_tries_grow_and_are_jittered() -> None:
     assert len(set(pauses)) > 4
 
 
-def test_nodes_that_are_not_ready_do_not_use_up_the_tries() -> None:
+def test_not_ready_responses_do_not_count_against_the_retry_limit() -> None:
     desk = Desk()
     op = desk.put()
     refused = 0
@@ -623,7 +625,7 @@ def as_known(question: Message, members: list[tuple[str, str, int]] = MEMBERS) -
     )
 
 
-def test_the_ring_is_asked_for_once_a_second_while_there_are_requests() -> None:
+def test_ring_is_refreshed_once_a_second_while_there_are_requests() -> None:
     desk = Desk()
     asked = []
     for _ in range(50):
@@ -643,7 +645,7 @@ def test_the_ring_is_asked_for_once_a_second_while_there_are_requests() -> None:
     assert desk.sent() == [], "and not while there are none"
 
 
-def test_an_answer_without_owners_means_as_you_know_it() -> None:
+def test_ring_response_without_owners_keeps_the_known_ownership() -> None:
     desk = Desk()
     address, question = ask_again(desk)
     assert question.known_version == 1, "the version that is known"
@@ -664,7 +666,7 @@ def test_an_answer_without_owners_means_as_you_know_it() -> None:
     assert desk.sent()[0][0] == "10.0.0.1:7101"
 
 
-def test_a_node_that_does_not_belong_to_the_ring_costs_a_pause_and_no_try() -> None:
+def test_not_a_member_response_refreshes_the_ring_without_using_a_retry() -> None:
     desk = Desk()
     op = desk.put(tries=1)
     ((address, put),) = desk.sent()
@@ -679,7 +681,7 @@ def test_a_node_that_does_not_belong_to_the_ring_costs_a_pause_and_no_try() -> N
     assert (desk.ended(), op.error) == ([op], None)
 
 
-def test_a_node_outside_the_ring_is_not_believed_because_it_answers_questions() -> None:
+def test_non_member_stays_avoided_although_it_answers_ring_requests() -> None:
     desk = Desk()
     desk.put()
     ((address, put),) = desk.sent()
@@ -705,7 +707,7 @@ def test_a_node_outside_the_ring_is_not_believed_because_it_answers_questions() 
     assert A1 in [address for address, _ in desk.sent()], "it may have joined since"
 
 
-def test_that_a_node_is_no_member_is_told_only_if_there_is_nothing_else_to_tell() -> None:
+def test_not_a_member_is_reported_only_if_there_is_no_other_error() -> None:
     for code, kind in ((m.TIMED_OUT, "QuorumTimeout"), (m.NOT_A_MEMBER, "QuorumUnavailable")):
         desk = Desk()
         op = desk.put()
@@ -720,7 +722,7 @@ def test_that_a_node_is_no_member_is_told_only_if_there_is_nothing_else_to_tell(
         assert not op.error.maybe_applied
 
 
-def test_whoever_left_the_ring_is_asked_nothing_new_and_may_still_answer() -> None:
+def test_departed_node_is_dropped_after_answering_pending_requests() -> None:
     desk = Desk()
     first = desk.get()
     ((address, get),) = desk.sent()
@@ -739,7 +741,7 @@ def test_whoever_left_the_ring_is_asked_nothing_new_and_may_still_answer() -> No
         call(desk.now, A1)
 
 
-def test_what_rests_at_a_node_that_left_goes_to_those_that_are_there() -> None:
+def test_requests_queued_for_a_departed_node_are_rerouted() -> None:
     desk = Desk()
     address, question = ask_again(desk)
     desk.refusing = [A1, A2, A3, A4]
@@ -752,7 +754,7 @@ def test_what_rests_at_a_node_that_left_goes_to_those_that_are_there() -> None:
     assert desk.session.let_go(A1)
 
 
-def test_nodes_that_came_and_went_are_not_remembered() -> None:
+def test_former_members_do_not_accumulate() -> None:
     desk = Desk()
     for number in range(100):
         address, question = ask_again(desk)
@@ -787,7 +789,7 @@ def test_the_seeds_are_asked_again_when_every_node_that_was_known_is_gone() -> N
     assert desk.ended()[-1] is op
 
 
-def test_a_seed_whose_connection_comes_up_is_asked_while_nobody_else_is_there() -> None:
+def test_reconnected_seed_is_asked_when_no_member_is_reachable() -> None:
     desk = Desk(ring=False, seeds=("seed.example:7001",))
     desk.get(timeout_ms=50)
     ((seed, question),) = desk.sent()
@@ -804,7 +806,7 @@ def test_a_seed_whose_connection_comes_up_is_asked_while_nobody_else_is_there() 
     assert [(a, type(message)) for a, message in desk.sent() if a == seed] == [(seed, m.Ring)]
 
 
-def test_an_owner_of_which_nobody_knows_where_it_is_counts_and_is_never_asked() -> None:
+def test_replica_without_an_address_counts_but_is_never_contacted() -> None:
     desk = Desk(ring=False)
     desk.get(timeout_ms=50)
     ((_, question),) = desk.sent()
@@ -825,7 +827,7 @@ def test_an_owner_of_which_nobody_knows_where_it_is_counts_and_is_never_asked() 
         Ring(nobody, {})
 
 
-def test_a_timeout_tells_who_answered_and_who_did_not() -> None:
+def test_timeout_error_lists_which_replicas_responded() -> None:
     desk = Desk()
     op = desk.put(tries=1)
     (_, put) = desk.sent()[0]
@@ -845,7 +847,7 @@ def test_a_timeout_tells_who_answered_and_who_did_not() -> None:
     assert error.timeout
 
 
-def test_of_several_timeouts_the_one_that_got_furthest_is_told() -> None:
+def test_timeout_with_the_most_responses_is_reported() -> None:
     desk = Desk()
     op = desk.put()
     (_, first) = desk.sent()[0]
@@ -938,7 +940,7 @@ def test_bytes_beyond_the_limit_are_refused_at_once() -> None:
     assert "912 bytes" in str(op.error)
 
 
-def test_room_comes_back_when_operations_end_or_are_cancelled() -> None:
+def test_in_flight_capacity_is_released_on_completion_or_cancellation() -> None:
     desk = Desk(max_in_flight=1)
     first = desk.put()
     desk.session.cancel(desk.now, first)
@@ -948,7 +950,7 @@ def test_room_comes_back_when_operations_end_or_are_cancelled() -> None:
     assert (desk.session.in_flight, desk.session.queued_bytes) == (0, 0)
 
 
-def test_frames_are_cut_at_a_quarter_mebibyte() -> None:
+def test_frames_are_split_at_256_kib() -> None:
     desk = Desk()
     for _ in range(10):
         desk.put(value=b"x" * 100_000)
@@ -979,7 +981,7 @@ def test_nothing_is_kept_for_operations_that_have_ended() -> None:
         ({"key": full_key(b"default", b"k" * 1025)}, errors.KeyTooLong, "1,024"),
     ],
 )
-def test_what_the_ring_can_never_do_is_refused_without_asking(
+def test_request_beyond_the_ring_limits_is_rejected_locally(
     options: dict[str, Any], kind: type, says: str
 ) -> None:
     desk = Desk()
@@ -989,7 +991,7 @@ def test_what_the_ring_can_never_do_is_refused_without_asking(
     assert says in str(op.error)
 
 
-def test_requests_carry_no_more_time_than_nodes_allow_and_puts_end_with_it() -> None:
+def test_request_timeouts_and_put_deadlines_are_capped_at_the_node_limit() -> None:
     """Nodes remember put ids for twice the longest deadline; a later retry would mint anew."""
     desk = Desk()
     put, get = desk.put(timeout_ms=60_000), desk.get(timeout_ms=60_000)
@@ -1083,7 +1085,7 @@ def tries(desk: Desk) -> list[tuple[str, Message]]:
     return found
 
 
-def test_an_update_that_was_handed_over_is_repeated_at_the_same_node_only() -> None:
+def test_sent_crdt_update_is_retried_only_on_the_same_node() -> None:
     desk = Desk()
     op = update(desk)
     found = tries(desk)
@@ -1100,7 +1102,7 @@ def test_an_update_that_was_handed_over_is_repeated_at_the_same_node_only() -> N
     assert "an increment would count twice" in str(op.error)
 
 
-def test_an_update_that_does_as_much_twice_as_once_goes_elsewhere_like_any_put() -> None:
+def test_idempotent_crdt_update_is_retried_on_another_node() -> None:
     desk = Desk()
     op = update(desk)
     op.once = False  # as `changes` says of adds
@@ -1114,7 +1116,7 @@ def test_an_update_that_does_as_much_twice_as_once_goes_elsewhere_like_any_put()
     assert doubled(op), "so what was taken out may be back"
 
 
-def test_an_update_goes_elsewhere_while_it_is_certain_that_nothing_was_done() -> None:
+def test_crdt_update_fails_over_only_while_certainly_not_applied() -> None:
     desk = Desk()
     desk.refusing = [A1]
     update(desk)
@@ -1129,7 +1131,9 @@ def test_an_update_goes_elsewhere_while_it_is_certain_that_nothing_was_done() ->
 
 
 @pytest.mark.parametrize(("maybe", "twice"), [(0, False), (1, True)])
-def test_judges_excuse_only_updates_that_two_nodes_may_have_made(maybe: int, twice: bool) -> None:
+def test_update_counts_as_doubled_only_if_two_nodes_may_have_applied_it(
+    maybe: int, twice: bool
+) -> None:
     desk = Desk()
     op = update(desk)
     op.once = False
@@ -1143,7 +1147,7 @@ def test_judges_excuse_only_updates_that_two_nodes_may_have_made(maybe: int, twi
 
 
 @pytest.mark.parametrize("stand_ins", [[], [["n1", "n2"]]])
-def test_they_excuse_one_that_its_node_had_passed_on_before_it_stood_in(
+def test_retried_update_counts_as_doubled_if_its_node_became_a_fallback(
     stand_ins: list[Any],
 ) -> None:
     desk = Desk()
@@ -1156,7 +1160,7 @@ def test_they_excuse_one_that_its_node_had_passed_on_before_it_stood_in(
     assert doubled(op) is bool(stand_ins)
 
 
-def test_an_interrupted_update_goes_on_at_its_node_in_another_session() -> None:
+def test_interrupted_update_resumes_on_the_same_node_in_a_new_engine() -> None:
     desk = Desk()
     op = update(desk)
     desk.sent()
@@ -1182,7 +1186,7 @@ def directly() -> tuple[Desk, Op, list[tuple[str, m.Get]]]:
     return desk, op, desk.sent()
 
 
-def test_a_read_asks_as_many_owners_as_it_needs_and_one_of_them_for_the_values():
+def test_direct_read_asks_r_replicas_and_only_one_for_the_values():
     desk, op, asked = directly()
     assert [address for address, _ in asked] == [A1, A2]
     assert [message.flags for _, message in asked] == [
@@ -1199,7 +1203,7 @@ def test_a_read_asks_as_many_owners_as_it_needs_and_one_of_them_for_the_values()
 @pytest.mark.parametrize(
     "other", [{"check": b"else"}, {"number": 2 << 10 | 2}], ids=["another copy", "another register"]
 )
-def test_where_copies_differ_a_node_coordinates_the_read(other):
+def test_direct_read_falls_back_to_a_coordinator_when_replicas_differ(other):
     desk, op, asked = directly()
     desk.answer(A1, part(asked[0][1], "n1"))
     desk.answer(A2, part(asked[1][1], "n2", **other))
@@ -1210,14 +1214,14 @@ def test_where_copies_differ_a_node_coordinates_the_read(other):
     assert op.answer.context == b"both"
 
 
-def test_an_owner_that_reads_by_itself_answers_for_all():
+def test_coordinated_response_from_one_replica_completes_a_direct_read():
     """It is not synced, or of a release that does not know of such reads."""
     desk, op, asked = directly()
     desk.answer(A2, m.GetOk(asked[1][1].req, b"c", [[5, b"v"]], ["n2", "n3"]))
     assert desk.ended() == [op]
 
 
-def test_one_owner_alone_is_not_enough():
+def test_direct_read_falls_back_to_a_coordinator_without_a_quorum():
     desk, op, asked = directly()
     desk.answer(A1, part(asked[0][1], "n1"))
     desk.answer(A2, m.Failed(asked[1][1].req, m.UNAVAILABLE, "too few nodes"))
@@ -1226,7 +1230,7 @@ def test_one_owner_alone_is_not_enough():
     assert (op.done, message.flags) == (False, m.SLOPPY)
 
 
-def test_where_copies_often_differ_nodes_coordinate_nearly_all_reads():
+def test_direct_reads_are_mostly_disabled_when_replicas_often_differ():
     desk = Desk(direct=True)
     direct = 0
     for _ in range(400):

@@ -1,10 +1,11 @@
-"""One blocking client with 8 threads and one asyncio client with 1,000 tasks, through everything.
+"""Soak test: a blocking client with 8 threads and an asyncio client with 1,000 tasks, under faults.
 
     python -m pytest tests/client/test_client_soak.py -m slow -s --minutes 3
 
-Nodes are killed, frozen and cut off, and the ring changes its owners, while both clients count, add
-to sets, write and read. In the end every counter and every set is what its callers were told, no
-call has outlived its deadline by more than a tenth, and the process has grown by nothing.
+Nodes are killed, paused, partitioned and replaced while both clients increment counters, add to
+sets, write and read. At the end, every counter and set must match the results that the callers
+received, no call may have exceeded its deadline by more than 10%, and the process must not have
+leaked descriptors, threads or memory.
 """
 
 from __future__ import annotations
@@ -207,7 +208,7 @@ def callers(ring: Ring, kv: dynamo.Client, books: Books, left: list[int]) -> Ite
 @pytest.mark.net
 @pytest.mark.slow
 @pytest.mark.timeout(0)
-def test_clients_keep_their_word_through_everything(request: pytest.FixtureRequest) -> None:
+def test_results_deadlines_and_resources_hold_under_faults(request: pytest.FixtureRequest) -> None:
     minutes: float = request.config.getoption("--minutes")
     books, left, rng, done = Books(), [], random.Random(7), Counter[str]()
     with dynamo.local(nodes=5) as ring, ring.client(timeout=TIMEOUT_S, merge=max) as kv:

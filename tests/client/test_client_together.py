@@ -1,4 +1,4 @@
-"""Many keys in one call, and a bucket as a dictionary, in the blocking client and in asyncio's."""
+"""Batches, multi-key calls and dict-style methods, in the blocking and asyncio clients."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dynamo.core.values.convergent import ADD
 from dynamo.testing import FakeAsyncClient, FakeClient
 
 
-def test_changes_of_a_block_are_sent_together_at_its_end() -> None:
+def test_batch_sends_its_changes_when_the_block_exits() -> None:
     kv = FakeClient()
     kv["old"] = 1
     with kv.batch() as changes:
@@ -31,7 +31,7 @@ def test_changes_of_a_block_are_sent_together_at_its_end() -> None:
     assert sorted(changes.results.found) == ["a", "b", "old"]
 
 
-def test_one_change_that_fails_is_named_and_the_others_are_made() -> None:
+def test_batch_reports_failed_changes_and_applies_the_rest() -> None:
     kv = FakeClient()
     kv.fail("bad", dynamo.DiskFull, times=9)
     changes = kv.batch()
@@ -44,7 +44,7 @@ def test_one_change_that_fails_is_named_and_the_others_are_made() -> None:
     assert kv["good"] == 1
 
 
-def test_nothing_is_sent_of_a_block_that_raises() -> None:
+def test_batch_sends_nothing_if_the_block_raises() -> None:
     kv = FakeClient()
     changes = kv.batch()
     changes.put("a", 1)
@@ -53,12 +53,12 @@ def test_nothing_is_sent_of_a_block_that_raises() -> None:
     assert kv.get("a") is None
 
 
-def test_a_key_that_can_be_none_is_refused_where_it_is_written() -> None:
+def test_batch_rejects_an_invalid_key_immediately() -> None:
     with pytest.raises(dynamo.KeyInvalid), FakeClient().batch() as changes:
         changes.put("", 1)
 
 
-def test_long_ones_tell_how_far_they_are() -> None:
+def test_multi_key_calls_report_progress() -> None:
     kv, heard = FakeClient(), list[int]()
     keys = [f"k{i}" for i in range(2 * PROGRESS_KEYS + 1)]
     kv.put_many(dict.fromkeys(keys, 1), progress=heard.append)
@@ -79,7 +79,7 @@ def test_pop_removes_what_it_returns() -> None:
         kv.pop("a")
 
 
-def test_what_is_there_is_no_default() -> None:
+def test_setdefault_keeps_an_existing_value() -> None:
     kv = FakeClient()
     assert kv.setdefault("a", 1) == 1
     assert kv.setdefault("a", 2) == 1
@@ -88,7 +88,7 @@ def test_what_is_there_is_no_default() -> None:
         kv.setdefault("both", [3])
 
 
-def test_the_asyncio_client_has_the_same() -> None:
+def test_asyncio_client_has_batch_pop_and_setdefault() -> None:
     async def use() -> None:
         async with FakeAsyncClient() as kv:
             async with kv.batch() as changes:
@@ -102,7 +102,7 @@ def test_the_asyncio_client_has_the_same() -> None:
     asyncio.run(use())
 
 
-def test_a_set_with_an_element_that_python_cannot_have_in_one_says_so() -> None:
+def test_set_with_an_unhashable_element_raises_codec_error() -> None:
     """Only other programs write such a thing."""
     kv = FakeClient()
     element = dynamo.client.calls.changes.PLAIN.encode("", {"a": 1})
@@ -111,7 +111,7 @@ def test_a_set_with_an_element_that_python_cannot_have_in_one_says_so() -> None:
         _ = kv.set("odd").value
 
 
-def test_failures_that_nobody_looks_at_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_unchecked_batch_failures_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     kv = FakeClient()
     kv.fail("bad", dynamo.DiskFull, times=None)
     items = {"good": 1, "bad": 2}
@@ -155,9 +155,7 @@ def checked(results: dynamo.Results) -> None:
         lambda results: copy.copy(results).failed,
     ],
 )
-def test_failures_that_somebody_has_seen_are_not(
-    look: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_checked_batch_failures_are_not_logged(look: Any, caplog: pytest.LogCaptureFixture) -> None:
     kv = FakeClient()
     kv.fail("bad", dynamo.DiskFull, times=None)
     look(kv.put_many({"good": 1, "bad": 2}))

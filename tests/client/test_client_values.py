@@ -1,6 +1,6 @@
-"""What calls mean: contexts, conflicts, merges, batches.
+"""Semantics of client calls: contexts, conflicts, merges and batches.
 
-Flows are run by hand: each operation they yield is answered from a list.
+The tests drive each flow directly and answer its operations from a list.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def conflict(context: bytes, *siblings: Any) -> Message:
 # --- the three ways to write ------------------------------------------------------------------
 
 
-def test_a_put_of_a_key_never_read_replaces_what_its_client_was_told_last() -> None:
+def test_put_without_a_read_uses_the_last_context_the_client_received() -> None:
     hand = Hand()
     hand.put(1, written(b"c1"))
     assert hand.last == (m.AUTO, b"", 1)
@@ -39,7 +39,7 @@ def test_a_put_of_a_key_never_read_replaces_what_its_client_was_told_last() -> N
     assert not hand.ops[2].flags & m.UNREAD
 
 
-def test_the_rounds_of_a_put_are_one_put_and_ask_for_it_only_where_it_may_be_stored() -> None:
+def test_put_rounds_share_an_id_and_count_as_retries_only_if_maybe_applied() -> None:
     for doubtful in (False, True):
         hand = Hand()
         flow = hand._put("k", 1, dynamo.AUTO, N, N, N, N, N, N)
@@ -51,13 +51,13 @@ def test_the_rounds_of_a_put_are_one_put_and_ask_for_it_only_where_it_may_be_sto
         assert second.maybe_applied is doubtful
 
 
-def test_an_old_node_answers_the_same_again_and_gets_a_causal_put() -> None:
+def test_repeated_conflict_from_an_old_node_falls_back_to_a_causal_put() -> None:
     hand = Hand()
     hand.put(1, conflict(b"c2", "theirs"), conflict(b"c2", "theirs"), written(b"c3"))
     assert hand.last == (m.CAUSAL, b"c2", 1)
 
 
-def test_late_in_its_time_a_put_is_stored_over_what_it_was_shown() -> None:
+def test_put_near_its_deadline_falls_back_to_a_causal_put() -> None:
     hand = Hand()
     flow = hand._put("k", 1, dynamo.AUTO, N, N, N, N, N, N)
     first = next(flow)
@@ -67,7 +67,7 @@ def test_late_in_its_time_a_put_is_stored_over_what_it_was_shown() -> None:
     assert (last.mode, last.context, last.flags & m.UNREAD) == (m.CAUSAL, b"c2", m.UNREAD)
 
 
-def test_a_put_after_a_get_covers_what_was_got() -> None:
+def test_put_after_a_get_uses_the_read_context() -> None:
     hand = Hand()
     assert hand.get(found(b"c1", "old")) == "old"
     hand.put("new", written(b"c2"))
@@ -90,7 +90,7 @@ def test_a_put_after_an_own_put_covers_that_put() -> None:
     assert hand.last == (m.AUTO, b"c1", 2)
 
 
-def test_who_has_read_replaces_that_and_his_own_writes_since_and_nothing_else() -> None:
+def test_put_after_a_read_replaces_only_that_value_and_own_writes() -> None:
     hand = Hand()
     hand.get(found(b"c1", "job"))
     result = hand.put("save 1", written(b"all", "save 1", "cancel"))
@@ -107,14 +107,14 @@ def test_an_explicit_context_is_used_whatever_was_seen_since() -> None:
     assert hand.last == (m.CAUSAL, b"c1", "mine")
 
 
-def test_a_blind_put_covers_nothing_even_of_what_was_seen() -> None:
+def test_blind_put_ignores_the_remembered_context() -> None:
     hand = Hand()
     hand.get(found(b"c1", "a"))
     hand.put("mine", written(b"c2", "mine", "a"), context=None)
     assert hand.last == (m.BLIND, b"", "mine")
 
 
-def test_str_and_bytes_of_one_key_share_what_was_seen() -> None:
+def test_str_and_bytes_forms_of_a_key_share_a_context() -> None:
     hand = Hand()
     hand.put(1, written(b"c1"), key=b"k")
     hand.put(2, written(b"c2"), key="k")
@@ -144,7 +144,7 @@ def test_get_of_several_values_raises_and_the_error_can_resolve_them() -> None:
     assert hand.last == (m.CAUSAL, b"c2", "ab")
 
 
-def test_siblings_delivered_by_an_error_of_get_count_as_seen() -> None:
+def test_siblings_in_a_conflict_error_count_as_read() -> None:
     hand = Hand()
     with pytest.raises(dynamo.ConflictError):
         hand.get(found(b"c2", "a", "b"))
@@ -167,7 +167,7 @@ def test_an_entry_of_an_absent_key() -> None:
     assert entry.trace.answered == ["n1", "n2"]
 
 
-def test_a_merge_of_the_bucket_answers_get_and_is_written_back() -> None:
+def test_bucket_merge_function_resolves_a_get_and_is_written_back() -> None:
     hand = Hand(merge.union)
     assert hand.get(found(b"c2", ["b"], ["a"]), written(b"c3")) == ["a", "b"]
     assert hand.last == (m.CAUSAL, b"c2", ["a", "b"])
@@ -175,7 +175,7 @@ def test_a_merge_of_the_bucket_answers_get_and_is_written_back() -> None:
     assert hand.last[:2] == (m.CAUSAL, b"c3")
 
 
-def test_a_merge_of_one_call_is_not_written_back_unless_asked() -> None:
+def test_per_call_merge_is_not_written_back_unless_asked() -> None:
     hand = Hand()
     assert hand.get(found(b"c2", 1, 2), merge=max) == 2
     assert len(hand.ops) == 1
@@ -201,7 +201,7 @@ def test_the_most_specific_merge_decides() -> None:
 # --- siblings that nobody has read ---------------------------------------------------------------
 
 
-def test_a_put_is_never_refused_because_of_siblings_and_leaves_them() -> None:
+def test_put_succeeds_and_preserves_unread_siblings() -> None:
     hand = Hand()
     result = hand.put("c", conflict(b"c2", "a", "b"), written(b"c3", "c", "a", "b"))
     assert result.siblings == ["c", "a", "b"]
@@ -212,7 +212,7 @@ def test_a_put_is_never_refused_because_of_siblings_and_leaves_them() -> None:
     assert hand.ops[-1].flags & m.UNREAD
 
 
-def test_a_read_makes_siblings_seen() -> None:
+def test_put_after_reading_siblings_replaces_them() -> None:
     hand = Hand()
     hand.put(3, conflict(b"c2", 1, 2), written(b"c3", 3, 1, 2))
     hand.read(found(b"c4", 3, 1, 2))
@@ -220,13 +220,13 @@ def test_a_read_makes_siblings_seen() -> None:
     assert hand.last == (m.CAUSAL, b"c4", 4)
 
 
-def test_old_nodes_keep_siblings_beside_a_put_that_covers_nothing() -> None:
+def test_put_over_unread_siblings_falls_back_to_blind_on_old_nodes() -> None:
     hand = Hand()
     hand.put("c", *[conflict(b"c2", "a", "b")] * 2, written(b"c3", "c", "a", "b"))
     assert hand.last == (m.BLIND, b"", "c")
 
 
-def test_with_a_merge_siblings_are_taken_in_and_so_is_what_comes_then() -> None:
+def test_put_with_a_merge_function_merges_siblings_on_each_round() -> None:
     hand = Hand("+".join)  # the newest is the one being put
     hand.put("c", conflict(b"c2", "a", "b"), conflict(b"c3", "a+b"), written(b"c4"))
     assert [CODER.decode("k", op.tail[4]) for op in hand.ops] == ["c", "c+a+b", "c+a+b"]
@@ -234,7 +234,7 @@ def test_with_a_merge_siblings_are_taken_in_and_so_is_what_comes_then() -> None:
     assert not any(op.put_id for op in hand.ops), "each is a put of its own"
 
 
-def test_a_merge_that_cannot_tell_leaves_siblings_as_they_are() -> None:
+def test_undecided_merge_leaves_siblings_in_place_on_put() -> None:
     def undecided(values: list[Any]) -> Any:
         raise merge.Undecided
 
@@ -243,7 +243,7 @@ def test_a_merge_that_cannot_tell_leaves_siblings_as_they_are() -> None:
     assert hand.last == (m.AUTO, b"c2", "c")
 
 
-def test_who_asks_for_conflicts_gets_them_and_nothing_is_done() -> None:
+def test_raise_merge_makes_put_and_delete_raise_without_writing() -> None:
     hand = Hand(merge.raise_)
     for call in (hand.put, lambda _, *answers: hand.delete(*answers)):
         with pytest.raises(dynamo.ConflictError) as caught:
@@ -252,7 +252,7 @@ def test_who_asks_for_conflicts_gets_them_and_nothing_is_done() -> None:
         assert not caught.value.maybe_applied
 
 
-def test_a_delete_by_who_has_not_read_removes_everything() -> None:
+def test_delete_without_a_read_removes_all_siblings() -> None:
     hand = Hand(max)
     hand.delete(conflict(b"c2", "a", "b"), written(b"c3"))
     assert hand.last == (m.AUTO, b"c2", None)
@@ -269,14 +269,14 @@ def test_modify_writes_over_exactly_what_it_read() -> None:
     assert hand.ops[-1].flags & m.IF_SAME
 
 
-def test_modify_applies_its_function_anew_where_others_were_quicker() -> None:
+def test_modify_reapplies_its_function_after_a_concurrent_write() -> None:
     hand = Hand()
     answers = (found(b"c1", 1), conflict(b"c2", 5), conflict(b"c3", 7), written(b"c4"))
     assert hand.modify(lambda x: x + 1, *answers) == 8
     assert hand.last == (m.AUTO, b"c3", 8)
 
 
-def test_modify_does_not_apply_its_function_twice_where_a_try_may_be_stored() -> None:
+def test_modify_does_not_reapply_its_function_if_maybe_applied() -> None:
     hand = Hand()
     flow = hand._modify("k", lambda x: x + 1, 0, N, N, N)
     get = next(flow)
@@ -290,7 +290,7 @@ def test_modify_does_not_apply_its_function_twice_where_a_try_may_be_stored() ->
     assert caught.value.maybe_applied
 
 
-def test_modify_raises_in_time_having_done_nothing_unless_it_can_merge() -> None:
+def test_modify_near_its_deadline_raises_unapplied_unless_it_can_merge() -> None:
     for chosen in (None, max):
         hand = Hand(chosen)
         flow = hand._modify("k", lambda x: x + 1, 0, N, N, N)
@@ -335,7 +335,7 @@ def test_modify_leaves_siblings_to_the_next_reader_once_its_change_is_stored() -
     assert hand.last == (m.CAUSAL, b"c", 5)
 
 
-def test_a_change_keeps_the_time_to_live() -> None:
+def test_modify_keeps_the_ttl_unless_given_a_new_one() -> None:
     payload = CODER.encode("k", 1)
     ends = m.GetOk(1, b"c1", [[1_000, payload, 61_000]], ["n1", "n2"])
     for ttl, expected in ((None, 60_000), (5, 5_000)):
@@ -345,7 +345,7 @@ def test_a_change_keeps_the_time_to_live() -> None:
         assert bool(hand.ops[-1].flags & m.KEEP_TTL) is (ttl is None)
 
 
-def test_pop_and_setdefault_decide_anew_where_others_were_quicker() -> None:
+def test_pop_and_setdefault_retry_after_a_concurrent_write() -> None:
     hand = Hand()
     assert hand.run(hand._pop("k", N), found(b"c1", 1), conflict(b"c2", 2), written(b"c3")) == 2
     assert hand.last == (m.AUTO, b"c2", None)
@@ -355,7 +355,7 @@ def test_pop_and_setdefault_decide_anew_where_others_were_quicker() -> None:
 # --- overlapping calls ------------------------------------------------------------------------
 
 
-def test_a_get_that_began_before_a_put_ended_does_not_make_its_caller_forget_the_put() -> None:
+def test_overlapping_get_does_not_overwrite_the_context_of_a_newer_put() -> None:
     memory = Memory()
     began = moment()
     memory.put(b"k", b"c1")
@@ -365,7 +365,7 @@ def test_a_get_that_began_before_a_put_ended_does_not_make_its_caller_forget_the
     assert (seen.context, seen.is_read) == (b"c1", True)
 
 
-def test_what_was_seen_is_bounded_and_the_least_recent_goes_first() -> None:
+def test_context_cache_evicts_the_least_recently_used_key() -> None:
     memory = Memory(limit=3)
     for name in (b"a", b"b", b"c", b"a", b"d"):
         memory.read(name, moment(), b"ctx")
@@ -439,7 +439,7 @@ def test_put_many_maps_keys_to_what_was_written_and_raises_only_if_asked() -> No
     assert rest is None
 
 
-def test_a_batch_keeps_a_bounded_number_of_operations_and_bytes_under_way() -> None:
+def test_batch_bounds_operations_and_bytes_in_flight() -> None:
     hand = Hand()
     together: list[int] = []
     keys = [f"k{i}" for i in range(2_000)]
@@ -466,7 +466,7 @@ def test_keys_of_other_types_are_refused_and_never_coerced(key: Any) -> None:
 
 
 @pytest.mark.parametrize("key", ["", b"", "\ud800"])
-def test_keys_that_cannot_be_keys_are_refused(key: Any) -> None:
+def test_empty_or_unencodable_keys_are_rejected(key: Any) -> None:
     with pytest.raises(ValueError) as caught:
         Hand().put(1, key=key)
     assert isinstance(caught.value, dynamo.DynamoError)
@@ -478,12 +478,12 @@ def test_a_context_of_another_type_is_refused(context: Any) -> None:
         Hand().put(1, context=context)
 
 
-def test_a_merge_that_is_no_function_is_refused() -> None:
+def test_non_callable_merge_is_rejected() -> None:
     with pytest.raises(dynamo.ConfigurationError, match="merge"):
         Hand().get(found(b"c", 1, 2), merge="newest")
 
 
-def test_a_value_that_does_not_fit_a_typed_bucket_is_refused_and_what_was_there_stays() -> None:
+def test_typed_bucket_rejects_a_wrong_type_and_keeps_the_old_value() -> None:
     kv = FakeClient()
     visitors = kv.bucket("visitors", Visitor)
     ada, eve = Visitor("Ada", {"a"}), Visitor("Eve", set())
@@ -511,7 +511,7 @@ def test_union_and_intersection_of_lists_sets_and_dicts() -> None:
         merge.union([[1], 2])
 
 
-def test_greatest_chooses_the_same_of_equals_whatever_their_order() -> None:
+def test_greatest_breaks_ties_independently_of_order() -> None:
     latest = merge.greatest(lambda user: user["at"])
     assert latest([{"at": 1, "n": 9}, {"at": 2, "n": 0}]) == {"at": 2, "n": 0}
     tied = [{"at": 2, "n": 0}, {"n": 1, "at": 2}]
@@ -540,13 +540,13 @@ def test_by_field_merges_each_field_in_its_own_way(kind: Any) -> None:
     assert named == kind(name="Eve", tags={"a", "b"})
 
 
-def test_by_field_takes_a_field_that_only_some_have_and_nothing_without_fields() -> None:
+def test_by_field_allows_missing_fields_and_rejects_scalars() -> None:
     assert merge.by_field({"n": max})([{"n": 1}, {"n": 3}, {"at": 7}]) == {"n": 3, "at": 7}
     with pytest.raises(TypeError, match="by_field takes"):
         merge.by_field({})([1, 2])
 
 
-def test_a_merge_that_cannot_tell_leaves_the_conflict_to_the_caller() -> None:
+def test_undecided_merge_raises_conflict_error() -> None:
     one, two = {"name": "Ada"}, {"name": "Eve"}
     hand = Hand(merge.by_field({"n": max}))
     with pytest.raises(dynamo.ConflictError) as caught:

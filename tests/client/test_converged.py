@@ -1,4 +1,4 @@
-"""`wait_converged`: on a simulated ring, where differences can be made by hand."""
+"""`wait_converged` on a simulated ring, where tests can make replicas diverge."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def nobody_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
 
 
-def test_it_returns_when_all_owners_hold_the_same() -> None:
+def test_returns_when_all_replicas_agree() -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         for i in range(20):
             kv[f"key{i}"] = i
@@ -38,7 +38,7 @@ def test_it_returns_when_all_owners_hold_the_same() -> None:
         kv.wait_converged(30, bucket="default")
 
 
-def test_a_bucket_is_equal_while_another_one_is_not(nobody_repairs: None) -> None:
+def test_one_bucket_can_converge_while_another_diverges(nobody_repairs: None) -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         shop, cart = kv.bucket("shop"), kv.bucket("cart")
         for i in range(8):
@@ -56,7 +56,7 @@ def test_a_bucket_is_equal_while_another_one_is_not(nobody_repairs: None) -> Non
             kv.wait_converged(1)
 
 
-def test_a_node_that_does_not_answer_is_named() -> None:
+def test_unresponsive_node_is_named() -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         kv["a"] = 1
         ring.kill("n3")
@@ -64,7 +64,7 @@ def test_a_node_that_does_not_answer_is_named() -> None:
             kv.wait_converged(2)
 
 
-def test_a_key_that_may_not_ask_is_told_so_and_waits_for_nothing() -> None:
+def test_access_denied_is_raised_without_waiting() -> None:
     rounds = Convergence(b"", 9_000, 1_000).wait()
     (asked,) = next(rounds)
     asked.answer = ring_is(1, [("n1", "10.0.0.1", 7001)])
@@ -77,7 +77,7 @@ def test_a_key_that_may_not_ask_is_told_so_and_waits_for_nothing() -> None:
         rounds.send(ops)
 
 
-def test_a_fake_is_always_equal() -> None:
+def test_fake_client_is_always_converged() -> None:
     with FakeClient() as kv:
         kv["a"] = 1
         kv.wait_converged()

@@ -1,4 +1,4 @@
-"""Errors name their cause and survive the trip to another process."""
+"""Errors name their cause and can be pickled."""
 
 from __future__ import annotations
 

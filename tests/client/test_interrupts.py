@@ -1,8 +1,8 @@
-"""Ctrl-C in the blocking client, at each place where Python delivers it.
+"""Ctrl-C in the blocking client, at every point where Python can deliver it.
 
-Python looks for signals after a call into C, at the beginning of a function, and at a jump back,
-nowhere else. `CtrlC(n)` counts these places in all that runs inside its block, and raises
-KeyboardInterrupt at the n-th. A test tries n = 0, 1, 2, ... until the call gets through.
+Python checks for signals only after a C call, on function entry and on a backward jump. `CtrlC(n)`
+counts these points in the code that runs inside its block, and raises KeyboardInterrupt at the
+n-th. Each test tries n = 0, 1, 2, ... until the call completes.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_wherever_ctrl_c_comes_the_client_stays_usable() -> None:
+def test_client_stays_usable_after_ctrl_c_at_any_point() -> None:
     with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         open_before = descriptors()
@@ -124,7 +124,7 @@ def test_wherever_ctrl_c_comes_the_client_stays_usable() -> None:
         assert descriptors() < open_before + 20  # ZeroMQ closes what was dropped a little later
 
 
-def test_a_batch_that_is_interrupted_is_forgotten() -> None:
+def test_interrupted_batch_leaves_nothing_in_flight() -> None:
     with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         at_each_place(lambda: kv.get_many(["k"]), lambda: None, lambda: usable(kv))
@@ -135,7 +135,7 @@ def interrupted(*args: object) -> None:
 
 
 @pytest.mark.parametrize("part", ["_wires.flush", "_selector.select"])
-def test_a_second_ctrl_c_may_come_while_the_first_is_cleaned_up(
+def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
     part: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first in the midst of a section under the lock, or outside."""
@@ -149,7 +149,7 @@ def test_a_second_ctrl_c_may_come_while_the_first_is_cleaned_up(
         )
 
 
-def test_an_interrupted_close_can_be_repeated_and_leaves_nobody_waiting() -> None:
+def test_interrupted_close_can_be_repeated_and_wakes_waiting_threads() -> None:
     clients: list[dynamo.Client] = []
     waiting: list[Neighbour] = []
     arrived = threading.Event()
@@ -178,7 +178,7 @@ def test_an_interrupted_close_can_be_repeated_and_leaves_nobody_waiting() -> Non
         at_each_place(lambda: clients[-1].close(), before, after)
 
 
-def test_a_client_that_begins_anew_keeps_its_key_and_the_nodes_it_knows(
+def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with FakeRing() as fake, dynamo.connect(fake.url_of("n1"), timeout=20) as kv:
@@ -221,7 +221,7 @@ class Neighbour:
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_ctrl_c_in_one_thread_is_nothing_to_another(leads: bool) -> None:
+def test_ctrl_c_in_one_thread_does_not_affect_another(leads: bool) -> None:
     """Its call goes on, whatever the interrupted one has half done as leader or as follower."""
     neighbour: Neighbour
     arrived = threading.Event()

@@ -25,12 +25,12 @@ def test_merged_values_expire_with_the_last_of_them() -> None:
     assert hand.ops[-1].tail[3] == 60_000
 
 
-def test_modify_that_was_stored_does_not_say_that_nothing_was() -> None:
+def test_modify_succeeds_if_only_the_merge_write_back_fails() -> None:
     refusal = dynamo.QuorumUnavailable("too few")
     assert Hand(max).modify(lambda x: x + 1, found(b"c", 1), written(b"d", 2, 5), refusal) == 5
 
 
-def test_setdefault_takes_what_others_stored_at_the_same_time() -> None:
+def test_setdefault_returns_a_concurrently_stored_value() -> None:
     kv = FakeClient()
     kv.overtake("k", [1])
     assert kv.setdefault("k", [2]) == [1]
@@ -63,7 +63,7 @@ def test_modify_does_not_change_the_default_of_its_caller() -> None:
     assert empty == []
 
 
-def test_modify_takes_a_default_that_the_bucket_could_not_hold() -> None:
+def test_modify_accepts_a_default_that_does_not_match_the_bucket_type() -> None:
     users = FakeClient().bucket("users", type=User)
     assert users.modify("eve", lambda user: user or User("Eve"), {}) == User("Eve")
     with pytest.raises(dynamo.WrongType, match="Return the new value"):

@@ -1,6 +1,6 @@
-"""Host names that are slow, unknown, or lead elsewhere, and what clients are told of it.
+"""Host name resolution: slow, unknown and changing names, and the resulting errors.
 
-The resolver is the test's own: no question leaves this process.
+The tests use a fake resolver, so no DNS query leaves this process.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def closed_port(host: str, port: int = 0) -> socket.socket:
 # --- names that are slow --------------------------------------------------------------------------
 
 
-def test_a_slow_name_harms_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
+def test_slow_lookup_blocks_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
     with FakeRing() as ring, dynamo.connect(ring.url) as beside:
         beside["a"] = 1
         good = ring.url.removeprefix("dynamo://")
@@ -112,7 +112,7 @@ def test_the_error_says_that_a_name_is_still_being_resolved(resolver: Resolver) 
     assert resolver.asked["slow.test"] == 1, "a second thread would hang like the first"
 
 
-def test_a_name_that_always_takes_long_is_reached(
+def test_consistently_slow_name_is_reached(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is found counts from when it was found."""
@@ -122,7 +122,7 @@ def test_a_name_that_always_takes_long_is_reached(
         assert kv.get("a", timeout=5) is None
 
 
-def test_names_that_hang_leave_room_for_others(
+def test_hung_lookups_do_not_starve_other_names(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(names, "SEARCHES_MAX", 3)
@@ -138,7 +138,7 @@ def test_names_that_hang_leave_room_for_others(
     await_(lambda: found.look("good.test:1", 1_000).place == "127.0.0.1:1")
 
 
-def test_ctrl_c_as_a_search_begins_does_not_end_all_later_ones(
+def test_ctrl_c_while_starting_a_lookup_does_not_block_later_ones(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolver.known["good.test"] = ["127.0.0.1"]
@@ -154,7 +154,7 @@ def interrupted(thread: threading.Thread) -> None:
     raise KeyboardInterrupt
 
 
-def test_a_forked_client_finds_names_by_itself(resolver: Resolver) -> None:
+def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
     """The search that the parent has under way has no thread in the child."""
     with FakeRing() as ring:
         address = f"slow.test:{port_of(ring)}"
@@ -198,7 +198,7 @@ def test_a_ring_is_reached_by_name(resolver: Resolver, found: list[str]) -> None
         assert asyncio.run(story(url)) == 1
 
 
-def test_a_name_may_lead_to_ipv6(resolver: Resolver) -> None:
+def test_name_may_resolve_to_ipv6(resolver: Resolver) -> None:
     resolver.known["six.test"] = ["::1"]
     with ExitStack() as stack:
         context = stack.enter_context(zmq.Context())
@@ -239,7 +239,7 @@ def await_(done: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def test_a_name_is_followed_and_seldom_looked_up_while_it_stays(
+def test_address_change_is_followed_and_stable_lookups_back_off(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also if somebody else has the old address by then, and takes the connection."""
@@ -265,7 +265,7 @@ def test_a_name_is_followed_and_seldom_looked_up_while_it_stays(
 # --- what the error says --------------------------------------------------------------------------
 
 
-def test_a_host_that_does_not_exist_is_told_at_once(resolver: Resolver) -> None:
+def test_unknown_host_fails_without_waiting_for_the_timeout(resolver: Resolver) -> None:
     async def ask() -> None:
         async with dynamo.connect_async("dynamo://dbb.test:7001", timeout=30) as kv:
             await kv.get("a")
@@ -280,7 +280,7 @@ def test_a_host_that_does_not_exist_is_told_at_once(resolver: Resolver) -> None:
     assert time.monotonic() - began < 10
 
 
-def test_wait_also_waits_for_a_host_that_is_to_come(
+def test_wait_retries_a_name_that_does_not_resolve_yet(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wires, "SEARCH_MS", 50)
@@ -292,7 +292,7 @@ def test_wait_also_waits_for_a_host_that_is_to_come(
 
 
 @pytest.mark.thorough
-def test_each_cause_is_told_by_host(resolver: Resolver) -> None:
+def test_connection_error_gives_the_cause_for_each_host(resolver: Resolver) -> None:
     with ExitStack() as stack:
         closed = stack.enter_context(closed_port("127.0.0.1"))
         full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
@@ -315,7 +315,7 @@ def test_each_cause_is_told_by_host(resolver: Resolver) -> None:
         assert cause in caught.value.seeds[address]
 
 
-def test_a_tunnel_to_one_node_is_told_from_a_ring_that_is_down(resolver: Resolver) -> None:
+def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver) -> None:
     with closed_port("127.0.0.1") as closed:
         elsewhere = [("n1", "127.0.0.1", closed.getsockname()[1])]
 
@@ -335,7 +335,7 @@ def test_a_tunnel_to_one_node_is_told_from_a_ring_that_is_down(resolver: Resolve
 # --- between nodes --------------------------------------------------------------------------------
 
 
-def test_a_peer_whose_name_is_slow_does_not_keep_a_node_from_others(resolver: Resolver) -> None:
+def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) -> None:
     resolver.known["n3.test"] = ["127.0.0.1"]
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     peer = context.socket(zmq.PULL)
@@ -368,7 +368,7 @@ def test_a_peer_whose_name_is_slow_does_not_keep_a_node_from_others(resolver: Re
         context.destroy(linger=0)
 
 
-def test_a_command_asks_the_nodes_whose_names_are_known(resolver: Resolver) -> None:
+def test_admin_requests_skip_slow_and_unknown_names(resolver: Resolver) -> None:
     resolver.known["n2.test"] = ["127.0.0.1"]
     with FakeRing() as ring:
         nodes = {"slow": Address("slow.test", 7001), "n2": Address("n2.test", port_of(ring))}
@@ -378,7 +378,7 @@ def test_a_command_asks_the_nodes_whose_names_are_known(resolver: Resolver) -> N
         assert time.monotonic() - began_s < 4.0, "nobody waits for a host that does not exist"
 
 
-def test_a_node_that_stands_still_is_not_cut_off_by_the_kernel() -> None:
+def test_tcp_maxrt_is_unset_so_that_paused_nodes_stay_connected() -> None:
     """With frames on the way to it TCP_MAXRT would do that, as if it were gone."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     closed = closed_port("127.0.0.1")
@@ -396,7 +396,7 @@ def test_a_node_that_stands_still_is_not_cut_off_by_the_kernel() -> None:
 # --- the first URL --------------------------------------------------------------------------------
 
 
-def test_a_new_ring_is_told_with_the_url_of_all_its_nodes(
+def test_config_init_prints_a_url_with_all_nodes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without it commands would ask the first node alone."""

@@ -1,4 +1,4 @@
-"""Scans: which keys a node names, what a walk makes of that, and what it promises under faults."""
+"""Scans: pages from one node, the client's walk over partitions, and guarantees under faults."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def keys_of(hand: Hand, arc: int, count: int = 40) -> list[str]:
     return sorted(keys, key=hand.skey)
 
 
-def test_a_page_names_the_keys_of_its_arc_in_storage_order():
+def test_page_lists_the_keys_of_its_partition_in_storage_order():
     hand = filled()
     for arc in range(8):
         assert page(hand, "n2", arc) == (keys_of(hand, arc), b"", 1)
@@ -77,7 +77,7 @@ def test_pages_follow_each_other_without_gap_or_repetition():
         assert found == keys_of(hand, arc)
 
 
-def test_only_keys_that_begin_with_match_are_named():
+def test_page_lists_only_keys_with_the_prefix():
     hand = filled()
     match = hand.full("k1")
     found = [key for arc in range(8) for key in page(hand, "n1", arc, match=match)[0]]
@@ -85,7 +85,7 @@ def test_only_keys_that_begin_with_match_are_named():
     assert all(page(hand, "n1", arc, match=b"\x05other")[0] == [] for arc in range(8))
 
 
-def test_rows_left_out_count_toward_the_limit_so_that_a_page_stays_cheap():
+def test_filtered_rows_count_toward_the_page_limit():
     hand = filled()
     arc = hand.arc()
     keys, upto, _ = page(hand, "n1", arc, match=b"\x05other", limit=1)
@@ -105,7 +105,7 @@ def test_tombstones_and_expired_values_are_left_out():
     assert page(hand, "n1", hand.arc("short"))[0] == []
 
 
-def test_a_value_beside_a_tombstone_is_named():
+def test_value_concurrent_with_a_tombstone_is_listed():
     hand = Hand()
     context = hand.context("n1")
     hand.put("n1", "v1", mode=m.BLIND)
@@ -113,7 +113,7 @@ def test_a_value_beside_a_tombstone_is_named():
     assert page(hand, "n1", hand.arc())[0] == ["k"]
 
 
-def test_a_stand_in_names_what_it_keeps_and_does_not_count():
+def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
     """R4: its silence about other keys says nothing."""
     hand = Hand(nodes=4, exchange_ms=1_000_000)
     home = hand.owners()[2]
@@ -125,7 +125,7 @@ def test_a_stand_in_names_what_it_keeps_and_does_not_count():
     assert page(hand, spare, hand.arc()) == (["k"], b"", 0)
 
 
-def test_an_owner_that_keeps_its_own_hint_names_the_key_once():
+def test_replica_that_also_holds_a_hint_lists_the_key_once():
     hand = Hand(exchange_ms=1_000_000)
     home = hand.owners()[2]
     hand.kill(home)
@@ -149,7 +149,7 @@ def test_a_page_never_ends_between_the_two_rows_of_one_key():
     assert page(hand, owner, hand.arc(), limit=1, ms=1)[0] == ["k"]
 
 
-def test_an_owner_that_is_not_synced_says_so():
+def test_unsynced_replica_marks_its_page():
     hand = filled(exchange_ms=1_000_000)
     hand.kill("n3")
     hand.wipe("n3")
@@ -161,7 +161,7 @@ def test_an_owner_that_is_not_synced_says_so():
     assert page(hand, "n3", hand.arc()) == (keys_of(hand, hand.arc()), b"", 1)
 
 
-def test_a_corrupt_record_is_set_aside_and_is_no_absence():
+def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
     hand = filled(exchange_ms=1_000_000)
     arc = hand.arc("k7")
     store, skey = hand.stores["n2"], hand.skey("k7")
@@ -191,7 +191,7 @@ def test_a_corrupt_record_is_set_aside_and_is_no_absence():
         (2, b"", -5, "must be 1 or more"),
     ],
 )
-def test_impossible_pages_are_refused_and_the_node_lives(arc, start, limit, text):
+def test_invalid_page_request_is_rejected_and_the_node_keeps_serving(arc, start, limit, text):
     hand = filled(4)
     answer = ask(hand, "n1", arc, start=start, limit=limit)
     assert answer is not None
@@ -200,20 +200,20 @@ def test_impossible_pages_are_refused_and_the_node_lives(arc, start, limit, text
     assert hand.read("n1", key="k1") == ["v1"]
 
 
-def test_a_start_that_is_no_key_and_a_match_that_is_no_prefix_of_any_are_answered():
+def test_unmatched_start_or_prefix_returns_an_empty_page():
     hand = filled(8)
     assert page(hand, "n1", 3, start=b"\x00\x03\xff\xff\xff")[0] == []
     assert page(hand, "n1", 3, match=b"\xff" * 3000)[0] == []
 
 
-def test_a_request_under_any_register_is_answered_like_a_get():
+def test_page_is_served_for_any_ownership_version():
     hand = filled()
     arc = hand.arc()
     for ver in (0, 1, 99):
         assert page(hand, "n1", arc, ver=ver)[0] == keys_of(hand, arc)
 
 
-def test_a_page_names_the_register_under_which_it_counts():
+def test_page_is_stamped_with_the_ownership_version():
     hand = filled(nodes=4)
     a, b, c = hand.owners()
     (d,) = [name for name in hand.names if name not in (a, b, c)]
@@ -244,7 +244,7 @@ def full_arc(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[Hand,
     return hand, 0
 
 
-def test_a_page_is_bounded_whatever_is_asked_for():
+def test_page_row_count_is_capped():
     hand, arc = full_arc(1_200)
     keys, upto, _ = page(hand, "n1", arc, limit=1 << 60)
     assert len(keys) == ROWS_MAX
@@ -280,7 +280,7 @@ def test_scans_take_a_bounded_share_of_a_step_and_puts_come_first():
     assert all(hand.answer(req) is not None for req in range(first, first + 20))
 
 
-def test_more_pages_than_may_wait_are_refused_at_once():
+def test_page_requests_beyond_the_queue_limit_are_rejected():
     hand, arc = full_arc(300)
     reqs = []
     for _ in range(QUEUE_MAX + 5):
@@ -296,7 +296,7 @@ def test_more_pages_than_may_wait_are_refused_at_once():
     assert all(answer.retry_after_ms > 0 for answer in refused), "it says when to come again"
 
 
-def test_a_page_nobody_waits_for_any_more_is_not_looked_up():
+def test_expired_page_requests_are_dropped():
     hand, arc = full_arc(1_000)
     for _ in range(10):
         hand._req += 1
@@ -402,7 +402,7 @@ def test_a_walk_yields_every_key_once_in_the_order_of_the_ring(hand):
     assert sorted(found) == everything()
 
 
-def test_a_ring_without_keys_is_walked_to_its_end():
+def test_walk_of_an_empty_ring_completes():
     walker = Walker(Hand())
     assert walker.all() == []
     assert walker.walk.complete
@@ -415,13 +415,13 @@ def test_deleted_keys_are_not_yielded(hand):
 
 
 @pytest.mark.parametrize("behind", ["n1", "n2", "n3"])
-def test_a_key_that_one_owner_has_missed_is_yielded(hand, behind):
+def test_key_missing_from_one_replica_is_yielded(hand, behind):
     for key in everything():
         hand.forget_row(behind, key)
     assert sorted(Walker(hand).all()) == everything()
 
 
-def test_a_key_deleted_at_most_owners_is_not_yielded_for_what_the_last_one_holds(hand):
+def test_deleted_key_on_a_stale_replica_is_not_yielded(hand):
     hand.isolate("n3")
     hand.delete("n1", "gone", key="k5")
     assert "k5" in page(hand, "n3", hand.arc("k5"))[0]
@@ -429,7 +429,7 @@ def test_a_key_deleted_at_most_owners_is_not_yielded_for_what_the_last_one_holds
     assert "k5" not in Walker(hand).all()
 
 
-def test_one_owner_away_of_three_is_not_missed(hand):
+def test_scan_tolerates_one_of_three_replicas_down(hand):
     hand.kill("n2")
     walker = Walker(hand)
     assert sorted(walker.all()) == everything()
@@ -437,7 +437,7 @@ def test_one_owner_away_of_three_is_not_missed(hand):
     assert to_the_dead < 8, "an owner that is silent is not waited for at every arc"
 
 
-def test_two_owners_away_of_three_are_too_many(hand):
+def test_scan_fails_with_two_of_three_replicas_down(hand):
     hand.kill("n2")
     hand.kill("n3")
     with pytest.raises(ScanUnavailable, match=r"2 replicas .* 1 did \(.*n2 no response") as info:
@@ -449,7 +449,7 @@ def test_two_owners_away_of_three_are_too_many(hand):
     assert not error.maybe_applied
 
 
-def test_who_takes_what_is_left_gets_it_from_the_last_owner(hand):
+def test_partial_scan_reads_from_the_last_replica(hand):
     hand.isolate("n1")
     hand.put("n1", "alone", key="only n1")
     hand.heal()
@@ -463,7 +463,7 @@ def test_who_takes_what_is_left_gets_it_from_the_last_owner(hand):
     assert len(pages) < 20, "who is away is not waited for at every arc"
 
 
-def test_who_takes_what_is_left_misses_nothing_where_enough_are_there(hand):
+def test_partial_scan_misses_nothing_when_a_quorum_is_up(hand):
     for key in everything():
         hand.forget_row("n1", key)
     hand.kill("n3")
@@ -473,7 +473,7 @@ def test_who_takes_what_is_left_misses_nothing_where_enough_are_there(hand):
     assert {op.tail[0] for _, op in walker.asked if op.kind == m.Get} == {2}
 
 
-def test_arcs_without_any_owner_are_counted_by_who_takes_what_is_left(monkeypatch):
+def test_partial_scan_counts_partitions_with_no_live_replica(monkeypatch):
     hand = filled(nodes=5, exchange_ms=1_000_000, suspicion_ms=200)
     table = hand.nodes["n1"].table
     gone = table.owners(0)
@@ -488,14 +488,14 @@ def test_arcs_without_any_owner_are_counted_by_who_takes_what_is_left(monkeypatc
     assert 0 < walker.walk.lost == table.partitions - len(held)
 
 
-def test_nobody_at_all_is_an_error_to_who_takes_what_is_left(hand):
+def test_partial_scan_fails_when_all_nodes_are_down(hand):
     for name in ("n1", "n2", "n3"):
         hand.kill(name)
     with pytest.raises(QuorumTimeout):
         Walker(hand, 1, partial=True).all()
 
 
-def test_a_walk_that_was_stopped_goes_on_from_its_cursor(hand):
+def test_failed_walk_resumes_from_its_cursor(hand):
     walker = Walker(hand)
     found = walker.fetch()
     hand.kill("n2")
@@ -515,7 +515,7 @@ def test_a_walk_that_was_stopped_goes_on_from_its_cursor(hand):
     assert sorted(found) == everything(), "the walk itself goes on, too"
 
 
-def test_an_owner_that_lost_its_disk_does_not_count_until_it_has_synced(hand):
+def test_wiped_replica_does_not_count_until_it_has_synced(hand):
     hand.kill("n3")
     hand.kill("n2")
     hand.wipe("n2")
@@ -528,7 +528,7 @@ def test_an_owner_that_lost_its_disk_does_not_count_until_it_has_synced(hand):
     assert sorted(Walker(hand).all()) == everything()
 
 
-def test_lists_count_together_only_if_their_owners_hold_the_same_register(hand):
+def test_pages_form_a_quorum_only_with_the_same_ownership_version(hand):
     """X2. Else two owners before a move and one after it would be enough, and miss what was
     acknowledged by the other two since."""
     walker = Walker(hand)
@@ -546,14 +546,14 @@ def lists(version: int, owners: int) -> _Listing:
     return _Listing([], b"", version << 8 | owners)
 
 
-def test_every_owner_is_needed_at_r_all(hand):
+def test_r_all_requires_every_replica(hand):
     assert sorted(Walker(hand, m.ALL).all()) == everything()
     hand.kill("n2")
     with pytest.raises(ScanUnavailable, match="3 replicas"):
         Walker(hand, m.ALL).all()
 
 
-def test_more_owners_than_there_are_replicas_are_refused(hand):
+def test_r_above_the_replication_factor_is_rejected(hand):
     with pytest.raises(ConfigurationError, match="r=4, but the ring keeps 3"):
         Walker(hand, 4).fetch()
 
@@ -604,7 +604,7 @@ def test_the_cursor_after_any_key_yields_exactly_the_rest(hand):
     assert Walker(hand, after=walker.walk.cursor).all() == []
 
 
-def test_a_walk_left_in_the_middle_of_a_fetch_loses_nothing(hand):
+def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
     """Ctrl-C, a cancelled task: what was listed and not yet read must come again."""
     walker = Walker(hand)
     found: list[str] = []
@@ -625,7 +625,7 @@ def test_a_walk_left_in_the_middle_of_a_fetch_loses_nothing(hand):
     assert sorted(found) == everything()
 
 
-def test_lists_of_different_length_are_merged_up_to_the_shortest(hand):
+def test_pages_of_different_length_are_merged_up_to_the_shortest(hand):
     """One owner stops early in each page; keys beyond it are named again, and yielded once."""
     real = Walker.run
 
@@ -640,7 +640,7 @@ def test_lists_of_different_length_are_merged_up_to_the_shortest(hand):
 
 
 @pytest.mark.parametrize("bad", [[b""], [5], [b"\x07default"], ["text"], [b"\x07defaultzzz"]])
-def test_an_owner_that_names_nonsense_is_taken_for_silent(hand, bad):
+def test_replica_that_returns_malformed_keys_is_ignored(hand, bad):
     real = Walker.run
 
     def lying(self, op: Op) -> None:
@@ -657,7 +657,7 @@ def test_an_owner_that_names_nonsense_is_taken_for_silent(hand, bad):
     assert sorted(walker.all()) == everything()
 
 
-def test_an_owner_that_goes_round_does_not_hold_the_walk(hand):
+def test_replica_whose_cursor_does_not_advance_does_not_stall_the_walk(hand):
     real = Walker.run
 
     def turning(self, op: Op) -> None:
@@ -702,12 +702,12 @@ def test_cursors_are_checked():
         from_cursor(cursor, b"\x01b")
 
 
-def test_a_cursor_of_a_ring_with_other_arcs_is_refused(hand):
+def test_cursor_for_a_different_partition_count_is_rejected(hand):
     with pytest.raises(ConfigurationError, match=r"64 partitions, but .* has 8"):
         Walker(hand, after=to_cursor(64, (3, b""), b"")).fetch()
 
 
-def test_what_is_read_ahead_is_bounded_by_bytes():
+def test_read_ahead_is_bounded_by_bytes():
     hand = Hand()
     Hand.owners_of = lambda self, full: self.names  # type: ignore[attr-defined]
     try:
@@ -756,7 +756,7 @@ def test_a_scan_shows_siblings_and_its_context_replaces_them():
         assert kv["cart"] == ["both"]
 
 
-def test_only_what_a_scan_has_given_out_counts_as_seen():
+def test_only_yielded_entries_count_as_read():
     """Read ahead is not seen: a put must not replace siblings that its user never looked at."""
     with SimRing(nodes=3, seed=3) as sim, sim.client() as kv, sim.client() as other:
         for i in range(4):
@@ -771,7 +771,7 @@ def test_only_what_a_scan_has_given_out_counts_as_seen():
         assert sorted(kv.read(unseen).siblings, key=str) == [1, 2, "beside both"]
 
 
-def test_a_scan_can_be_left_and_taken_up_from_its_cursor():
+def test_closed_scan_can_be_resumed_from_its_cursor():
     with SimRing(nodes=3, seed=4) as sim, sim.client() as kv:
         kv.put_many({f"k{i}": i for i in range(200)}, context=None)
         with kv.scan() as scan:
@@ -786,7 +786,7 @@ def test_a_scan_can_be_left_and_taken_up_from_its_cursor():
         assert list(kv.scan(after=rest.cursor)) == []
 
 
-def test_a_value_that_cannot_be_decoded_raises_in_its_turn_and_the_rest_follows():
+def test_undecodable_value_raises_and_the_scan_continues():
     class Secret:
         name, tag = "secret", 200
 
@@ -810,7 +810,7 @@ def test_a_value_that_cannot_be_decoded_raises_in_its_turn_and_the_rest_follows(
         assert odd == ["odd"]
 
 
-def test_a_deadline_holds_for_each_share_of_a_scan():
+def test_deadline_block_applies_to_each_fetch_of_a_scan():
     with SimRing(nodes=3, seed=8) as sim, sim.client(timeout=10.0) as kv:
         kv.put_many({f"k{i}": i for i in range(50)}, context=None)
         with dynamo.deadline(0.5):
@@ -837,14 +837,14 @@ def test_bad_arguments_are_refused_at_the_call(arguments, error, text):
         kv.scan(**arguments)
 
 
-def test_len_and_iter_are_refused_and_name_scan():
+def test_len_iter_and_clear_raise_and_suggest_alternatives():
     with SimRing(nodes=3) as sim, sim.client() as kv:
         for refused in (len, iter, lambda bucket: bucket.clear()):
             with pytest.raises(dynamo.WrongType, match=r"scan\(\)|delete_all"):
                 refused(kv)
 
 
-def test_the_asyncio_client_scans_alike():
+def test_asyncio_scan_resumes_and_can_be_cancelled():
     async def walk(kv: dynamo.AsyncClient) -> list[str]:
         await kv.put_many({f"k{i}": i for i in range(100)}, context=None)
         scan = kv.scan("k")
@@ -958,7 +958,7 @@ def test_a_scan_misses_nothing_that_was_acknowledged_and_shows_no_phantom(faults
     assert complete >= 2, (complete, errors)
 
 
-def test_the_judge_of_scans_can_fail():
+def test_scan_checker_detects_violations():
     ledger = Ledger()
     ledger.written = dict.fromkeys("abc")
     ledger.acknowledged = {"a": 5, "b": 5}
@@ -969,7 +969,7 @@ def test_the_judge_of_scans_can_fail():
             ledger.judge(10, 20, found)
 
 
-def test_a_program_gets_a_part_only_if_it_asks_for_one() -> None:
+def test_partial_results_require_partial_true() -> None:
     with SimRing(nodes=3, seed=1) as ring:
         kv = ring.client()
         for number in range(30):

@@ -1,4 +1,4 @@
-"""Session guarantees: whoever has written or read something is never shown an older state."""
+"""Session guarantees: a session never reads a state older than one it has read or written."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def one_user(seed: int, keep: bool) -> int:
     return went_back
 
 
-def test_a_session_never_goes_back_whichever_process_it_goes_on_in() -> None:
+def test_session_reads_are_monotonic_across_processes() -> None:
     assert sum(one_user(seed, keep=False) for seed in range(3)) > 10, "without one it does"
     assert sum(one_user(seed, keep=True) for seed in range(8)) == 0
 
 
-def test_what_cannot_be_reached_is_waited_for_and_then_said() -> None:
+def test_unreachable_version_is_awaited_and_then_raises_stale_read() -> None:
     with dynamo.sim.Ring(nodes=5, seed=1) as ring:
         left, right = ring.client(via="n1"), ring.client(via="n4", r=1)
         left["k"] = "old"
@@ -87,7 +87,7 @@ def test_what_cannot_be_reached_is_waited_for_and_then_said() -> None:
         assert not there.read("k").conflict
 
 
-def test_what_was_deleted_and_collected_since_is_not_waited_for() -> None:
+def test_session_does_not_wait_for_a_purged_key() -> None:
     with dynamo.sim.Ring(seed=1, timeout_ms_max=1_000) as ring:
         kv = ring.client()
         mine = kv.with_session(Session())
@@ -104,7 +104,7 @@ def test_what_was_deleted_and_collected_since_is_not_waited_for() -> None:
         assert ring.now - began < 0.05, "once is enough"
 
 
-def test_collected_is_not_believed_while_a_node_is_silent() -> None:
+def test_purge_is_not_trusted_while_a_node_is_down() -> None:
     with dynamo.sim.Ring(seed=1, timeout_ms_max=1_000) as ring:
         kv = ring.client()
         mine = kv.with_session(Session())
@@ -118,7 +118,7 @@ def test_collected_is_not_believed_while_a_node_is_silent() -> None:
             mine.get("k")
 
 
-def test_two_users_of_one_client_do_not_replace_what_only_the_other_has_seen() -> None:
+def test_sessions_on_one_client_do_not_share_contexts() -> None:
     kv = FakeClient()
     kv["k"] = "first"
     ann, bob = kv.with_session(Session()), kv.with_session(Session())
@@ -128,7 +128,7 @@ def test_two_users_of_one_client_do_not_replace_what_only_the_other_has_seen() -
     assert sorted(kv.read("k").siblings) == ["ann's", "bob's"]
 
 
-def test_a_token_carries_what_was_read_and_no_leave_to_replace_what_was_not() -> None:
+def test_token_carries_read_contexts_but_does_not_cover_unread_siblings() -> None:
     kv = FakeClient()
     session = Session()
     mine = kv.with_session(session)
@@ -146,7 +146,7 @@ def test_a_token_carries_what_was_read_and_no_leave_to_replace_what_was_not() ->
     assert sorted(kv.read("torn").siblings) == ["a", "b", "c", "d"]
 
 
-def test_a_view_of_a_session_keeps_it_in_other_buckets_and_with_other_options() -> None:
+def test_derived_views_keep_the_session() -> None:
     kv = FakeClient()
     session = Session()
     mine = kv.with_session(session)
@@ -166,12 +166,12 @@ def test_a_session_forgets_the_keys_that_were_used_least_recently() -> None:
 
 
 @pytest.mark.parametrize("token", ["", "x", "AAAAAAAAA", 7])
-def test_what_is_no_token_is_refused(token: Any) -> None:
+def test_invalid_session_token_is_rejected(token: Any) -> None:
     with pytest.raises(ValueError, match="session token"):
         Session.from_token(token)
 
 
-def test_other_mistakes_are_named() -> None:
+def test_invalid_session_arguments_raise_clear_errors() -> None:
     kv = FakeClient()
     kv["k"] = 1
     with pytest.raises(ValueError, match="session token"):
@@ -182,7 +182,7 @@ def test_other_mistakes_are_named() -> None:
         Session(0)
 
 
-def test_the_asyncio_client_has_them_too() -> None:
+def test_asyncio_client_supports_sessions() -> None:
     async def story(kv: dynamo.AsyncClient) -> None:
         mine = kv.with_session(Session())
         await mine.put("k", 1)

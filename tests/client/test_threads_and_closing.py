@@ -13,7 +13,7 @@ from dynamo.sim import Ring
 from tests.support.client_fakes import FakeRing, silent
 
 
-def test_closing_a_client_ends_what_waits_in_other_threads() -> None:
+def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
     for wait in (lambda kv: list(kv.scan()), lambda kv: kv.wait_converged(60)):
         with FakeRing(answer=silent) as fake:
             kv = dynamo.connect(fake.url, wait=5)
@@ -34,7 +34,7 @@ def test_closing_a_client_ends_what_waits_in_other_threads() -> None:
 
 
 @pytest.mark.thorough
-def test_a_short_call_ends_in_time_while_a_long_one_leads() -> None:
+def test_short_call_times_out_while_another_thread_polls_for_a_long_one() -> None:
     took: list[float] = []
 
     def short(kv: dynamo.Client) -> None:
@@ -55,7 +55,7 @@ def test_a_short_call_ends_in_time_while_a_long_one_leads() -> None:
         long.join(10)
 
 
-def test_an_address_that_is_none_ends_calls_in_time() -> None:
+def test_invalid_address_fails_calls_without_hanging() -> None:
     import asyncio
 
     async def ask() -> None:
@@ -68,7 +68,7 @@ def test_an_address_that_is_none_ends_calls_in_time() -> None:
         kv.get("a", timeout=0.3)
 
 
-def test_a_client_closed_during_a_batch_tells_what_became_of_each_key() -> None:
+def test_client_closed_during_a_batch_reports_every_key() -> None:
     with FakeRing() as fake, dynamo.connect(fake.url, wait=5) as kv:
         seen: list[int] = []
 

@@ -1,4 +1,4 @@
-"""`explain=True`: what a call tells of how it was served."""
+"""Request traces from `explain=True`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def steps(trace: dynamo.Trace | None) -> list[str]:
     return [f"{step.node} {step.what}" for step in trace.steps]
 
 
-def test_the_steps_of_calls_while_an_owner_dies() -> None:
+def test_trace_shows_failover_and_hints_when_a_replica_dies() -> None:
     with Ring(nodes=5) as ring:
         kv = ring.client()
         first = kv.put("k", 1, explain=True).trace
@@ -48,7 +48,7 @@ def test_the_steps_of_calls_while_an_owner_dies() -> None:
         assert str(trace).startswith("failed after ")
 
 
-def test_an_auto_put_over_what_it_has_not_seen_takes_two_turns() -> None:
+def test_auto_put_over_unread_values_takes_two_round_trips() -> None:
     async def both() -> None:
         kv = FakeAsyncClient()
         kv.conflict("k", 1, 2)
@@ -67,7 +67,7 @@ def test_an_auto_put_over_what_it_has_not_seen_takes_two_turns() -> None:
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_an_account_names_owners_that_were_behind_repaired_before_the_answer_or_after(
+def test_trace_names_stale_replicas_and_shows_synchronous_read_repair(
     first: bool,
 ) -> None:
     hand = Hand(exchange_ms=1_000_000)
@@ -85,7 +85,7 @@ def test_an_account_names_owners_that_were_behind_repaired_before_the_answer_or_
     assert hand.values(b) == ["v1"]
 
 
-def test_a_node_that_was_handed_the_request_gives_the_account() -> None:
+def test_trace_shows_forwarding_by_a_non_replica() -> None:
     with Ring(nodes=4) as ring:
         owners = ring.client().put("k", 1, explain=True).trace.owners  # type: ignore[union-attr]
         (outsider,) = {"n1", "n2", "n3", "n4"} - {*owners}

@@ -1,6 +1,6 @@
-"""Counters, sets, registers, flags and maps, as users have them.
+"""CRDTs through the public client: counters, sets, registers, flags and maps.
 
-The same tests go through `FakeClient` and through a simulated ring of real nodes.
+The same tests run on `FakeClient` and on a simulated ring.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def test_a_register_and_a_flag(kv: dynamo.Client) -> None:
     assert (kv["name"], kv["beta"]) == ({"first": "Ada"}, False)
 
 
-def test_who_calls_a_map_as_if_it_were_a_field_is_shown_how_it_goes(kv: dynamo.Client) -> None:
+def test_field_method_called_on_a_map_raises_with_a_usage_hint(kv: dynamo.Client) -> None:
     fields: Any = kv.map("profile")
     with pytest.raises(AttributeError, match=r"no 'increment'.*`with kv.map"):
         fields.increment("visits")
@@ -123,7 +123,7 @@ def test_types_do_not_mix(kv: dynamo.Client) -> None:
     assert (kv["plain"], kv["hits"], kv["m"]) == (5, 1, {"n": 1})
 
 
-def test_a_delete_takes_out_what_was_counted_since_the_last_read(kv: dynamo.Client) -> None:
+def test_delete_also_removes_increments_made_since_the_last_read(kv: dynamo.Client) -> None:
     hits = kv.counter("hits")
     hits.increment()
     assert kv["hits"] == 1
@@ -134,7 +134,7 @@ def test_a_delete_takes_out_what_was_counted_since_the_last_read(kv: dynamo.Clie
     assert kv["hits"] == "plain"
 
 
-def test_what_cannot_be_in_one(kv: dynamo.Client) -> None:
+def test_invalid_crdt_arguments_are_rejected(kv: dynamo.Client) -> None:
     for wrong in (1.5, "1", True):
         with pytest.raises(dynamo.WrongType):
             kv.counter("n").increment(wrong)  # type: ignore[arg-type]
@@ -153,7 +153,7 @@ def test_what_cannot_be_in_one(kv: dynamo.Client) -> None:
         p.counter(3)  # type: ignore[arg-type]
 
 
-def test_buckets_have_them_too() -> None:
+def test_crdts_work_in_named_buckets_with_the_auto_codec() -> None:
     kv = FakeClient()
     counts = kv.bucket("counts", type=int)
     counts.counter("a").increment(2)
@@ -168,7 +168,7 @@ def test_buckets_have_them_too() -> None:
         kv.bucket("secret", codec=Rot()).counter("a")
 
 
-def test_both_sides_of_a_split_count_and_nobody_sees_siblings() -> None:
+def test_crdts_merge_without_siblings_after_a_network_partition() -> None:
     with Ring(nodes=5) as ring:
         here, there = ring.client(via="n1"), ring.client(via="n4")
         here.counter("hits").increment(10)
@@ -190,7 +190,7 @@ def test_both_sides_of_a_split_count_and_nobody_sees_siblings() -> None:
         assert scanned == {"hits": 13, "tags": {"a"}}
 
 
-def test_a_key_that_was_made_as_two_things_at_once_is_a_conflict_until_it_is_deleted() -> None:
+def test_key_created_concurrently_with_two_types_conflicts_until_deleted() -> None:
     with Ring(nodes=5) as ring:
         here, there = ring.client(via="n1"), ring.client(via="n4")
         ring.partition({"n1", "n2"}, {"n3", "n4", "n5"})
@@ -208,7 +208,7 @@ def test_a_key_that_was_made_as_two_things_at_once_is_a_conflict_until_it_is_del
         assert there.get("x") is None
 
 
-def test_a_stored_value_may_be_brought_to_another_ring_and_goes_on_there() -> None:
+def test_crdt_state_can_be_imported_repeatedly_into_any_ring() -> None:
     """As export and import do, twice, and back into a ring that has gone on meanwhile."""
     full = b"\x07defaulthits"
     with Ring(nodes=3) as old, Ring(nodes=3, seed=1) as new:
@@ -227,7 +227,7 @@ def test_a_stored_value_may_be_brought_to_another_ring_and_goes_on_there() -> No
             kv._core.run(Raw(kv).put(full, b"\x05broken", None))
 
 
-def test_a_session_is_shown_its_own_updates() -> None:
+def test_session_reads_its_own_crdt_updates() -> None:
     with Ring(nodes=3) as ring:
         kv = ring.client(r=1).with_session(dynamo.Session())
         for n in range(1, 6):
@@ -235,7 +235,7 @@ def test_a_session_is_shown_its_own_updates() -> None:
             assert kv.counter("hits").value == n
 
 
-def test_a_fake_can_be_told_to_lose_the_answer_to_an_update() -> None:
+def test_fake_client_can_time_out_an_applied_update() -> None:
     kv = FakeClient()
     kv.time_out("hits", applied=True)
     with pytest.raises(dynamo.QuorumTimeout) as failure:
@@ -245,7 +245,7 @@ def test_a_fake_can_be_told_to_lose_the_answer_to_an_update() -> None:
     assert [(call.op, call.value) for call in kv.calls] == [("put", ["increment 1"]), ("get", None)]
 
 
-def test_asyncio_has_the_same_names() -> None:
+def test_asyncio_client_supports_all_crdts() -> None:
     async def use() -> None:
         kv = FakeAsyncClient()
         hits = kv.counter("hits")
@@ -266,12 +266,12 @@ def test_asyncio_has_the_same_names() -> None:
     asyncio.run(use())
 
 
-def test_an_update_says_on_the_wire_that_it_is_one() -> None:
+def test_update_flag_has_a_stable_wire_value() -> None:
     """The number is for ever: nodes of other versions read it."""
     assert m.UPDATE == 16
 
 
-def test_counters_and_sets_end_after_their_last_change_with_a_time() -> None:
+def test_crdt_expiry_is_reset_only_by_updates_with_a_ttl() -> None:
     with Ring(nodes=3) as ring:
         fake = FakeClient()
         for kv, pause in ((ring.client(), ring.advance), (fake, fake.advance)):

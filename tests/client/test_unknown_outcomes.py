@@ -9,7 +9,7 @@ from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 
 
-def test_the_same_value_put_again_after_a_timeout_is_no_conflict() -> None:
+def test_repeating_a_timed_out_put_creates_no_conflict() -> None:
     """The error says that this is safe; it stood beside itself."""
     for applied in (True, False):
         kv = FakeClient()
@@ -34,7 +34,7 @@ def test_another_value_after_a_timeout_replaces_what_was_stored() -> None:
         assert kv.read("k").siblings == [3]
 
 
-def test_a_put_after_one_in_doubt_is_a_put() -> None:
+def test_put_repeated_after_an_unknown_outcome_wins_as_a_new_write() -> None:
     """It was taken for the old one: acknowledged, and nothing was written."""
     with Ring(nodes=3) as ring, ring.client() as kv, ring.client() as other:
         kv.set_properties(conflicts="newest")
@@ -49,7 +49,7 @@ def test_a_put_after_one_in_doubt_is_a_put() -> None:
         assert other["k"] == "off"
 
 
-def test_what_was_put_after_a_timeout_has_its_own_time_to_live() -> None:
+def test_put_after_a_timeout_has_its_own_ttl() -> None:
     kv = FakeClient()
     kv.time_out("k", applied=True, op="put")
     with pytest.raises(dynamo.QuorumTimeout):
@@ -60,7 +60,7 @@ def test_what_was_put_after_a_timeout_has_its_own_time_to_live() -> None:
     assert kv["k"] == 1
 
 
-def test_what_others_wrote_after_a_timeout_is_not_overwritten_unseen() -> None:
+def test_put_after_a_timeout_preserves_concurrent_writes() -> None:
     kv = FakeClient()
     kv["k"] = 1
     assert kv["k"] == 1
@@ -72,7 +72,7 @@ def test_what_others_wrote_after_a_timeout_is_not_overwritten_unseen() -> None:
     assert sorted(kv.read("k").siblings) == [2, 9]
 
 
-def test_so_it_is_on_a_ring() -> None:
+def test_repeating_a_timed_out_put_leaves_one_value_on_a_simulated_ring() -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         kv["k"] = 1
         ring.partition({"n1"}, {"n2"}, {"n3"})
@@ -83,7 +83,7 @@ def test_so_it_is_on_a_ring() -> None:
         assert kv.read("k").siblings == [2]
 
 
-def test_an_outage_of_several_puts_leaves_the_last_one() -> None:
+def test_successful_put_replaces_several_timed_out_puts() -> None:
     kv = FakeClient()
     kv["k"] = 1
     kv.time_out("k", applied=True, op="put", times=3)
@@ -101,7 +101,7 @@ def test_an_outage_of_several_puts_leaves_the_last_one() -> None:
     assert kv["k"] == 6
 
 
-def test_values_that_are_to_stand_side_by_side_do() -> None:
+def test_blind_put_after_a_timed_out_blind_put_creates_siblings() -> None:
     kv = FakeClient()
     kv.time_out("k", applied=True, op="put")
     with pytest.raises(dynamo.QuorumTimeout):
@@ -110,7 +110,7 @@ def test_values_that_are_to_stand_side_by_side_do() -> None:
     assert sorted(kv.read("k").siblings) == [1, 2]
 
 
-def test_a_put_with_other_levels_goes_through_after_one_in_doubt() -> None:
+def test_put_with_a_lower_w_succeeds_after_an_unknown_outcome() -> None:
     """The error advises w=1; the old put was sent first, at its old level, and failed again."""
     with Ring(nodes=3) as ring, ring.client(via="n1") as kv:
         ring.partition({"n1"}, {"n2", "n3"})

@@ -1,4 +1,4 @@
-"""Requests of web frameworks are requests of dynamo, each seen to by the framework itself."""
+"""Each web framework request automatically gets its own `dynamo.request()` scope."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_starlette() -> None:
     assert seen_twice(lambda path: asyncio.run(ask(path)), kv) == [3]
 
 
-def test_a_body_that_is_made_while_it_is_sent_belongs_to_its_request() -> None:
+def test_streamed_body_runs_in_its_request_scope() -> None:
     kv = FakeClient()
     kv["k"] = "old"
     closed = []
@@ -156,7 +156,7 @@ def test_a_body_that_is_made_while_it_is_sent_belongs_to_its_request() -> None:
         assert sorted(kv.read("k").siblings) == ["mine", "theirs"]
 
 
-def test_what_is_a_list_or_a_file_goes_to_the_server_as_it_is() -> None:
+def test_list_and_file_wrapper_bodies_are_returned_unwrapped() -> None:
     class Wrapper(list[bytes]):
         pass
 
@@ -165,7 +165,7 @@ def test_what_is_a_list_or_a_file_goes_to_the_server_as_it_is() -> None:
         assert app({"wsgi.file_wrapper": Wrapper}, None) is body
 
 
-def test_a_request_stays_the_same_while_another_framework_is_looked_for() -> None:
+def test_framework_detection_does_not_change_the_current_request() -> None:
     FakeClient()  # from here on Flask tells of its requests
     app = Flask("shop")
 

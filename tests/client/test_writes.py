@@ -1,7 +1,7 @@
-"""What a put means, as histories: a, b and c are processes, each with a client of its own.
+"""Write semantics as histories, in which the clients a, b and c stand for separate processes.
 
-Most run on a simulated ring and on real processes. What needs busy ones is in `test_shop`, and the
-flows behind it, answer by answer, in `test_client_values`.
+Most tests run on both simulated and real rings. `test_shop` covers contention between processes,
+and `test_client_values` covers the underlying flows step by step.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def in_thread(call: Callable[[], Any]) -> None:
 # --- who has read nothing -------------------------------------------------------------------------
 
 
-def test_a_put_replaces_what_is_there_whoever_wrote_it(ring: Any, connect: Connect) -> None:
+def test_put_without_a_read_replaces_the_value_of_any_writer(ring: Any, connect: Connect) -> None:
     a, b = connect(ring), connect(ring)
     a["k"] = 1
     b["k"] = 2
@@ -76,7 +76,9 @@ def test_a_put_replaces_what_is_there_whoever_wrote_it(ring: Any, connect: Conne
     assert shown(b) == []
 
 
-def test_one_writer_needs_one_round_trip_and_two_in_turn_two(ring: Any, connect: Connect) -> None:
+def test_put_takes_a_second_round_trip_only_after_another_writer(
+    ring: Any, connect: Connect
+) -> None:
     a, b = connect(ring), connect(ring)
     a["k"] = b["k"] = 0
     traces = [a.put("k", n, explain=True).trace for n in (1, 2)]
@@ -94,7 +96,7 @@ def split(ring: Any, connect: Connect) -> None:
 
 
 @pytest.mark.thorough
-def test_siblings_stay_until_somebody_reads_them_and_of_other_puts_the_last(
+def test_puts_replace_each_other_but_keep_siblings_until_they_are_read(
     new_ring: Callable[[int], Any],
     connect: Connect,
 ) -> None:
@@ -114,7 +116,7 @@ def test_siblings_stay_until_somebody_reads_them_and_of_other_puts_the_last(
 
 
 @pytest.mark.thorough
-def test_a_merge_function_takes_siblings_in(
+def test_put_with_a_merge_function_merges_siblings(
     new_ring: Callable[[int], Any],
     connect: Connect,
 ) -> None:
@@ -126,7 +128,7 @@ def test_a_merge_function_takes_siblings_in(
 
 
 @pytest.mark.thorough
-def test_a_delete_by_who_has_not_read_removes_siblings(
+def test_delete_without_a_read_removes_siblings(
     new_ring: Callable[[int], Any],
     connect: Connect,
 ) -> None:
@@ -136,7 +138,7 @@ def test_a_delete_by_who_has_not_read_removes_siblings(
         assert shown(connect(ring)) == []
 
 
-def test_a_writer_far_away_is_served_while_another_one_writes_all_the_time() -> None:
+def test_high_latency_writer_is_not_starved_by_a_busy_one() -> None:
     with dynamo.sim.Ring(nodes=3) as ring:
 
         def far(kv: dynamo.Client) -> None:
@@ -157,7 +159,7 @@ def test_a_writer_far_away_is_served_while_another_one_writes_all_the_time() -> 
 # --- who has read ---------------------------------------------------------------------------------
 
 
-def test_what_others_wrote_since_it_was_read_stays_beside(simulated: Any) -> None:
+def test_put_keeps_writes_made_since_its_read_as_siblings(simulated: Any) -> None:
     a, b = simulated.client(), simulated.client()
     a["k"] = ["tea"]
     assert a["k"] == ["tea"]
@@ -167,7 +169,7 @@ def test_what_others_wrote_since_it_was_read_stays_beside(simulated: Any) -> Non
     assert shown(b) == [["tea", "jam"], ["tea", "milk"]]
 
 
-def test_a_job_that_reads_once_and_saves_often_leaves_one(ring: Any, connect: Connect) -> None:
+def test_repeated_puts_after_one_read_add_only_one_sibling(ring: Any, connect: Connect) -> None:
     a, b = connect(ring), connect(ring)
     a["k"] = "job"
     assert a["k"] == "job"
@@ -177,7 +179,7 @@ def test_a_job_that_reads_once_and_saves_often_leaves_one(ring: Any, connect: Co
     assert shown(b) == ["job, cancel", "saved 99"]
 
 
-def test_requests_of_one_process_are_not_each_other(ring: Any, connect: Connect) -> None:
+def test_requests_in_one_process_do_not_share_read_contexts(ring: Any, connect: Connect) -> None:
     a, b = connect(ring), connect(ring)
     for other in (a, b):
         with dynamo.request():
@@ -196,7 +198,7 @@ def test_requests_of_one_process_are_not_each_other(ring: Any, connect: Connect)
     assert shown(b) == [2, 3]
 
 
-def test_a_request_goes_on_in_its_threads_and_tasks() -> None:
+def test_request_scope_extends_to_its_threads_and_tasks() -> None:
     kv = FakeClient()
 
     def read() -> None:
@@ -235,7 +237,7 @@ def test_threads_that_share_a_client_do_not_lose_each_others_additions(wait: flo
     assert shown(kv) == [["x"], ["y"]]
 
 
-def test_another_thread_that_reads_does_not_see_for_this_one() -> None:
+def test_read_in_another_thread_does_not_update_this_threads_context() -> None:
     kv = FakeClient()
     kv["k"] = "job"
     assert kv["k"] == "job"
@@ -247,7 +249,7 @@ def test_another_thread_that_reads_does_not_see_for_this_one() -> None:
     assert shown(kv) == [2, "cancel"]
 
 
-def test_a_key_left_alone_for_long_goes_by_what_the_process_has_seen() -> None:
+def test_idle_thread_context_falls_back_to_the_process_context() -> None:
     for seconds, left in ((29, [2, "mine"]), (31, ["mine"])):
         kv = FakeClient()
         kv["k"] = 1
@@ -261,7 +263,7 @@ def test_a_key_left_alone_for_long_goes_by_what_the_process_has_seen() -> None:
 # --- changes --------------------------------------------------------------------------------------
 
 
-def test_a_slow_change_among_busy_ones_counts_or_did_nothing(simulated: Any) -> None:
+def test_slow_modify_under_contention_applies_once_or_not_at_all(simulated: Any) -> None:
     counted, doubtful = [0], []
 
     def busy(kv: dynamo.Client) -> None:
@@ -288,7 +290,7 @@ def test_a_slow_change_among_busy_ones_counts_or_did_nothing(simulated: Any) -> 
 
 
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])
-def test_changes_of_many_at_once_all_count(simulated: Any, conflicts: str) -> None:
+def test_concurrent_modify_calls_all_apply(simulated: Any, conflicts: str) -> None:
     simulated.client().set_properties(conflicts=conflicts)
 
     def visit(kv: dynamo.Client) -> None:
@@ -306,7 +308,7 @@ def values(hand: Hand, node: str) -> list[bytes]:
     return [value[1] for value in hand.get(node).values]
 
 
-def test_a_round_that_comes_late_erases_nothing_that_was_written_since() -> None:
+def test_delayed_put_round_does_not_overwrite_later_writes() -> None:
     """A put is refused at one node, as x is there, and stored at a slow one. Somebody reads both
     and writes w; then the put's next round arrives, over x."""
     hand = Hand()
@@ -321,7 +323,7 @@ def test_a_round_that_comes_late_erases_nothing_that_was_written_since() -> None
     assert values(hand, quick) == [b"w"]
 
 
-def test_a_first_frame_that_was_held_up_stores_nothing() -> None:
+def test_delayed_first_put_frame_stores_nothing() -> None:
     hand = Hand()
     a, b, _ = hand.owners()
     hand.put(a, "1")
