@@ -1,4 +1,4 @@
-"""Backups of real nodes: one that lost its disk gets it back, and so does a ring that is gone."""
+"""Backup and restore on real nodes, after the loss of one disk or of the whole ring."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def restore(ring: Ring, name: str, backup: Path, capsys: Out) -> None:
     assert told["node"] == name
 
 
-def test_a_ring_that_is_gone_comes_back_with_siblings_and_contexts(
+def test_restoring_a_whole_ring_preserves_siblings_and_contexts(
     ring: Ring, tmp_path: Path, capsys: Out
 ) -> None:
     context = fill(ring)
@@ -73,7 +73,9 @@ def test_a_ring_that_is_gone_comes_back_with_siblings_and_contexts(
             assert kv.get("cart") == "both", "a context from before the loss covers what it covered"
 
 
-def test_a_node_gets_its_disk_back_and_merges(ring: Ring, tmp_path: Path, capsys: Out) -> None:
+def test_restored_node_catches_up_with_later_writes(
+    ring: Ring, tmp_path: Path, capsys: Out
+) -> None:
     fill(ring)
     run_json(capsys, "backup", str(tmp_path / "saved"))
     with ring.client() as kv:
@@ -90,7 +92,9 @@ def test_a_node_gets_its_disk_back_and_merges(ring: Ring, tmp_path: Path, capsys
     assert found == ["new", None, 3, "newer"]
 
 
-def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out) -> None:
+def test_backup_and_restore_report_success_and_errors(
+    ring: Ring, tmp_path: Path, capsys: Out
+) -> None:
     fill(ring, 5)
     saved = tmp_path / "saved"
     out, err = run_text(capsys, "backup", str(saved))
@@ -112,7 +116,7 @@ def test_the_screens_and_what_is_refused(ring: Ring, tmp_path: Path, capsys: Out
     assert list(told["missing"]) == ["n3"]
 
 
-def test_half_a_backup_is_none(tmp_path: Path) -> None:
+def test_backup_without_its_note_file_is_incomplete(tmp_path: Path) -> None:
     (tmp_path / "n1" / "data").mkdir(parents=True)
     with pytest.raises(backups.BackupError, match="not a complete backup"):
         backups.read_note(tmp_path / "n1")

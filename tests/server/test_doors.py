@@ -1,4 +1,4 @@
-"""Ports shut while a node has few descriptors left, and nobody who is in loses his connection."""
+"""Listening ports stop accepting when file descriptors run low, but keep existing connections."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def gets_in(port: int, patience_s: float = 0.2) -> bool:
         return asking.connect_ex(("127.0.0.1", port)) == 0
 
 
-def test_a_shut_port_keeps_connections_and_takes_no_new_one_until_it_is_open_again() -> None:
+def test_shut_port_keeps_connections_and_accepts_none_until_reopened() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         listener = listener_of(port)
@@ -44,7 +44,7 @@ def test_a_shut_port_keeps_connections_and_takes_no_new_one_until_it_is_open_aga
         door.close()
 
 
-def test_peers_get_in_for_longer_than_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_port_shuts_before_the_peer_port(monkeypatch: pytest.MonkeyPatch) -> None:
     stats: Counter[str] = Counter()
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("", 0)) as two:
         clients, peers = (server.getsockname()[1] for server in (one, two))
@@ -64,7 +64,7 @@ def test_peers_get_in_for_longer_than_clients(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.thorough
-def test_idle_strangers_leave_descriptors_to_the_store() -> None:
+def test_idle_connections_cannot_exhaust_file_descriptors() -> None:
     limit = 400
     with dynamo.local(nodes=1) as ring, ring.client() as kv:
         kv["k"] = "before"

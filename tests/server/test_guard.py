@@ -1,4 +1,4 @@
-"""The doors of a node with keys, on real sockets: who gets in, and who speaks in whose name."""
+"""Authentication and authorization at a node's ports, on real sockets."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def door() -> Iterator[Door]:
     found.context.destroy(linger=0)
 
 
-def test_curve_alone_lets_everybody_in(door: Door) -> None:
+def test_curve_without_a_zap_domain_accepts_any_key(door: Door) -> None:
     """Why there is more to it than keys: without a domain nobody asks whose they are."""
     door.socket.curve_server = True
     door.socket.curve_secretkey = door.server.secret.encode()
@@ -102,13 +102,13 @@ def test_curve_alone_lets_everybody_in(door: Door) -> None:
     assert door.lets_in(new_pair(), PATIENCE_S)
 
 
-def test_without_a_handler_nobody_gets_in(door: Door) -> None:
+def test_connections_are_rejected_without_a_zap_handler(door: Door) -> None:
     serve(door.socket, door.server, PEER)
     door.open()
     assert not door.lets_in(door.known)
 
 
-def test_after_the_handler_has_stopped_nobody_gets_in(door: Door) -> None:
+def test_connections_are_rejected_after_the_zap_handler_stops(door: Door) -> None:
     door.handle()
     serve(door.socket, door.server, PEER)
     door.open()
@@ -118,7 +118,7 @@ def test_after_the_handler_has_stopped_nobody_gets_in(door: Door) -> None:
     assert not door.lets_in(door.known)
 
 
-def test_with_a_handler_the_right_key_alone_gets_in(door: Door) -> None:
+def test_zap_handler_accepts_only_the_known_key(door: Door) -> None:
     door.handle()
     serve(door.socket, door.server, PEER)
     door.open()
@@ -204,7 +204,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
     found.close()
 
 
-def test_a_peer_is_heard_under_its_own_name_only(rig: Rig) -> None:
+def test_peer_can_send_only_under_its_own_name(rig: Rig) -> None:
     """A1"""
     n2 = rig.peer(read_key(rig.directory / "n2.key")[1])
     n2.send(rig.from_peer("n3"))
@@ -214,7 +214,7 @@ def test_a_peer_is_heard_under_its_own_name_only(rig: Rig) -> None:
     assert rig.node.stats["refused_names"] == 1
 
 
-def test_no_stranger_and_no_client_reaches_the_peer_port(rig: Rig) -> None:
+def test_peer_port_rejects_unknown_and_client_keys(rig: Rig) -> None:
     for key in (new_pair(), read_client_key(rig.directory / "admin.key").pair):
         rig.peer(key).send(rig.from_peer("n2"))
     rig.turn_for(REFUSED_S)
@@ -222,7 +222,7 @@ def test_no_stranger_and_no_client_reaches_the_peer_port(rig: Rig) -> None:
     assert rig.node.stats["refused_keys_of_peers"] >= 2
 
 
-def test_a_peer_that_was_refused_is_told_so_and_gets_in_once_its_key_is_known(rig: Rig) -> None:
+def test_rejected_peer_gets_an_auth_failure_and_connects_once_admitted(rig: Rig) -> None:
     """It joins, and the news of its key is slower than the node. (It asks again: `refusals`.)"""
     key = new_pair()
     n3 = rig.peer(key)
@@ -238,7 +238,7 @@ def test_a_peer_that_was_refused_is_told_so_and_gets_in_once_its_key_is_known(ri
     rig.turn_until(lambda: rig.node.seen)
 
 
-def test_a_key_that_is_revoked_is_worth_nothing_on_connections_that_are_open(rig: Rig) -> None:
+def test_revoked_key_is_rejected_on_open_connections(rig: Rig) -> None:
     key = rig.key_for("monitor", ("metrics", "", ""))
     client = rig.client(key)
     assert isinstance(rig.answer(client, STATUS), m.StatusIs)
@@ -254,7 +254,7 @@ def test_a_key_that_is_revoked_is_worth_nothing_on_connections_that_are_open(rig
     assert len(rig.node.seen) == 2
 
 
-def test_what_a_key_is_not_given_for_never_reaches_the_core(rig: Rig) -> None:
+def test_unauthorized_request_never_reaches_the_core(rig: Rig) -> None:
     """A2"""
     client = rig.client(rig.key_for("shop", ("write", "carts", "")))
     full = full_key(b"users", b"ada")
@@ -268,7 +268,7 @@ def test_what_a_key_is_not_given_for_never_reaches_the_core(rig: Rig) -> None:
     rig.turn_until(lambda: rig.node.seen)
 
 
-def test_refusals_and_changes_are_in_the_audit_log_and_secrets_are_not(
+def test_audit_log_records_denials_and_changes_but_no_secrets(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
     admin = read_client_key(rig.directory / "admin.key")
@@ -289,7 +289,7 @@ def test_refusals_and_changes_are_in_the_audit_log_and_secrets_are_not(
     assert not any(secret in said for secret in secrets)
 
 
-def test_an_open_door_is_said_at_once_and_each_hour(
+def test_insecure_warning_is_logged_at_startup_and_hourly(
     rig: Rig, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wide = replace(rig.settings, key=None, client=Address("10.0.0.1", 7001))
@@ -309,7 +309,7 @@ def test_an_open_door_is_said_at_once_and_each_hour(
     )
 
 
-def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(
+def test_restore_and_stop_detect_a_running_node_without_an_access_key(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("DYNAMO_KEY", raising=False)
@@ -332,7 +332,7 @@ def test_commands_see_that_a_node_runs_that_answers_nobody_without_a_key(
 # --- Files and words ------------------------------------------------------------------------------
 
 
-def test_key_files_are_private_or_not_used(tmp_path: Path) -> None:
+def test_key_files_must_be_private_and_are_never_overwritten(tmp_path: Path) -> None:
     write_key(tmp_path / "a.key", "a", new_pair(), "x" * 40)
     with pytest.raises(ValueError, match="never overwritten"):
         write_key(tmp_path / "a.key", "a", new_pair(), "x" * 40)
@@ -344,7 +344,7 @@ def test_key_files_are_private_or_not_used(tmp_path: Path) -> None:
         dynamo.connect(f"dynamo://127.0.0.1:1?key={tmp_path}/none.key")
 
 
-def test_questions_of_operators_are_refused_in_words(rig: Rig) -> None:
+def test_denied_admin_request_names_the_missing_role(rig: Rig) -> None:
     key = rig.key_for("shop", ("read", "", ""))
     done: list[Any] = []
 

@@ -1,4 +1,4 @@
-"""Which requests of clients a node takes up, which wait, and which are refused."""
+"""Admission control: which client requests a node admits, queues or rejects."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def pressed(door: Admission, per_ms: int, ms: int, every_ms: int = 5) -> tuple[i
     return taken, len(door.refused)
 
 
-def test_what_one_turn_can_do_passes_as_it_came() -> None:
+def test_requests_that_fit_in_one_turn_are_admitted_directly() -> None:
     door, arrived = Admission(), gets(ROOM)
     assert door.admit(arrived, 0, 1) is arrived
     assert not door
     assert not door.refused
 
 
-def test_a_burst_is_served_in_order_over_some_turns_and_nobody_is_refused() -> None:
+def test_burst_is_served_in_order_without_rejections() -> None:
     """A batch has 512 operations under way, and no reason to be told off."""
     door = Admission()
     taken = door.admit(gets(300), 0, 1)
@@ -53,7 +53,7 @@ def test_a_burst_is_served_in_order_over_some_turns_and_nobody_is_refused() -> N
     assert not door.refused
 
 
-def test_what_peers_send_comes_first_and_leaves_some_room() -> None:
+def test_peer_messages_have_priority_but_leave_clients_a_minimum() -> None:
     half, full = Admission(), Admission()
     for now_ms in range(1, 100):
         half.admit(gets(2 * ROOM), ROOM // 2, now_ms)
@@ -62,7 +62,7 @@ def test_what_peers_send_comes_first_and_leaves_some_room() -> None:
     assert len(full.admit([], 10 * ROOM, 100)) == admission.ROOM_MIN
 
 
-def test_the_room_settles_where_every_request_has_peers_send_three_messages() -> None:
+def test_admission_rate_is_stable_when_each_request_causes_three_messages() -> None:
     """By the messages of the last turn alone it was full and empty in turn."""
     door, taken = Admission(), 0
     rooms = []
@@ -72,7 +72,7 @@ def test_the_room_settles_where_every_request_has_peers_send_three_messages() ->
     assert set(rooms[-20:]) <= {ROOM // 4, ROOM // 4 + 1}
 
 
-def test_who_would_wait_too_long_is_refused_at_once_and_the_queue_is_short() -> None:
+def test_overload_is_rejected_immediately_and_the_queue_stays_short() -> None:
     """Five times what is served: the queue is as long as `WAIT_MS`, whatever is asked."""
     door = Admission()
     per_ms = ROOM // 5  # one room in each turn of 5 ms
@@ -82,7 +82,7 @@ def test_who_would_wait_too_long_is_refused_at_once_and_the_queue_is_short() -> 
     assert len(door) <= (admission.WAIT_MS + 5) * per_ms
 
 
-def test_a_client_that_floods_a_node_costs_others_no_request() -> None:
+def test_flooding_client_does_not_cause_rejections_for_others() -> None:
     door = Admission()
     for now_ms in range(5, 1_000, 5):
         door.admit(gets(500) + gets(1, client=b"modest"), 0, now_ms)
@@ -91,27 +91,27 @@ def test_a_client_that_floods_a_node_costs_others_no_request() -> None:
     assert len(door) < 2 * admission.WAIT_MS * ROOM
 
 
-def test_many_clients_that_flood_a_node_do_not_make_its_queue_longer() -> None:
+def test_queue_length_does_not_grow_with_the_number_of_flooding_clients() -> None:
     alone, crowd = Admission(), Admission()
     alone.admit(gets(50_000), 0, 5)
     crowd.admit([one for name in range(500) for one in gets(100, client=b"%d" % name)], 0, 5)
     assert len(crowd) <= 1.5 * len(alone)
 
 
-def test_questions_of_people_pass_by_those_who_wait() -> None:
+def test_admin_requests_bypass_the_queue() -> None:
     door = Admission()
     door.admit(gets(ROOM + 140), 0, 1)
     status = (b"admin", m.Status(1, 1_000, "status"), 0)
     assert door.admit([*gets(10), status], 0, 2)[0] is status
 
 
-def test_so_many_questions_at_once_wait_like_everybody() -> None:
+def test_admin_requests_beyond_their_reserve_are_queued() -> None:
     door = Admission()
     status = [(b"admin", m.Status(i, 1_000, "status"), 0) for i in range(1_000)]
     assert len(door.admit(status, 0, 1)) == admission.RESERVED + ROOM
 
 
-def test_a_set_limit_holds_and_pressure_does_not_lower_it() -> None:
+def test_rate_limit_throughput_holds_under_overload() -> None:
     door = Admission(per_s=2_000)
     taken, refused = pressed(door, 10, 10_000)
     assert taken == pytest.approx(20_000, abs=2_000 * admission.BURST_MS / 1_000 + 10)
@@ -132,12 +132,12 @@ def test_replicas_share_the_rate_limit_of_puts(puts_per_s: int, gets_per_s: int)
     assert (written / 10, read / 10) == pytest.approx((puts_per_s, gets_per_s), abs=10)
 
 
-def test_below_a_set_limit_nobody_waits() -> None:
+def test_requests_below_the_rate_limit_are_not_queued() -> None:
     door = Admission(per_s=2_000)
     assert pressed(door, 1, 1_000) == (1_000, 0)
 
 
-def test_the_loop_sleeps_a_little_while_a_set_limit_holds_clients_back() -> None:
+def test_loop_sleeps_briefly_while_rate_limited() -> None:
     """Else a node at its limit spins, and takes requests up one by one."""
     door = Admission(per_s=100)
     door.admit(gets(10), 0, 1)
@@ -149,7 +149,7 @@ def test_the_loop_sleeps_a_little_while_a_set_limit_holds_clients_back() -> None
     assert busy.patience_ms() == 0
 
 
-def test_whoever_waited_through_a_pause_of_the_node_is_refused() -> None:
+def test_requests_queued_during_a_node_pause_are_rejected() -> None:
     """Clients have asked others meanwhile, and the work would be done for nobody."""
     door = Admission()
     door.admit(gets(ROOM + 140), 0, 1)
@@ -158,7 +158,7 @@ def test_whoever_waited_through_a_pause_of_the_node_is_refused() -> None:
     assert len(door.refused) == waiting
 
 
-def test_large_values_do_not_pile_up() -> None:
+def test_queue_is_bounded_in_bytes() -> None:
     door = Admission()
     door.measure(32 * 20_000.0, 32)  # they cost more, too
     door.admit([put(4 << 20)] * 2 * ROOM, 0, 1)
@@ -166,7 +166,7 @@ def test_large_values_do_not_pile_up() -> None:
     assert door.refused
 
 
-def test_the_room_follows_what_messages_cost() -> None:
+def test_turn_capacity_adapts_to_the_measured_message_cost() -> None:
     cheap, dear = Admission(), Admission()
     for _ in range(50):
         cheap.measure(100 * 25.0, 100)
@@ -175,7 +175,7 @@ def test_the_room_follows_what_messages_cost() -> None:
     assert len(dear.admit(gets(500), 0, 1)) == pytest.approx(ROOM / 2, abs=2)
 
 
-def test_a_turn_that_did_something_else_hardly_counts() -> None:
+def test_one_slow_turn_barely_changes_the_cost_estimate() -> None:
     door = Admission()
     door.measure(1e6, 32)  # a second: trees were added up
     assert len(door.admit(gets(500), 0, 1)) > 0.8 * ROOM

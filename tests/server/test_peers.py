@@ -1,4 +1,4 @@
-"""The ways to other nodes, over sockets that are real and clocks that are not."""
+"""Reconnection to peers and nodes, with real sockets and mostly simulated clocks."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def open_peers(context: zmq.Context[zmq.Socket[bytes]], port: int, retry_ms: int
     return Peers(cast(Any, cluster), connect, Counter(), 1_000, lambda name: 0)
 
 
-def test_a_peer_whose_greeting_was_garbled_once_is_reached_again() -> None:
+def test_peer_is_reconnected_after_a_corrupt_handshake() -> None:
     """PC3: ZeroMQ itself never tries again."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as garbler:
@@ -69,7 +69,7 @@ def test_a_peer_whose_greeting_was_garbled_once_is_reached_again() -> None:
         context.destroy(linger=0)
 
 
-def test_a_peer_that_speaks_in_a_new_life_is_reached_at_once() -> None:
+def test_restarted_peer_is_reconnected_immediately() -> None:
     """PC4: ZeroMQ itself would try again in ten minutes here."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as first:
@@ -93,7 +93,7 @@ def test_a_peer_that_speaks_in_a_new_life_is_reached_at_once() -> None:
         context.destroy(linger=0)
 
 
-def test_so_is_a_node_by_its_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_reconnects_after_a_corrupt_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wires, "RENEW_MS", 300)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as garbler:
@@ -109,7 +109,7 @@ def test_so_is_a_node_by_its_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     context.destroy(linger=0)
 
 
-def test_a_node_that_answers_nothing_is_reached_anew_though_it_takes_frames(
+def test_client_reconnects_to_a_connected_but_unresponsive_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Somebody in between may have lost the other end, and keep this one open."""

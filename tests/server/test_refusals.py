@@ -1,6 +1,6 @@
-"""A node whose key the others refuse serves nobody, and one that they take, or cannot ask, does.
+"""A node stops serving while its peers reject its key, and serves if they accept it or are down.
 
-First one node around ports that the test speaks for, then a ring of processes.
+The first tests run one node against fake peer ports. The last one runs a ring of processes.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def rig() -> Iterator[Rig]:
     found.close()
 
 
-def test_one_that_all_refuse_serves_nobody_until_they_take_its_key(rig: Rig) -> None:
+def test_node_rejected_by_all_peers_serves_again_once_accepted(rig: Rig) -> None:
     """As a node does whose key was revoked, and one that joins before its key is known."""
     assert rig.cluster.closed is None
     rig.says(REFUSED, REFUSED, REFUSED)
@@ -143,7 +143,7 @@ def test_one_that_all_refuse_serves_nobody_until_they_take_its_key(rig: Rig) -> 
     assert [other.asked for other in rig.others] != [1, 1, 1], "it has asked again"
 
 
-def test_one_peer_that_is_behind_does_not_close_a_node(rig: Rig) -> None:
+def test_one_rejecting_peer_does_not_stop_a_node_from_serving(rig: Rig) -> None:
     rig.says(LET_IN, LET_IN, REFUSED)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
@@ -154,7 +154,7 @@ def test_one_peer_that_is_behind_does_not_close_a_node(rig: Rig) -> None:
     assert rig.others[2].asked > 1
 
 
-def test_a_node_that_was_thrown_out_too_is_no_witness(rig: Rig) -> None:
+def test_one_accepting_peer_does_not_outweigh_two_rejections(rig: Rig) -> None:
     """Two that were removed together, and are started again, take each other's keys."""
     rig.says(LET_IN, REFUSED, REFUSED)
     rig.reach_all()
@@ -162,7 +162,7 @@ def test_a_node_that_was_thrown_out_too_is_no_witness(rig: Rig) -> None:
     rig.until(lambda: "refuse the key of n1" in rig.why_closed)
 
 
-def test_who_was_revoked_has_no_say(rig: Rig) -> None:
+def test_verdict_of_a_revoked_peer_is_ignored(rig: Rig) -> None:
     rig.cluster.take("k/n2", (2, (), ()))
     rig.cluster.take(
         "n/n2", (5, "127.0.0.1", 7002, int(rig.others[0].place.rpartition(":")[2]), "")
@@ -178,7 +178,7 @@ def test_who_was_revoked_has_no_say(rig: Rig) -> None:
     assert rig.cluster.closed is None
 
 
-def test_with_nobody_in_reach_it_serves(rig: Rig) -> None:
+def test_node_serves_when_no_peer_is_reachable(rig: Rig) -> None:
     places = [other.place for other in rig.others]
     for other in rig.others:
         other.close()
@@ -189,7 +189,7 @@ def test_with_nobody_in_reach_it_serves(rig: Rig) -> None:
     rig.until(lambda: rig.cluster.closed is None)  # though no time has passed for it: see `turn`
 
 
-def test_after_a_start_it_waits_for_an_answer_and_not_for_ever(rig: Rig) -> None:
+def test_starting_node_waits_a_bounded_time_for_authentication(rig: Rig) -> None:
     rig.reach_all()  # who take the connection, and say nothing: they hang
     for _ in range(40):
         rig.turn()
@@ -203,7 +203,7 @@ def test_after_a_start_it_waits_for_an_answer_and_not_for_ever(rig: Rig) -> None
     assert ANSWER_MS > REACH_MS
 
 
-def test_a_revocation_that_was_heard_of_needs_no_refusal(rig: Rig) -> None:
+def test_node_stops_serving_when_it_learns_of_its_own_revocation(rig: Rig) -> None:
     rig.says(LET_IN, LET_IN, LET_IN)
     rig.reach_all()
     rig.until(lambda: rig.cluster.closed is None)
@@ -211,7 +211,7 @@ def test_a_revocation_that_was_heard_of_needs_no_refusal(rig: Rig) -> None:
     rig.until(lambda: rig.why_closed == "the key of n1 was revoked: use another node")
 
 
-def test_one_that_was_accepted_is_told_when_it_reaches_the_others_anew(
+def test_accepted_node_stops_serving_if_rejected_on_reconnect(
     rig: Rig,
 ) -> None:
     """As it does with whoever answers nothing, and no news of the revocation has come."""
@@ -224,7 +224,7 @@ def test_one_that_was_accepted_is_told_when_it_reaches_the_others_anew(
     rig.until(lambda: "refuse the key of n1" in rig.why_closed)
 
 
-def test_a_refusal_counts_until_the_same_node_accepts(rig: Rig) -> None:
+def test_rejection_persists_across_reconnects_until_the_peer_is_dropped(rig: Rig) -> None:
     """A queue is replaced every few seconds while its peer does not answer."""
     rig.says(REFUSED, None, None)
     first = rig.reach(rig.others[0].place)
@@ -239,7 +239,7 @@ def test_a_refusal_counts_until_the_same_node_accepts(rig: Rig) -> None:
     rig.until(lambda: rig.cluster.closed is None, pass_ms=REACH_MS)
 
 
-def test_few_connections_are_watched_in_a_large_ring(rig: Rig) -> None:
+def test_number_of_monitored_connections_is_bounded(rig: Rig) -> None:
     sockets = [rig.context.socket(zmq.PUSH) for _ in range(2 * WATCHED_MAX)]
     for number, socket in enumerate(sockets):  # which need not connect for that
         rig.refusals.watch(socket, f"place {number}")
@@ -333,7 +333,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 @pytest.mark.timeout(180)
-def test_who_is_refused_serves_nobody_while_the_ring_is_in_reach(nodes: Nodes) -> None:
+def test_rejected_node_does_not_serve_while_its_peers_are_reachable(nodes: Nodes) -> None:
     nodes.run("put", "greeting", "hello")
     assert all(_soon(lambda name=name: nodes.ask(name) == "hello") for name in ("n3", "n4"))
 

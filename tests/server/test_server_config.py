@@ -1,4 +1,4 @@
-"""The node's configuration: every mistake gets its own sentence, before anything is opened."""
+"""Node configuration: each error gets a specific message before anything is opened."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def refusal(tmp_path: Path, text: str = GOOD, **environ: str) -> str:
     return str(caught.value)
 
 
-def test_a_good_file_gives_settings_with_paths_beside_it(tmp_path: Path) -> None:
+def test_valid_file_loads_with_paths_relative_to_it(tmp_path: Path) -> None:
     found = settings(tmp_path)
     assert found.name == "n1"
     assert found.client == Address("127.0.0.1", 7001)
@@ -63,7 +63,7 @@ def test_a_good_file_gives_settings_with_paths_beside_it(tmp_path: Path) -> None
     assert "1024 partitions" in found.label
 
 
-def test_the_environment_beats_the_file(tmp_path: Path) -> None:
+def test_environment_overrides_the_file(tmp_path: Path) -> None:
     found = settings(
         tmp_path,
         DYNAMO_NODE_DURABILITY="memory",
@@ -113,12 +113,14 @@ def test_the_environment_beats_the_file(tmp_path: Path) -> None:
         ("[cluster]", "[cluster", "is not TOML"),
     ],
 )
-def test_each_mistake_gets_a_sentence(tmp_path: Path, old: str, new: str, sentence: str) -> None:
+def test_each_invalid_setting_has_a_specific_message(
+    tmp_path: Path, old: str, new: str, sentence: str
+) -> None:
     assert old in GOOD
     assert sentence in refusal(tmp_path, GOOD.replace(old, new))
 
 
-def test_the_own_name_must_be_a_member_at_the_same_addresses(tmp_path: Path) -> None:
+def test_node_must_be_listed_in_members_with_the_same_addresses(tmp_path: Path) -> None:
     other = GOOD.replace('[node]\nname = "n1"', '[node]\nname = "n3"')
     assert refusal(tmp_path, other) == "unknown member in node.name 'n3'; known: n1, n2."
     assert "node.name is missing" in refusal(tmp_path, GOOD.replace('name = "n1"', "", 1))
@@ -149,7 +151,7 @@ def with_secret(tmp_path: Path) -> None:
         settings(tmp_path)
 
 
-def test_a_joiner_knows_seeds_and_founds_nothing(tmp_path: Path) -> None:
+def test_joining_node_has_seeds_and_no_initial_members(tmp_path: Path) -> None:
     with_secret(tmp_path)
     found = settings(tmp_path, JOINER)
     assert found.members == []
@@ -158,13 +160,13 @@ def test_a_joiner_knows_seeds_and_founds_nothing(tmp_path: Path) -> None:
     assert found.cluster == settings(tmp_path).cluster
 
 
-def test_the_seeds_of_a_founder_are_the_others_that_it_lists(tmp_path: Path) -> None:
+def test_seeds_of_an_initial_member_are_the_other_members(tmp_path: Path) -> None:
     found = settings(tmp_path)
     assert found.me is found.members[0]
     assert found.seeds == ["127.0.0.1:7102"]
 
 
-def test_seeds_on_the_command_line_and_in_the_environment_beat_the_file(tmp_path: Path) -> None:
+def test_seeds_from_the_command_line_or_environment_override_the_file(tmp_path: Path) -> None:
     with_secret(tmp_path)
     found = settings(tmp_path, JOINER, DYNAMO_CLUSTER_SEEDS="127.0.0.1:7105, 127.0.0.1:7106")
     assert found.seeds == ["127.0.0.1:7105", "127.0.0.1:7106"]
@@ -174,7 +176,7 @@ def test_seeds_on_the_command_line_and_in_the_environment_beat_the_file(tmp_path
     assert load(tmp_path / "node.toml", {}, join=["127.0.0.1:7107"]).members == []
 
 
-def test_a_joiner_never_makes_a_secret_of_its_own(tmp_path: Path) -> None:
+def test_joining_node_never_creates_a_cluster_secret(tmp_path: Path) -> None:
     """It would be another ring's, and nobody would ever understand a frame of it."""
     wrong = refusal(tmp_path, JOINER)
     assert f"there is no secret file {tmp_path}/cluster.secret: copy it from a node" in wrong
@@ -194,14 +196,14 @@ def test_a_joiner_never_makes_a_secret_of_its_own(tmp_path: Path) -> None:
         ('"127.0.0.1:7103"\nzone', '"127.0.0.1:7003"\nzone', "two ports of the same host"),
     ],
 )  # fmt: skip
-def test_each_mistake_of_a_joiner_gets_a_sentence(
+def test_each_invalid_join_setting_has_a_specific_message(
     tmp_path: Path, old: str, new: str, sentence: str
 ) -> None:
     assert old in JOINER
     assert sentence in refusal(tmp_path, JOINER.replace(old, new))
 
 
-def test_members_and_seeds_do_not_go_together(tmp_path: Path) -> None:
+def test_members_and_seeds_are_mutually_exclusive(tmp_path: Path) -> None:
     both = GOOD.replace("[tuning]", 'seeds = ["127.0.0.1:7109"]\n[tuning]')
     assert "both [[members]] and seeds are set" in refusal(tmp_path, both)
     (tmp_path / "node.toml").write_text(GOOD)
@@ -209,7 +211,7 @@ def test_members_and_seeds_do_not_go_together(tmp_path: Path) -> None:
         load(tmp_path / "node.toml", {}, join=["127.0.0.1:7109"])
 
 
-def test_the_zone_of_a_founder_stands_in_the_list(tmp_path: Path) -> None:
+def test_zone_of_an_initial_member_must_match_the_member_list(tmp_path: Path) -> None:
     other = GOOD.replace("[cluster]", 'zone = "west"\n[cluster]')
     assert "node.zone is 'west', but [[members]] says '' for n1" in refusal(tmp_path, other)
     same = GOOD.replace('7101"\n\n[[', '7101"\nzone = "west"\n\n[[').replace(
@@ -218,7 +220,7 @@ def test_the_zone_of_a_founder_stands_in_the_list(tmp_path: Path) -> None:
     assert settings(tmp_path, same).me.zone == "west"
 
 
-def test_mistakes_in_the_environment_are_named_by_their_variable(tmp_path: Path) -> None:
+def test_invalid_environment_variable_is_named(tmp_path: Path) -> None:
     wrong = refusal(tmp_path, DYNAMO_NODE_DURABILTY="fsync")
     assert "'DYNAMO_NODE_DURABILTY'; did you mean 'DYNAMO_NODE_DURABILITY'?" in wrong
     wrong = refusal(tmp_path, DYNAMO_TUNING_PROBE_MS="soon")
@@ -228,7 +230,7 @@ def test_mistakes_in_the_environment_are_named_by_their_variable(tmp_path: Path)
     assert "use the IPv4 address" in refusal(tmp_path, DYNAMO_NODE_CLIENT="0.0.0.0:7001")
 
 
-def test_a_file_that_is_not_there_or_not_text_is_named(tmp_path: Path) -> None:
+def test_missing_or_binary_config_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="there is no configuration file"):
         load(tmp_path / "none.toml", {})
     (tmp_path / "raw.toml").write_bytes(b"\xff\xfe\x00")
@@ -239,7 +241,7 @@ def test_a_file_that_is_not_there_or_not_text_is_named(tmp_path: Path) -> None:
 # --- Beyond loopback, and keys ----------------------------------------------------------------
 
 
-def test_a_node_beyond_loopback_needs_keys_or_insecure(tmp_path: Path) -> None:
+def test_non_loopback_node_requires_authentication_or_insecure(tmp_path: Path) -> None:
     wide = GOOD.replace("127.0.0.1", "10.0.0.1")
     wrong = refusal(tmp_path, wide)
     assert "n1 has no authentication, and 10.0.0.1 can be reached from other machines" in wrong
@@ -256,7 +258,7 @@ def founded(tmp_path: Path) -> Path:
     return tmp_path / "ring" / "n1.toml"
 
 
-def test_a_ring_is_founded_with_the_keys_of_its_nodes_and_one_admin(tmp_path: Path) -> None:
+def test_secure_init_creates_a_key_for_each_node_and_an_admin(tmp_path: Path) -> None:
     first = load(founded(tmp_path), {})
     second = load(tmp_path / "ring" / "n2.toml", {})
     assert first.ring_keys == second.ring_keys
@@ -276,7 +278,7 @@ def test_a_ring_is_founded_with_the_keys_of_its_nodes_and_one_admin(tmp_path: Pa
         ("admin_key = ", "# ", "cluster.admin_key must be a public key, 40 characters long"),
     ],
 )
-def test_each_mistake_with_keys_gets_a_sentence(
+def test_each_invalid_key_setting_has_a_specific_message(
     tmp_path: Path, old: str, new: str, sentence: str
 ) -> None:
     file = founded(tmp_path)
@@ -287,7 +289,7 @@ def test_each_mistake_with_keys_gets_a_sentence(
         load(file, {}, insecure=True)
 
 
-def test_no_node_with_a_key_makes_a_secret_of_its_own(tmp_path: Path) -> None:
+def test_node_with_authentication_never_creates_a_cluster_secret(tmp_path: Path) -> None:
     """Each machine would make another one."""
     file = founded(tmp_path)
     (file.parent / "cluster.secret").unlink()
@@ -295,7 +297,7 @@ def test_no_node_with_a_key_makes_a_secret_of_its_own(tmp_path: Path) -> None:
         load(file, {})
 
 
-def test_another_secret_keeps_the_ring_and_its_clients(tmp_path: Path) -> None:
+def test_renewing_the_secret_keeps_the_ring_identity_and_client_keys(tmp_path: Path) -> None:
     file = founded(tmp_path)
     admin, secret = file.parent / "admin.key", file.parent / "cluster.secret"
     before, key = load(file, {}), read_client_key(admin)
@@ -325,7 +327,7 @@ def test_the_first_node_makes_the_secret_and_all_share_it(tmp_path: Path) -> Non
     assert other.label != first.label
 
 
-def test_the_secret_is_in_no_repr(tmp_path: Path) -> None:
+def test_secret_does_not_appear_in_repr(tmp_path: Path) -> None:
     found = settings(tmp_path)
     shown = repr(found) + str(found) + repr(found.cluster) + str(found.cluster)
     assert repr(found.cluster.secret)[2:-1] not in shown
@@ -339,13 +341,13 @@ def test_a_secret_that_others_may_read_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[1]", '{"id": "x", "secret": "00"}', '{"id": 5}'])
-def test_what_is_not_a_secret_is_refused_without_showing_it(tmp_path: Path, text: str) -> None:
+def test_malformed_secret_file_is_rejected(tmp_path: Path, text: str) -> None:
     file = tmp_path / "cluster.secret"
     file.write_text(text)
     file.chmod(0o600)
     assert "is not a secret file: copy it from another member" in refusal(tmp_path)
 
 
-def test_a_secret_that_cannot_be_made_is_explained(tmp_path: Path) -> None:
+def test_failure_to_create_the_secret_file_is_reported(tmp_path: Path) -> None:
     text = GOOD.replace('name = "shop"', 'secret_file = "no/such/place"')
     assert "cannot create the secret file" in refusal(tmp_path, text)

@@ -1,7 +1,7 @@
-"""The server's loop on real sockets: what arrives, what leaves, and what must not stop it.
+"""The server loop on real sockets: receiving, sending, and surviving bad input.
 
-Most tests turn a `Server` by hand around a stub node that records what it is given and sends what
-it is told to, so that nothing runs in the background. The last part starts real node processes.
+Most tests step a `Server` manually around a stub node, which records its input and sends what the
+test queues, so nothing runs in the background. The last section starts real node processes.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ def garbage(tag: bytes, port: str) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_garbage_on_either_port_is_counted_by_reason_and_leaves_the_node_answering(
+def test_malformed_frames_are_counted_by_reason_and_the_node_keeps_serving(
     rig: Rig, port: str
 ) -> None:
     sender = rig.client() if port == "client" else rig.peer_out()
@@ -195,14 +195,14 @@ def test_garbage_on_either_port_is_counted_by_reason_and_leaves_the_node_answeri
     assert rig.answers()
 
 
-def test_a_stranger_that_speaks_no_zeromq_leaves_the_node_answering(rig: Rig) -> None:
+def test_node_keeps_serving_after_non_zeromq_traffic(rig: Rig) -> None:
     for port in rig.ports[:2]:
         with socket.create_connection(("127.0.0.1", port)) as raw:
             raw.sendall(b"\x16\x03\x01" + bytes(4000))
     assert rig.answers()
 
 
-def test_a_message_beyond_the_limit_ends_that_connection_only(tmp_path: Path) -> None:
+def test_oversized_frame_affects_only_its_own_connection(tmp_path: Path) -> None:
     rig = Rig(tmp_path, tuning="value_bytes_max = 1024")
     try:
         bad = rig.client()
@@ -214,7 +214,7 @@ def test_a_message_beyond_the_limit_ends_that_connection_only(tmp_path: Path) ->
 
 
 @pytest.mark.thorough
-def test_a_client_that_dies_while_its_frames_wait_does_not_take_the_node_along(
+def test_node_survives_a_client_reset_with_frames_still_queued(
     tmp_path: Path,
 ) -> None:
     """libzmq#4364: with heartbeats of ZeroMQ's the process aborts."""
@@ -225,7 +225,7 @@ def test_a_client_that_dies_while_its_frames_wait_does_not_take_the_node_along(
     assert (ended.returncode, ended.stdout.strip()) == (0, "True"), ended.stderr
 
 
-def test_a_peer_that_answers_nothing_is_reached_anew_though_the_socket_takes_frames(
+def test_connected_but_unresponsive_peer_is_reconnected(
     rig: Rig,
 ) -> None:
     """PC3: whoever is in between may have lost the other end."""
@@ -240,7 +240,7 @@ def test_a_peer_that_answers_nothing_is_reached_anew_though_the_socket_takes_fra
     assert peers.queue("n2", mute_ms) is not first
 
 
-def test_frames_of_nodes_reach_the_node_and_others_do_not(rig: Rig) -> None:
+def test_peer_frames_with_an_invalid_sender_are_dropped(rig: Rig) -> None:
     push = rig.peer_out()
     for sender in ("n1", "", "n 9", "@127.0.0.1:1", "n2"):
         push.send(frames.encode_frame(rig.tag, sender, 1, 0, [PING, m.Pong(2, 0)]))
@@ -252,7 +252,7 @@ def test_frames_of_nodes_reach_the_node_and_others_do_not(rig: Rig) -> None:
     assert rig.node.stats["refused_stranger"] == 4
 
 
-def test_a_client_may_speak_before_it_knows_the_ring_and_not_for_another_one(rig: Rig) -> None:
+def test_client_may_send_no_cluster_tag_but_not_a_foreign_one(rig: Rig) -> None:
     client = rig.client()
     client.send(from_client(STATUS, tag=b"notours!"))
     client.send(from_client(m.Ring(8, 1000, 0), tag=bytes(8)))
@@ -262,7 +262,7 @@ def test_a_client_may_speak_before_it_knows_the_ring_and_not_for_another_one(rig
     assert rig.node.stats["refused_cluster"] == 1
 
 
-def test_a_frame_of_an_earlier_life_is_a_ghost_until_the_later_one_is_silent(
+def test_frames_of_an_earlier_boot_are_dropped_until_the_later_goes_silent(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [1_000_000]
@@ -279,7 +279,7 @@ def test_a_frame_of_an_earlier_life_is_a_ghost_until_the_later_one_is_silent(
     rig.turn_until(lambda: len(rig.node.seen) == 4)
 
 
-def test_a_life_that_the_ring_knows_to_be_over_is_a_ghost_for_ever(
+def test_frames_of_a_boot_known_to_have_ended_are_always_dropped(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both had been started anew, and what n2 had put before was new again.
@@ -301,9 +301,7 @@ def test_a_life_that_the_ring_knows_to_be_over_is_a_ghost_for_ever(
     assert [message.seq for _, message, _ in rig.node.seen] == [0, 1, 3]
 
 
-def test_a_frame_that_was_long_under_way_is_as_old_as_it_is(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_delayed_frame_is_dated_by_its_send_time(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = [1_000_000]
     monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
     push = rig.peer_out()
@@ -315,7 +313,7 @@ def test_a_frame_that_was_long_under_way_is_as_old_as_it_is(
     assert [born for _, _, born in rig.node.seen] == [1_000_000, 1_000_100]
 
 
-def test_more_requests_than_a_step_should_take_wait_in_order(
+def test_requests_beyond_one_step_are_queued_in_order(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten of what a message is taken to cost
@@ -344,7 +342,7 @@ def test_a_step_sends_one_frame_per_receiver(rig: Rig) -> None:
     assert not pull.poll(50)
 
 
-def test_the_clock_of_a_node_goes_on_while_its_machine_is_suspended(
+def test_node_clock_includes_time_spent_suspended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clocks = {time.CLOCK_MONOTONIC: 3_000_000, time.CLOCK_BOOTTIME: 7_000_000}
@@ -352,7 +350,7 @@ def test_the_clock_of_a_node_goes_on_while_its_machine_is_suspended(
     assert loop.monotonic_ms() == 7
 
 
-def test_large_batches_are_cut_so_that_a_probe_need_not_wait_for_them() -> None:
+def test_large_batches_are_split_so_that_probes_are_not_delayed() -> None:
     big = m.Replicate(1, 9, b"k", 1, 0, "", 0, 0, b"", [], bytes(400_000))
     answer = m.GetOk(1, b"", [[1, bytes(700_000)]], [])
     assert [len(batch) for batch in batches([big] * 5 + [PING] * 3)] == [2, 2, 4]
@@ -364,7 +362,7 @@ def test_large_batches_are_cut_so_that_a_probe_need_not_wait_for_them() -> None:
     assert [len(batch) for batch in batches([keys, passed_on, PING])] == [1, 2]
 
 
-def test_what_an_absent_peer_is_owed_is_bounded_in_bytes_and_the_core_is_told_once(
+def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = rig.server._peers._queues["n2"]
@@ -382,7 +380,7 @@ def test_what_an_absent_peer_is_owed_is_bounded_in_bytes_and_the_core_is_told_on
     assert rig.node.stats["frames_dropped_late"] == 3
 
 
-def test_a_peer_that_comes_late_gets_what_waited_in_order_and_may_be_lost_again(rig: Rig) -> None:
+def test_late_peer_gets_its_backlog_in_order_and_a_new_loss_is_reported(rig: Rig) -> None:
     for seq in range(3):
         rig.send_peer(m.Ping(seq))
     pull = rig.peer_in()
@@ -392,7 +390,7 @@ def test_a_peer_that_comes_late_gets_what_waited_in_order_and_may_be_lost_again(
     rig.turn_until(lambda: rig.send_peer(PING) or len(rig.node.gone) == 2)
 
 
-def test_a_client_that_does_not_read_costs_a_bounded_amount_and_nobody_else(
+def test_client_that_does_not_read_has_a_bounded_backlog_and_blocks_no_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop, "CLIENT_BACKLOG_BYTES", 1 << 20)
@@ -415,7 +413,7 @@ def test_a_client_that_does_not_read_costs_a_bounded_amount_and_nobody_else(
         rig.close()
 
 
-def test_an_answer_to_a_client_that_is_gone_is_dropped(rig: Rig) -> None:
+def test_response_to_a_disconnected_client_is_dropped(rig: Rig) -> None:
     rig.node.outbox.append((b"\0gone", m.StatusIs(1, b"{}")))
     rig.server.turn(0)
     assert rig.node.stats["clients_gone"] == 1
@@ -453,7 +451,7 @@ def test_faults_are_refused_unless_the_configuration_allows_them(rig: Rig) -> No
     assert "[node] faults = true" in refusal.text
 
 
-def test_faults_cut_both_directions_until_they_end(faulty: Rig) -> None:
+def test_injected_fault_blocks_both_directions_until_cleared(faulty: Rig) -> None:
     rig = faulty
     pull, push, client = rig.connected(), rig.peer_out(), rig.client()
 
@@ -505,7 +503,7 @@ class Place:
         return received[3] == [message]
 
 
-def test_a_node_that_becomes_known_gets_an_outlet_and_one_that_moves_another(rig: Rig) -> None:
+def test_peer_gets_a_send_queue_when_discovered_and_a_new_one_when_it_moves(rig: Rig) -> None:
     cluster, peers = rig.node.cluster, rig.server._peers
     old, new = Place(rig), Place(rig)
     rig.node.outbox.append(("n3", PING))
@@ -520,7 +518,7 @@ def test_a_node_that_becomes_known_gets_an_outlet_and_one_that_moves_another(rig
     assert sorted(peers._queues) == ["n2", "n3"]
 
 
-def test_what_waits_for_a_node_that_moves_waits_for_it_at_its_new_place(rig: Rig) -> None:
+def test_backlog_follows_a_peer_to_its_new_address(rig: Rig) -> None:
     cluster, new = rig.node.cluster, Place(rig)
     cluster.take("n/n3", record(free_ports(1)[0]))
     for seq in range(3):
@@ -530,7 +528,7 @@ def test_what_waits_for_a_node_that_moves_waits_for_it_at_its_new_place(rig: Rig
     assert [rig.receive(new.socket)[3] for _ in range(3)] == [[m.Ping(seq)] for seq in range(3)]
 
 
-def test_a_node_that_is_gone_for_good_is_answered_and_then_let_go(
+def test_removed_node_gets_replies_over_a_temporary_connection(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [1_000_000]
@@ -562,14 +560,14 @@ def test_a_seed_is_reached_by_its_address_until_its_name_is_known(rig: Rig) -> N
 
 
 @pytest.mark.parametrize("host", ["", "not a host", "a:b:c", "*"])
-def test_an_address_that_is_none_does_no_harm(rig: Rig, host: str) -> None:
+def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> None:
     rig.node.cluster.take("n/n3", (1, host, 7001, 7101, ""))
     rig.node.outbox += [("n3", PING), (f"@{host}:7101", GOSSIP)]
     rig.server.turn(0)
     assert rig.answers()
 
 
-def test_outlets_beyond_the_roster_are_few(rig: Rig) -> None:
+def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
     """PC1."""
     for port in range(40_000, 40_000 + 3 * visiting.VISITS_MAX):
         rig.node.outbox.append((f"@127.0.0.1:{port}", GOSSIP))
@@ -580,7 +578,7 @@ def test_outlets_beyond_the_roster_are_few(rig: Rig) -> None:
     assert rig.answers()
 
 
-def test_a_stranger_with_the_tag_is_heard_and_one_without_is_not(rig: Rig) -> None:
+def test_non_member_frames_are_accepted_only_with_the_cluster_tag(rig: Rig) -> None:
     """Member or not, the core decides what it may say: here is only told who can be a node."""
     push = rig.peer_out()
     push.send(frames.encode_frame(b"notours!", "n3", 1, 0, [GOSSIP]))
@@ -593,7 +591,7 @@ def test_a_stranger_with_the_tag_is_heard_and_one_without_is_not(rig: Rig) -> No
     assert rig.node.stats["refused_cluster"] == 1
 
 
-def test_ghosts_are_told_through_joining_and_leaving(rig: Rig) -> None:
+def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     """PC1. A life that was heard as a stranger's is an earlier one of the member's, too."""
     push, cluster = rig.peer_out(), rig.node.cluster
 
@@ -622,7 +620,7 @@ def test_ghosts_are_told_through_joining_and_leaving(rig: Rig) -> None:
     assert len(rig.server._peers._strangers) == visiting.STRANGERS_MAX
 
 
-def test_who_is_blocked_is_blocked_before_and_after_it_joins(faulty: Rig) -> None:
+def test_injected_fault_blocks_a_node_before_and_after_it_is_discovered(faulty: Rig) -> None:
     """PC2."""
     rig, place, push = faulty, Place(faulty), faulty.peer_out()
     client = rig.client()
@@ -638,7 +636,7 @@ def test_who_is_blocked_is_blocked_before_and_after_it_joins(faulty: Rig) -> Non
     assert (rig.node.seen, rig.node.gone) == ([], [])
 
 
-def test_the_log_says_once_who_came_moved_and_went_and_whether_clients_are_served(
+def test_membership_and_serving_changes_are_each_logged_once(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "dynamo.server")
@@ -667,7 +665,7 @@ def test_the_log_says_once_who_came_moved_and_went_and_whether_clients_are_serve
     ]
 
 
-def test_every_event_of_the_core_has_a_sentence() -> None:
+def test_every_core_event_has_a_log_message() -> None:
     core = Path(loop.__file__).parent.parent / "core"
     noted = set()
     for file in core.rglob("*.py"):
@@ -679,7 +677,7 @@ def test_every_event_of_the_core_has_a_sentence() -> None:
 # --- Start and end ----------------------------------------------------------------------------
 
 
-def test_a_port_in_use_is_named_with_what_to_do(rig: Rig) -> None:
+def test_port_in_use_error_names_the_port(rig: Rig) -> None:
     second = Server(rig.settings, StubNode(rig.settings))
     try:
         with pytest.raises(StartError, match=r"client port 127\.0\.0\.1:\d+ is in use"):
@@ -755,7 +753,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_node_says_that_it_serves_in_one_line_and_stops_cleanly(
+def test_node_prints_one_ready_line_and_stops_cleanly_on_a_signal(
     start: Callable[..., Process], number: signal.Signals
 ) -> None:
     process = start()
@@ -778,7 +776,9 @@ main()
 """
 
 
-def test_a_node_goes_on_when_a_profiler_signals(start: Callable[..., Process]) -> None:
+def test_node_keeps_running_after_a_signal_handled_by_a_profiler(
+    start: Callable[..., Process],
+) -> None:
     process = start(command=[sys.executable, "-c", HANDLING, "node", "start"])
     line = process.ready()
     process.popen.send_signal(signal.SIGUSR1)
@@ -789,7 +789,7 @@ def test_a_node_goes_on_when_a_profiler_signals(start: Callable[..., Process]) -
     assert process.end()[0] == 0
 
 
-def test_a_node_that_was_told_to_stops_when_its_stdin_ends(start: Callable[..., Process]) -> None:
+def test_exit_with_stdin_stops_the_node_at_end_of_input(start: Callable[..., Process]) -> None:
     process = start("--exit-with-stdin")
     process.ready()
     assert process.popen.stdin is not None
@@ -827,7 +827,7 @@ def test_the_directory_of_another_cluster_is_refused(
     assert "Traceback" not in err
 
 
-def test_a_mistake_in_the_configuration_ends_with_its_sentence(
+def test_configuration_error_exits_2_with_one_line(
     start: Callable[..., Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DYNAMO_NODE_DURABILITY", "sync")
@@ -836,7 +836,7 @@ def test_a_mistake_in_the_configuration_ends_with_its_sentence(
     assert err == "dynamo: node.durability must be one of fsync, interval, memory, not 'sync'\n"
 
 
-def test_a_node_without_assertions_is_refused(start: Callable[..., Process]) -> None:
+def test_node_refuses_to_run_under_python_o(start: Callable[..., Process]) -> None:
     code, _, err = start(command=[sys.executable, "-O", *COMMAND[1:]]).end()
     assert code == 2
     assert "cannot run under python -O" in err
@@ -863,7 +863,7 @@ sys.exit(main(["node", "start", *sys.argv[1:]]))
 """
 
 
-def test_a_failed_commit_ends_the_process_at_once(start: Callable[..., Process]) -> None:
+def test_failed_commit_exits_without_acknowledging_the_write(start: Callable[..., Process]) -> None:
     process = start(command=[sys.executable, "-c", FAILING])
     line = process.ready()
     with zmq.Context() as context, context.socket(zmq.DEALER) as client:
@@ -877,9 +877,7 @@ def test_a_failed_commit_ends_the_process_at_once(start: Callable[..., Process])
         assert not client.poll(50)
 
 
-def test_logs_are_json_where_asked_for(
-    start: Callable[..., Process], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_json_log_format(start: Callable[..., Process], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DYNAMO_NODE_LOG", "json")
     process = start()
     process.ready()

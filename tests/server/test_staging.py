@@ -1,4 +1,4 @@
-"""A ring made from the backup of another one has its keys, and neither ever hears of the other."""
+"""A ring restored from another ring's backup has the same data, but the two never communicate."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def production(
         site.stop()
 
 
-def test_a_staging_ring_from_a_backup_and_production_never_hear_of_one_another(
+def test_staging_ring_restored_from_a_backup_is_isolated_from_production(
     production: tuple[Site, Path], tmp_path: Path, capsys: Out
 ) -> None:
     real, saved = production
@@ -167,7 +167,7 @@ def test_a_staging_ring_from_a_backup_and_production_never_hear_of_one_another(
 
 @pytest.mark.slow
 @pytest.mark.timeout(0)
-def test_both_rings_live_side_by_side_while_nodes_die(
+def test_staging_and_production_stay_consistent_while_nodes_crash(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     results = twins.play(request.config.getoption("--minutes"), "side by side", tmp_path, print)
@@ -207,7 +207,7 @@ def change(site: Site, old: str, new: str) -> None:
         file.write_text(text.replace(old, new))
 
 
-def test_nodes_that_are_restored_on_several_machines_have_one_secret(
+def test_nodes_restored_on_separate_machines_derive_the_same_new_secret(
     saved: Path, staging: Site, tmp_path: Path
 ) -> None:
     secrets = []
@@ -229,7 +229,7 @@ def test_nodes_that_are_restored_on_several_machines_have_one_secret(
     assert not set(old.values()) & set(json.loads(secrets[0]).values())
 
 
-def test_a_dry_run_says_which_ring_it_would_be_and_changes_nothing(
+def test_restore_dry_run_reports_the_target_ring_and_changes_nothing(
     saved: Path, staging: Site
 ) -> None:
     before = sorted(staging.folder.rglob("*"))
@@ -244,7 +244,7 @@ def test_a_dry_run_says_which_ring_it_would_be_and_changes_nothing(
     assert {file: file.stat().st_mtime_ns for file in saved.rglob("*")} == untouched
 
 
-def test_who_has_the_secret_of_the_old_ring_goes_back_to_it_and_is_told(
+def test_restore_with_the_original_secret_rejoins_that_ring_and_says_so(
     saved: Path, staging: Site
 ) -> None:
     """Earlier versions gave it to whoever restored a backup."""
@@ -257,7 +257,9 @@ def test_who_has_the_secret_of_the_old_ring_goes_back_to_it_and_is_told(
     assert run_json(staging.capsys, *argv)["own_ring"] is False
 
 
-def test_a_ring_whose_secret_was_replaced_since_is_the_same(saved: Path, tmp_path: Path) -> None:
+def test_ring_with_a_renewed_secret_is_recognized_as_the_original(
+    saved: Path, tmp_path: Path
+) -> None:
     shutil.copytree(saved / "ring", tmp_path / "ring", ignore=shutil.ignore_patterns("ring.run"))
     file = tmp_path / "ring" / "n1" / "node.toml"
     replace_ring_secret(tmp_path / "ring" / "cluster.secret", [])
@@ -273,7 +275,7 @@ def test_a_ring_whose_secret_was_replaced_since_is_the_same(saved: Path, tmp_pat
         ('"n3"', '"n4"', "has the nodes n1, n2, n3, but this one has n1, n2, n4"),
     ],
 )
-def test_a_ring_of_another_shape_is_refused_before_anything_is_changed(
+def test_restore_with_different_ring_settings_is_refused_without_changes(
     saved: Path, staging: Site, old: str, new: str, said: str
 ) -> None:
     change(staging, old, new)
@@ -286,7 +288,7 @@ def test_a_ring_of_another_shape_is_refused_before_anything_is_changed(
     assert sorted(staging.folder.rglob("*")) == before
 
 
-def test_a_node_of_a_ring_that_runs_does_not_get_the_data_of_another_one(
+def test_backup_of_another_ring_is_refused_while_the_target_ring_is_running(
     saved: Path, tmp_path: Path, capsys: Out
 ) -> None:
     """Somebody has named the wrong backup."""
@@ -301,7 +303,7 @@ def test_a_node_of_a_ring_that_runs_does_not_get_the_data_of_another_one(
     assert run_json(capsys, *argv)["own_ring"] is True
 
 
-def test_with_keys_the_secret_of_the_new_ring_must_be_there(
+def test_restore_with_authentication_requires_the_new_rings_secret(
     saved: Path, tmp_path: Path, capsys: Out
 ) -> None:
     site = Site(tmp_path / "staging", capsys, "--secure")
@@ -312,7 +314,7 @@ def test_with_keys_the_secret_of_the_new_ring_must_be_there(
     assert not (site.folder / "n1").exists()
 
 
-def test_a_secret_is_in_no_repr_and_derived_from_all_that_is_named() -> None:
+def test_derived_secret_depends_on_every_input_and_is_hidden_from_repr() -> None:
     secret = RingSecret("ab" * 8, "cd" * 32)
     assert "cd" not in repr(secret)
     made = [

@@ -1,6 +1,6 @@
-"""Starts that cannot succeed now: what a node says, whether it waits, and with which code it ends.
+"""Startup failures: the node's message, whether it retries, and its exit code.
 
-1 is started again by a service manager, 2 is not.
+A service manager restarts the node after exit code 1, but not after 2.
 """
 
 from __future__ import annotations
@@ -69,11 +69,11 @@ def caused(error: Exception, cause: Exception) -> Exception:
         (ConfigError("there is no configuration file n1.toml"), REFUSED),
     ],
 )
-def test_only_what_people_have_to_mend_keeps_a_node_down(error: Exception, code: int) -> None:
+def test_only_errors_that_need_an_operator_prevent_a_restart(error: Exception, code: int) -> None:
     assert exit_code(error) == code
 
 
-def test_kinds_of_the_store_are_those_that_are_told_apart() -> None:
+def test_store_opening_errors_are_classified() -> None:
     kinds = [type(opening_error(DATA, found)) for found in ("Corruption", "comparator", "x")]
     assert kinds == [StoreDamaged, StoreMismatch, StoreError]
     assert type(opening_error(DATA, "While lock file")) is StoreLocked
@@ -128,9 +128,7 @@ def line_of(stream: object) -> str:
 
 @pytest.mark.net
 @pytest.mark.parametrize("port", ["client", "peer", "metrics"])
-def test_a_node_says_that_its_port_is_taken_and_serves_once_it_is_free(
-    node: Node, port: str
-) -> None:
+def test_node_reports_a_port_in_use_and_starts_once_it_is_free(node: Node, port: str) -> None:
     with socket.create_server(("127.0.0.1", getattr(node, port))):
         process = node.start(DYNAMO_NODE_METRICS=f"127.0.0.1:{node.metrics}")
         said = line_of(process.stderr)
@@ -145,7 +143,7 @@ def test_a_node_says_that_its_port_is_taken_and_serves_once_it_is_free(
 
 
 @pytest.mark.net
-def test_ctrl_c_ends_a_node_that_waits_for_its_port(node: Node) -> None:
+def test_ctrl_c_stops_a_node_that_is_waiting_for_its_port(node: Node) -> None:
     with socket.create_server(("127.0.0.1", node.client)):
         process = node.start()
         assert "Ctrl-C" in line_of(process.stderr)
@@ -155,7 +153,7 @@ def test_ctrl_c_ends_a_node_that_waits_for_its_port(node: Node) -> None:
 
 
 @pytest.mark.net
-def test_a_node_waits_for_a_network_that_comes_after_it(node: Node) -> None:
+def test_node_waits_for_its_network_address_to_come_up(node: Node) -> None:
     """In a namespace that has loopback only, as a machine has that boots."""
     apart = ["unshare", "-n", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     if os.geteuid() != 0 or subprocess.run([*apart, "true"], capture_output=True).returncode:
@@ -179,7 +177,7 @@ sys.exit(main(sys.argv[1:]))
 
 
 @pytest.mark.net
-def test_a_port_that_stays_taken_ends_the_node_and_not_for_good(node: Node) -> None:
+def test_port_that_stays_in_use_exits_with_a_restartable_code(node: Node) -> None:
     with socket.create_server(("127.0.0.1", node.peer)):
         command = [sys.executable, "-c", ENDS_SOON, "node", "start", "-c", str(node.file)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
@@ -189,7 +187,7 @@ def test_a_port_that_stays_taken_ends_the_node_and_not_for_good(node: Node) -> N
 
 
 @pytest.mark.net
-def test_whoever_launches_nodes_hears_at_once_of_a_taken_port(tmp_path: Path) -> None:
+def test_embedded_node_fails_immediately_on_a_port_in_use(tmp_path: Path) -> None:
     client, peer = free_ports(2)
     places = {"client": f"127.0.0.1:{client}", "peer": f"127.0.0.1:{peer}"}
     sections = {"node": {}, "cluster": {"partitions": 8}, "tuning": {}, "members": {"n1": places}}
@@ -208,7 +206,7 @@ def test_whoever_launches_nodes_hears_at_once_of_a_taken_port(tmp_path: Path) ->
 
 
 @pytest.mark.net
-def test_a_directory_that_is_still_in_use_is_no_reason_to_stay_down(node: Node) -> None:
+def test_locked_data_directory_exits_with_a_restartable_code(node: Node) -> None:
     first = node.start()
     line_of(first.stdout)
     second = node.start()
@@ -218,7 +216,7 @@ def test_a_directory_that_is_still_in_use_is_no_reason_to_stay_down(node: Node) 
 
 
 @pytest.mark.net
-def test_what_a_backup_left_that_was_cut_off_is_removed(node: Node) -> None:
+def test_leftovers_of_an_interrupted_backup_are_removed_at_startup(node: Node) -> None:
     """RocksDB writes NAME.tmp first, and then gives it its name."""
     left = [node.data / "backup.part", node.data / "backup.part.tmp"]
     for folder in left:
@@ -256,7 +254,7 @@ def delete_for_ever(kv: dynamo.Client) -> None:
 
 
 @pytest.mark.net
-def test_a_full_disk_ends_a_node_with_a_sentence_and_it_comes_back_when_there_is_room(
+def test_full_disk_exits_with_a_message_and_the_node_starts_once_freed(
     node: Node, small_disk: Callable[[str], None]
 ) -> None:
     running = node.start()
@@ -280,7 +278,7 @@ def test_a_full_disk_ends_a_node_with_a_sentence_and_it_comes_back_when_there_is
 
 
 @pytest.mark.net
-def test_a_read_only_disk_is_no_reason_to_stay_down(
+def test_read_only_disk_exits_with_a_restartable_code(
     node: Node, small_disk: Callable[[str], None]
 ) -> None:
     small_disk("ro")

@@ -1,6 +1,6 @@
-"""The HTTP port of a real node: what it answers, to whom, and whether it can be worn out.
+"""A node's metrics and health HTTP port: responses, exposure and resistance to slow clients.
 
-And the counters behind it, fed by hand.
+The last section tests the request counters behind it directly.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lone]:
 
 
 @pytest.mark.net
-def test_a_node_that_serves_is_healthy_and_counts_what_clients_did(lone: Lone) -> None:
+def test_serving_node_is_healthy_and_counts_client_requests(lone: Lone) -> None:
     assert lone.await_health(200) == {"node": "n1", "ready": True, "why": ""}
     with dynamo.connect(lone.url) as kv:
         for number in range(40):
@@ -140,7 +140,7 @@ def exchange(port: int, sent: bytes) -> bytes:
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_connections_that_idle_or_do_not_read_keep_nobody_out(lone: Lone) -> None:
+def test_idle_and_non_reading_connections_do_not_block_others(lone: Lone) -> None:
     began = time.monotonic()
     idle = [socket.create_connection((HOST, lone.port), timeout=20) for _ in range(50)]
     deaf = socket.socket()
@@ -162,7 +162,7 @@ def test_connections_that_idle_or_do_not_read_keep_nobody_out(lone: Lone) -> Non
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_a_node_that_stands_still_is_not_healthy_until_it_goes_on(lone: Lone) -> None:
+def test_paused_node_is_unhealthy_until_resumed(lone: Lone) -> None:
     lone.await_health(200)
     lone.process.pause()
     try:
@@ -177,7 +177,7 @@ def test_a_node_that_stands_still_is_not_healthy_until_it_goes_on(lone: Lone) ->
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_the_port_comes_back_with_its_process_and_with_the_node(lone: Lone) -> None:
+def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: Lone) -> None:
     lone.await_health(200)
     (answering,) = children(lone.process.pid)
     os.kill(answering, signal.SIGTERM)  # as whoever stops a whole group does: it stays
@@ -208,7 +208,7 @@ def children(pid: int) -> list[int]:
 
 @pytest.mark.thorough
 @pytest.mark.net
-def test_a_step_that_lasts_is_told_while_it_lasts(tmp_path: Path) -> None:
+def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None:
     """The loop itself, around a core that sleeps."""
 
     class Sleeper(StubNode):
@@ -271,7 +271,7 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
 
 
 @pytest.mark.net
-def test_a_port_in_use_is_said_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_port_in_use_fails_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scraping, "BIND_S", 0.1)
     with socket.create_server((HOST, 0)) as taken:
         scrapes = Scrapes("n1", Address(HOST, taken.getsockname()[1]))
@@ -299,7 +299,7 @@ def test_a_process_that_cannot_be_started_is_retried(
         scrapes.close()
 
 
-def test_beyond_loopback_it_is_opened_only_if_somebody_insists(tmp_path: Path) -> None:
+def test_non_loopback_metrics_address_requires_an_explicit_opt_in(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     member = '[[members]]\nname="n1"\nclient="127.0.0.1:7001"\npeer="127.0.0.1:7101"\n'
 
@@ -322,7 +322,9 @@ def test_beyond_loopback_it_is_opened_only_if_somebody_insists(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("flag", ["--insecure", "--open-metrics"])
-def test_each_flag_opens_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str):
+def test_open_metrics_flag_does_not_imply_insecure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
+):
     seen: list[Any] = []
     monkeypatch.setattr("dynamo.server.main._serve", lambda settings, *rest: seen.append(settings))
     monkeypatch.setattr("dynamo.server.main._catch_signals", lambda: -1)
@@ -351,7 +353,7 @@ def failed(req: int, code: int) -> m.Message:
     return m.Failed(req, code, "", 0, 0, [], [], 0, 0)
 
 
-def test_failures_are_counted_by_what_was_asked() -> None:
+def test_outcomes_are_counted_by_request_kind() -> None:
     timing = Timing(10_000)
     timing.asked(b"c", [put(16), get(2), get(3), put(4), m.Status(5, 9, "status")], 100, 103)
     timing.asked(b"d", [put(2)], 100, 103)
