@@ -1,4 +1,4 @@
-"""The directory of a local ring is copied, and the copy opened beside the original."""
+"""Opening a copy of a local ring's directory alongside the original."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def by_cp(path: Path, copy: Path) -> None:
 
 
 @pytest.mark.parametrize("copied", [shutil.copytree, by_cp])
-def test_a_copy_of_a_ring_that_runs_is_a_ring_of_its_own(tmp_path: Path, copied: Any) -> None:
+def test_copy_of_a_running_ring_is_an_independent_ring(tmp_path: Path, copied: Any) -> None:
     shop, play = tmp_path / "shop", tmp_path / "play"
     with ring(shop) as real:
         fill(real, "real")
@@ -71,7 +71,7 @@ def test_a_copy_of_a_ring_that_runs_is_a_ring_of_its_own(tmp_path: Path, copied:
         assert (values(real), values(toy)) == (["real"], ["trial"])
 
 
-def test_a_copy_that_is_opened_before_the_original_has_other_ports(tmp_path: Path) -> None:
+def test_copy_opened_first_does_not_take_the_ports_of_the_original(tmp_path: Path) -> None:
     shop, play = tmp_path / "shop", tmp_path / "play"
     with ring(shop) as real:
         fill(real, "real")
@@ -115,7 +115,7 @@ def without_a_note(path: Path) -> Path:
 
 
 @pytest.mark.parametrize("change", [renamed, put_back, owned_anew, without_a_note])
-def test_what_is_no_copy_stays_the_ring_that_it_was(
+def test_renamed_restored_or_chowned_directory_is_not_treated_as_a_copy(
     tmp_path: Path, change: Callable[[Path], Path]
 ) -> None:
     with ring(tmp_path / "ring", nodes=1) as opened, opened.client() as kv:
@@ -134,7 +134,7 @@ def test_what_is_no_copy_stays_the_ring_that_it_was(
     assert copies.is_copy(tmp_path / "copy"), "it has been noted where the ring is"
 
 
-def test_a_copy_whose_opening_was_broken_off_is_made_its_own_by_the_next(
+def test_interrupted_opening_of_a_copy_is_completed_by_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ring(tmp_path / "shop") as opened:
@@ -157,7 +157,7 @@ def test_a_copy_whose_opening_was_broken_off_is_made_its_own_by_the_next(
         assert (values(real), values(toy)) == (["real"], ["trial"])
 
 
-def test_a_copy_that_is_not_whole_is_refused_and_says_why(tmp_path: Path) -> None:
+def test_incomplete_copy_is_rejected_with_an_explanation(tmp_path: Path) -> None:
     with ring(tmp_path / "shop", nodes=1) as opened, opened.client() as kv:
         kv["a"] = 1
     with ring(tmp_path / "shop", nodes=1):
@@ -174,7 +174,7 @@ def test_a_copy_that_is_not_whole_is_refused_and_says_why(tmp_path: Path) -> Non
 # --- The pipe by which users of a ring are told ---------------------------------------------------
 
 
-def test_users_that_cannot_be_reached_are_not_taken_for_none(
+def test_ring_in_use_by_invisible_processes_cannot_be_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As those of another container, whose processes have other numbers here."""
@@ -189,7 +189,7 @@ def test_users_that_cannot_be_reached_are_not_taken_for_none(
             assert same.url == opened.url
 
 
-def test_a_file_that_was_copied_leads_nowhere_and_neither_does_one_of_the_dead(
+def test_users_pipe_is_not_found_through_a_copy_or_after_its_holder_exits(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "users"

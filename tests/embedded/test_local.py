@@ -1,6 +1,6 @@
-"""`dynamo.local`: real rings of real processes do what the contract says, and leave nothing behind.
+"""`dynamo.local`: lifecycle, fault injection and cleanup of rings of real processes.
 
-Rings are shared where a test leaves the ring as it found it.
+Tests that leave a ring as they found it share that ring.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ def test_a_ring_serves_when_entered_and_leaves_neither_process_nor_file() -> Non
         _ = ring.url
 
 
-def test_an_exception_in_the_block_leaves_nothing_behind_either() -> None:
+def test_exception_in_the_with_block_stops_all_nodes() -> None:
     running: dict[str, int] = {}
 
     def fail_in_the_block() -> None:
@@ -146,7 +146,7 @@ def test_nodes_do_not_outlive_the_process_that_started_them(end: str, tmp_path: 
     assert soon(lambda: not any(alive(pid) for pid in running))
 
 
-def test_one_node_with_a_path_is_the_durable_embedded_form(tmp_path: Path) -> None:
+def test_single_node_with_a_path_persists_its_data(tmp_path: Path) -> None:
     with local(nodes=1, path=tmp_path / "data") as ring, ring.client() as kv:
         kv["a"] = {"b": [1, 2]}
     assert (tmp_path / "data" / "n1").is_dir()
@@ -154,7 +154,7 @@ def test_one_node_with_a_path_is_the_durable_embedded_form(tmp_path: Path) -> No
         assert kv["a"] == {"b": [1, 2]}
 
 
-def test_a_ring_is_not_opened_in_another_shape(tmp_path: Path) -> None:
+def test_reopening_with_a_different_node_count_is_rejected(tmp_path: Path) -> None:
     with local(nodes=1, path=tmp_path, partitions=16):
         pass
     with (
@@ -165,7 +165,7 @@ def test_a_ring_is_not_opened_in_another_shape(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_a_ring_that_is_opened_again_is_at_its_old_ports_and_holds_what_it_held(
+def test_reopened_ring_keeps_its_data_and_its_ports_if_free(
     tmp_path: Path,
 ) -> None:
     with local(nodes=3, path=tmp_path, zones=("east", "west")) as ring, ring.client() as kv:
@@ -198,7 +198,7 @@ def ring_port(url: str) -> int:
 
 
 @pytest.mark.thorough
-def test_a_node_that_is_added_is_known_to_all_and_owns_nothing(tmp_path: Path) -> None:
+def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None:
     with local(nodes=2, path=tmp_path) as ring, ring.client() as kv:
         kv["a"] = 1
         assert ring.add_node(zone="west") == "n3"
@@ -244,7 +244,7 @@ def test_a_node_that_is_added_is_known_to_all_and_owns_nothing(tmp_path: Path) -
         ({"probe_ms": 0.5}, "probe_ms must be a whole number, not 0.5"),
     ],
 )
-def test_what_cannot_work_is_refused_before_a_process_starts(
+def test_invalid_options_are_rejected_before_any_process_starts(
     arguments: dict[str, Any], sentence: str
 ) -> None:
     with pytest.raises(dynamo.ConfigurationError) as caught:
@@ -253,7 +253,7 @@ def test_what_cannot_work_is_refused_before_a_process_starts(
     assert isinstance(caught.value, ValueError)
 
 
-def test_a_node_that_does_not_start_says_why() -> None:
+def test_startup_failure_includes_the_node_log() -> None:
     with (
         pytest.raises(NodeFailed, match=r"(?s)exit code 2.*node\.log_level must be one of debug"),
         local(nodes=2, durability="memory", log_level="loud"),
@@ -261,7 +261,7 @@ def test_a_node_that_does_not_start_says_why() -> None:
         pass
 
 
-def test_names_that_are_not_in_the_ring_are_refused_with_those_that_are(three: Ring) -> None:
+def test_unknown_node_name_error_lists_the_known_names(three: Ring) -> None:
     for act in (three.kill, three.stop, three.start, three.pause, three.resume, three.url_of):
         with pytest.raises(ValueError, match="no node 'n9'; this ring has n1, n2, n3"):
             act("n9")
@@ -276,7 +276,7 @@ def test_names_that_are_not_in_the_ring_are_refused_with_those_that_are(three: R
 # --- One node ---------------------------------------------------------------------------------
 
 
-def test_what_was_written_while_a_node_was_dead_is_there_when_it_is_back(three: Ring) -> None:
+def test_restarted_node_receives_the_writes_it_missed(three: Ring) -> None:
     with three.client() as kv:
         kv.put_many({f"key-{number}": number for number in range(50)}, raise_on_error=True)
         old = pids(three)["n2"]
@@ -310,7 +310,7 @@ def test_a_stopped_node_ends_cleanly_and_starts_again(three: Ring) -> None:
 
 
 @pytest.mark.thorough
-def test_a_paused_node_is_missed_and_comes_back(three: Ring) -> None:
+def test_paused_node_is_marked_down_and_recovers_on_resume(three: Ring) -> None:
     three.pause("n1")
     three.pause("n1")
     assert soon(lambda: states(three)["n1"] == "down")
@@ -344,7 +344,7 @@ def test_a_wiped_node_is_filled_again_by_the_others(three: Ring) -> None:
 
 
 @pytest.mark.thorough
-def test_a_partition_keeps_both_sides_writable_and_apart_until_it_heals(five: Ring) -> None:
+def test_both_sides_of_a_network_partition_accept_writes_and_then_merge(five: Ring) -> None:
     five.partition({"n1", "n2"})  # the others form one further group
     with five.client(via="n1") as left, five.client(via="n4") as right:
         left.put("cart", "tea", timeout=5)
@@ -358,7 +358,7 @@ def test_a_partition_keeps_both_sides_writable_and_apart_until_it_heals(five: Ri
 
 
 @pytest.mark.thorough
-def test_nodes_that_come_back_during_a_partition_are_cut_off_as_well(five: Ring) -> None:
+def test_network_partition_applies_to_restarted_and_resumed_nodes(five: Ring) -> None:
     five.pause("n1")
     five.kill("n2")
     five.partition(["n1", "n2"], ["n3", "n4", "n5"])
@@ -380,7 +380,7 @@ def test_nodes_that_come_back_during_a_partition_are_cut_off_as_well(five: Ring)
         assert kv.get("left", r="all") == kv.get("right", r="all") == 1
 
 
-def test_the_status_has_the_shape_of_the_command_line(five: Ring) -> None:
+def test_status_has_the_same_fields_as_the_cli(five: Ring) -> None:
     found = five.status()
     assert found["cluster"] == "local"
     assert found["nodes"][0] == {
@@ -420,14 +420,14 @@ def test_roots_count_only_from_the_round_after_the_last_hint() -> None:
     assert judge({"a": answer(r0="1"), "b": answer(r0="1"), "c": answer()})
 
 
-def test_an_arc_once_seen_equal_is_done_although_writes_go_on() -> None:
+def test_partition_seen_in_sync_stays_converged_despite_new_writes() -> None:
     judge = verdict().judge
     judge({"a": answer(), "b": answer(), "c": answer()})
     assert not judge({"a": answer(r0="1"), "b": answer(r0="1", r1="7"), "c": answer()})
     assert judge({"a": answer(r0="2"), "b": answer(r0="1", r1="7"), "c": answer(r1="7")})
 
 
-def test_a_silent_node_may_hold_the_only_difference() -> None:
+def test_unresponsive_node_prevents_convergence() -> None:
     seen = verdict()
     seen.judge({"a": answer(), "b": answer(), "c": answer()})
     assert not seen.judge({"a": answer(), "b": answer()})
@@ -437,7 +437,7 @@ def test_a_silent_node_may_hold_the_only_difference() -> None:
     assert (error.arcs, error.nodes) == ([1], ["c", "b"])
 
 
-def test_hints_left_are_named_by_their_home() -> None:
+def test_pending_hints_are_reported_by_target_replica() -> None:
     seen = verdict()
     seen.judge({"a": answer(hints=1200), "b": answer(hints=34), "c": answer()})
     assert "hints left: 1,234 for c" in str(seen.error(2.0))
@@ -449,13 +449,13 @@ def test_packed_owners_are_read_back() -> None:
     assert unpack_owners(packed, ["a", "b", "c"]) == [("b", "c"), ("a",)]
 
 
-def test_ports_lie_where_outgoing_connections_do_not_take_them() -> None:
+def test_free_ports_are_distinct_and_above_common_service_ports() -> None:
     found = free_ports(20)
     assert len(set(found)) == 20
     assert all(10_000 <= port < 65_536 for port in found)
 
 
-def test_a_node_that_is_silent_or_refuses_is_told_of_a_partition_again() -> None:
+def test_fault_injection_is_retried_after_a_timeout_or_rejection() -> None:
     answers = [None, failed(1, m.OVERLOADED), m.StatusIs(1, b"{}")]
     with FakeRing(1, answer=lambda name, message: answers.pop(0)) as fake:
         node = fake.members[0]

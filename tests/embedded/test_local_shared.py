@@ -1,6 +1,6 @@
-"""`dynamo.local` without a with block, and one ring that several processes use.
+"""`dynamo.local` without a with block, and one ring shared by several processes.
 
-The others are real processes that do what they are told, line by line.
+The other processes evaluate commands that the test sends them line by line.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def one(path: Path | str) -> Ring:
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # nobody closes clients in a notebook
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_the_first_use_opens_and_a_cell_may_run_again(path: Path) -> None:
+def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Path) -> None:
     ring = one(path)
     kv = ring.client()
     kv["a"] = 1
@@ -132,7 +132,7 @@ def test_the_first_use_opens_and_a_cell_may_run_again(path: Path) -> None:
             ring.__enter__()
 
 
-def test_a_client_keeps_its_ring_and_many_threads_open_it_once(path: Path) -> None:
+def test_client_keeps_its_ring_alive_and_concurrent_threads_open_it_once(path: Path) -> None:
     kv = one(path).client()
     gc.collect()
     kv["a"] = 1
@@ -155,7 +155,7 @@ def test_a_client_keeps_its_ring_and_many_threads_open_it_once(path: Path) -> No
     ring.close()
 
 
-def test_without_a_path_it_is_private_and_ends_in_silence_with_the_interpreter(
+def test_ring_without_a_path_is_private_and_cleaned_up_silently_at_exit(
     tmp_path: Path,
 ) -> None:
     code = (
@@ -174,7 +174,7 @@ def test_without_a_path_it_is_private_and_ends_in_silence_with_the_interpreter(
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
 
 
-def test_a_tilde_is_the_home_directory_but_for_a_ring_that_is_in_one_called_so(
+def test_tilde_expands_to_home_unless_a_ring_exists_at_the_literal_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "home").mkdir()
@@ -189,7 +189,7 @@ def test_a_tilde_is_the_home_directory_but_for_a_ring_that_is_in_one_called_so(
 # --- Several processes ------------------------------------------------------------------------
 
 
-def test_who_comes_at_the_same_instant_shares_one_ring_and_the_last_one_ends_it(path: Path) -> None:
+def test_concurrent_openers_share_one_ring_and_the_last_one_stops_it(path: Path) -> None:
     users = [User(path) for _ in range(3)]
     for number, user in enumerate(users):
         user.await_ready()
@@ -211,7 +211,7 @@ def test_who_comes_at_the_same_instant_shares_one_ring_and_the_last_one_ends_it(
         assert kv["2"] == 1
 
 
-def test_after_kill_of_everybody_the_nodes_end_and_the_next_start_has_it_all(path: Path) -> None:
+def test_killing_all_users_stops_the_nodes_and_loses_no_data(path: Path) -> None:
     users = [User(path) for _ in range(2)]
     for user in users:
         user.await_ready()
@@ -226,7 +226,7 @@ def test_after_kill_of_everybody_the_nodes_end_and_the_next_start_has_it_all(pat
     assert soon(lambda: not node(path).runs)
 
 
-def test_every_user_can_do_what_the_founder_can(path: Path) -> None:
+def test_any_user_can_control_nodes_started_by_another(path: Path) -> None:
     user = User(path)
     user.await_ready()
     with one(path) as ring, ring.client(timeout=20) as kv:
@@ -258,7 +258,7 @@ def test_every_user_can_do_what_the_founder_can(path: Path) -> None:
     assert not node(path, "n2").runs
 
 
-def test_who_wants_another_ring_is_told_which_one_runs(path: Path) -> None:
+def test_opening_a_running_ring_with_other_settings_names_the_difference(path: Path) -> None:
     with one(path) as ring:
         for options, sentence in (
             ({"nodes": 3}, r"with nodes=1, not nodes=3: use the same .*connect\(\"{}\"\)"),
@@ -271,7 +271,7 @@ def test_who_wants_another_ring_is_told_which_one_runs(path: Path) -> None:
         assert one(path).open().url == ring.url
 
 
-def test_the_files_are_closed_to_others(path: Path) -> None:
+def test_runtime_files_are_private_to_their_owner(path: Path) -> None:
     with one(path):
         assert stat.S_IMODE(path.stat().st_mode) == 0o700
         shared = [*(path / "ring.run").iterdir(), path / "n1" / "node.pid"]
@@ -279,7 +279,7 @@ def test_the_files_are_closed_to_others(path: Path) -> None:
         assert {stat.S_IMODE(x.stat().st_mode) for x in shared} == {0o600}
 
 
-def test_where_pipes_have_no_names_a_ring_has_one_user(
+def test_ring_cannot_be_shared_without_named_pipes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*arguments: object) -> None:
@@ -328,7 +328,7 @@ os.waitpid(child, 0)
 """
 
 
-def test_a_fork_ends_no_nodes_of_its_parent_and_is_a_user_once_it_uses_them(path: Path) -> None:
+def test_forked_child_never_stops_the_parents_nodes_and_can_outlive_it(path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FORKS, str(path)], capture_output=True, text=True, timeout=60
     )
@@ -336,7 +336,7 @@ def test_a_fork_ends_no_nodes_of_its_parent_and_is_a_user_once_it_uses_them(path
     assert not node(path).runs
 
 
-def test_who_comes_finds_a_ring_that_only_forks_of_a_killed_process_hold(path: Path) -> None:
+def test_ring_held_only_by_forks_of_a_killed_process_can_be_opened(path: Path) -> None:
     """A kernel of a notebook was killed, and the workers of its pool have not noticed yet."""
     first = User(path)
     first.await_ready()
@@ -352,7 +352,7 @@ def test_who_comes_finds_a_ring_that_only_forks_of_a_killed_process_hold(path: P
         os.kill(worker, signal.SIGKILL)
 
 
-def test_a_lock_that_a_fork_has_inherited_does_not_stand_for_a_process(tmp_path: Path) -> None:
+def test_inherited_pid_file_lock_does_not_count_as_a_running_process(tmp_path: Path) -> None:
     file = PidFile(tmp_path / "node.pid")
     process = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     held = file.take()
@@ -367,7 +367,7 @@ def test_a_lock_that_a_fork_has_inherited_does_not_stand_for_a_process(tmp_path:
         os.close(descriptor)
 
 
-def test_who_does_not_say_how_many_nodes_takes_those_that_are_there(path: Path) -> None:
+def test_node_count_defaults_to_that_of_the_existing_ring(path: Path) -> None:
     with dynamo.local(nodes=1, path=path) as ring, ring.client() as kv:
         kv["a"] = 1
         with dynamo.local(path=path) as same, same.client() as other:
