@@ -1,4 +1,4 @@
-"""Groups wait for the last upgrade, and then lock the earlier releases out."""
+"""Groups are unavailable until all nodes are upgraded, and then lock earlier releases out."""
 
 from __future__ import annotations
 

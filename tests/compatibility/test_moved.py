@@ -98,14 +98,14 @@ def test_every_module_of_the_first_release_is_found(package: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "known_by"), KNOWN_BY.items())
-def test_a_module_with_another_name_is_the_right_one(name: str, known_by: str) -> None:
+def test_renamed_module_resolves_to_its_successor(name: str, known_by: str) -> None:
     module = import_module(name)
     assert hasattr(module, known_by)
     assert module.__name__ != name
 
 
 @pytest.mark.parametrize("name", ["dynamo.sim.nothing", "dynamo.nothing", "dynamo.cli.common.sim"])
-def test_what_was_never_there_is_not_found(name: str) -> None:
+def test_unknown_module_is_not_found(name: str) -> None:
     with pytest.raises(ModuleNotFoundError, match=name):
         import_module(name)
 
@@ -118,7 +118,7 @@ def test_a_module_runs_as_a_program_under_its_old_name() -> None:
     assert [(found.seed, found.failure) for found in outcomes] == [(1, "")]
 
 
-def test_what_a_module_had_under_another_name_is_found_there_too():
+def test_renamed_attributes_are_available_under_their_old_names():
     for name, contents in CONTENTS.items():
         module = import_module(name)
         for thing, now in contents.items():

@@ -56,7 +56,7 @@ def ends_ms(ring: Any, key: str) -> int:
     return min(value["expires_ms"] for entry in row["entries"] for value in entry["values"])
 
 
-def test_what_the_first_release_left_on_disks_is_there_and_goes_on(tmp_path: Path) -> None:
+def test_data_written_by_the_first_release_is_readable_and_writable(tmp_path: Path) -> None:
     with tarfile.open(release1.PACKED) as packed:
         unpack(packed, tmp_path)
     check_stored_ring(tmp_path / "ring")
@@ -69,7 +69,7 @@ def old(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 @pytest.mark.thorough
-def test_data_and_hints_written_by_an_earlier_release_open_whole(old: Path, tmp_path: Path) -> None:
+def test_data_and_hints_written_by_an_earlier_release_are_intact(old: Path, tmp_path: Path) -> None:
     release1.write(environment(old), tmp_path / "ring")
     check_stored_ring(tmp_path / "ring")
 
@@ -223,7 +223,7 @@ def test_old_and_current_clients_and_nodes_share_a_key(
 
 
 @pytest.mark.thorough
-def test_a_ring_is_upgraded_under_load_and_no_counter_is_harmed(
+def test_rolling_upgrade_under_load_preserves_counters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What nodes of the first release would harm is refused until the last of them is gone."""
@@ -259,7 +259,7 @@ def test_a_ring_is_upgraded_under_load_and_no_counter_is_harmed(
 
 
 @pytest.mark.slow
-def test_versions_work_together_while_nodes_are_brought_to_the_next_one_and_back(
+def test_upgrade_and_downgrade_across_bucket_properties_lose_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there_and_back(code_of(BEFORE_PROPERTIES, tmp_path), monkeypatch)

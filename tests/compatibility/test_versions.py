@@ -1,12 +1,12 @@
-"""What version 1 put on the wire and on disks is understood for ever, and nothing takes its place.
+"""The wire and storage formats of version 1 stay readable, and their numbers are never reused.
 
     python -m tests.compatibility.test_versions
-        write `version1.json` anew: only while nobody runs version 1
+        regenerates `version1.json`; do this only while version 1 is not in use anywhere
 
-The tables here say what was. A test that fails means that nodes of two versions would not get on:
-a new field belongs at the end of its message or item, a new kind gets a new number, and whatever
-cannot be had in this way needs a higher `messages.VERSION` or `rocks.FORMAT`.
-`test_upgrade` tries it with real nodes.
+The tables here record version 1. A failure means that nodes of two versions would be incompatible.
+Add a new field at the end of its message or item, and give a new message kind a new number. Any
+other change needs a higher `messages.VERSION` or `rocks.FORMAT`.
+`test_upgrade` checks compatibility with real nodes.
 """
 
 from __future__ import annotations
@@ -93,12 +93,12 @@ def test_items_of_the_ring_gain_fields_only_at_the_end():
         assert " ".join(items.KINDS[kind].made._fields).startswith(was), kind
 
 
-def test_a_frame_is_what_it_was():
+def test_frame_encoding_is_unchanged():
     frame = frames.encode_frame(b"cluster1", "n1", 3, 1234, [m.Ping(7)])
     assert frame.hex() == PING
 
 
-def test_frames_of_the_first_release_are_read_and_nothing_of_them_is_lost():
+def test_frames_of_the_first_release_decode_without_loss():
     """Whatever came behind their fields since means to these senders what it meant then."""
     hand, kinds = Hand(4), frozenset(m.KINDS.values())
     recorded = {name: bytes.fromhex(text) for name, text in json.loads(FRAMES.read_text()).items()}
@@ -115,7 +115,7 @@ def test_frames_of_the_first_release_are_read_and_nothing_of_them_is_lost():
     assert hand.nodes["n1"].stats["malformed"] == 0
 
 
-def test_what_a_newer_node_adds_to_items_is_cut_and_items_it_invented_are_left_to_it():
+def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
     hand = Hand(4)
     cluster = hand.nodes["n1"].cluster
     record = cluster.records["n4"]._replace(incarnation=7, host="elsewhere")
@@ -165,7 +165,7 @@ def unpacked(rows: dict[str, dict[str, str]]) -> MemoryStore:
     return store
 
 
-def test_stores_of_version_1_are_read_and_go_on():
+def test_stores_of_version_1_are_readable_and_their_hints_delivered():
     hand = Hand(4)
     rows = json.loads(STORES.read_text())
     for name in hand.names:
