@@ -1,4 +1,4 @@
-"""The programs of `dynamo.examples`: their stories, and what they promise in bad weather."""
+"""The programs in `dynamo.examples`: their output, and their guarantees under faults."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_devices_are_listed_and_followed_through_a_kill_a_partition_and_a_join(c
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_a_story_goes_as_it_should(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_example_prints_its_expected_output(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     main = import_module(f"dynamo.examples.{name}").main
     with Ring(nodes=5) as ring:
         time = {"clock": lambda: ring.now_ms / 1000, "sleep": ring.advance}
@@ -98,7 +98,7 @@ def test_a_story_goes_as_it_should(name: str, capsys: pytest.CaptureFixture[str]
     assert capsys.readouterr().out == STORIES[name]
 
 
-def test_every_example_has_its_story_and_is_listed() -> None:
+def test_every_example_has_expected_output_and_is_documented() -> None:
     found = {path.stem for path in Path(examples.__file__).parent.glob("*.py")} - {"__init__"}
     assert found == {*STORIES, "devices"}
     pages = (examples.__doc__, (DOCS / "client.md").read_text("utf-8"))
@@ -106,7 +106,7 @@ def test_every_example_has_its_story_and_is_listed() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_cart_keeps_what_was_put_in_through_a_storm(seed: int) -> None:
+def test_cart_keeps_acknowledged_additions_under_faults(seed: int) -> None:
     sure: Counter[str] = Counter()
     maybe: Counter[str] = Counter()
 
@@ -129,7 +129,7 @@ def test_a_cart_keeps_what_was_put_in_through_a_storm(seed: int) -> None:
         assert sure[item] <= found[item] <= sure[item] + maybe[item]
 
 
-def test_the_limit_holds_for_calls_at_the_same_time() -> None:
+def test_rate_limit_holds_for_concurrent_calls() -> None:
     allowed: list[bool] = []
 
     def caller(kv: dynamo.Client) -> None:
@@ -141,7 +141,7 @@ def test_the_limit_holds_for_calls_at_the_same_time() -> None:
     assert 5 <= sum(allowed) <= 10
 
 
-def test_a_limiter_that_cannot_count_says_what_it_was_told_to() -> None:
+def test_limiter_returns_its_configured_fallback_when_unavailable() -> None:
     kv = FakeClient()
     kv.fail(None, dynamo.QuorumUnavailable, times=None)
     assert [Limiter(kv, 1, 60, unsure=unsure).allow("ada") for unsure in (True, False)] == [
@@ -150,7 +150,7 @@ def test_a_limiter_that_cannot_count_says_what_it_was_told_to() -> None:
     ]
 
 
-def test_sessions_are_put_together_alike_by_all_and_unknown_names_are_not_taken_over() -> None:
+def test_session_merge_is_consistent_and_unknown_ids_are_not_adopted() -> None:
     users = [{"user": (1, "ada")}, {"user": (2, None)}, {"user": (2, 7), "theme": (1, "dark")}]
     check_merge(together, *users, tries=0)
     kv = FakeClient()
@@ -165,7 +165,7 @@ def test_sessions_are_put_together_alike_by_all_and_unknown_names_are_not_taken_
         thief.get(server, "/drop/user")
 
 
-def test_features_and_cache_go_on_without_a_ring() -> None:
+def test_feature_flags_and_cache_work_while_the_ring_is_unavailable() -> None:
     kv: Any = FakeClient()
     features = Features(kv, "shop", fresh_s=0.0)
     features.switch("new", True)
@@ -177,7 +177,7 @@ def test_features_and_cache_go_on_without_a_ring() -> None:
     assert cache.get("k", lambda: 3) == 3
 
 
-def test_a_picture_that_loads_while_somebody_logs_in_does_not_log_him_out() -> None:
+def test_request_concurrent_with_a_login_does_not_log_the_user_out() -> None:
     with FakeClient() as kv:
         site, browser = Sessions(shop, kv), Browser()
 
@@ -188,7 +188,7 @@ def test_a_picture_that_loads_while_somebody_logs_in_does_not_log_him_out() -> N
         assert "ada" in browser.get(site, "/")
 
 
-def test_cookies_of_others_cost_nobody_his_session() -> None:
+def test_unrelated_cookies_do_not_break_the_session() -> None:
     with FakeClient() as kv:
         site = Sessions(shop, kv)
         headers: dict[str, str] = {}
@@ -205,7 +205,7 @@ def test_cookies_of_others_cost_nobody_his_session() -> None:
             assert "ada" in ask("/", f"{others}; {mine}")
 
 
-def test_two_limits_count_apart() -> None:
+def test_separate_limiters_count_independently() -> None:
     with FakeClient() as kv:
         hourly = Limiter(kv, calls=3, seconds=3_600, clock=lambda: 1e9)
         quick = Limiter(kv, calls=3, seconds=60, clock=lambda: 1e9)

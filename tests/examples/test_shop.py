@@ -63,7 +63,7 @@ class Shop:
 
 
 @pytest.mark.parametrize("options", [(), ("--preload",)], ids=["plain", "preload"])
-def test_a_customer_who_clicks_twice_is_served_each_time(
+def test_concurrent_requests_of_one_customer_all_succeed(
     tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     log = tmp_path / "gunicorn.log"
@@ -90,7 +90,7 @@ def test_a_customer_who_clicks_twice_is_served_each_time(
             assert len(kv.bucket("sessions").read("ada").siblings) == 1
 
 
-def test_changes_from_many_threads_of_many_processes_all_count(tmp_path: Path) -> None:
+def test_modify_from_many_threads_and_processes_loses_no_update(tmp_path: Path) -> None:
     program = """
 import sys, threading, dynamo
 kv = dynamo.connect(sys.argv[1], timeout=20)
@@ -110,7 +110,7 @@ threads = [threading.Thread(target=visit) for _ in range(4)]
         assert [kv.bucket(name)["n"] for name in ("plain", "newest")] == [160, 160]
 
 
-def test_threads_that_put_one_key_together_are_all_served() -> None:
+def test_concurrent_puts_of_one_key_succeed_without_siblings() -> None:
     with dynamo.local(nodes=3) as ring, ring.client(timeout=20) as kv:
         with ThreadPoolExecutor(8) as threads:
             written = list(threads.map(lambda number: kv.put("k", number), range(400)))
