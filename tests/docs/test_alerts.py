@@ -1,5 +1,7 @@
-"""The alerts of the page of metrics, as Prometheus understands them: each fires when it is meant
-to, and none does while a ring is well. Needs `promtool` (Debian: apt-get install prometheus)."""
+"""The Prometheus alerts on the metrics page: each fires on its fault, and none on a healthy ring.
+
+Needs `promtool` (Debian: apt-get install prometheus).
+"""
 
 from __future__ import annotations
 
@@ -116,10 +118,10 @@ def test_each_alert_has_a_case() -> None:
     assert [rule["alert"] for rule in rules] == list(ILL)
 
 
-def test_a_ring_that_is_well_raises_none(tmp_path: Path) -> None:
+def test_healthy_ring_fires_no_alert(tmp_path: Path) -> None:
     assert fired({}, [], tmp_path) == ""
 
 
 @pytest.mark.parametrize("name", ILL)
-def test_an_alert_fires_alone_when_it_is_meant_to(name: str, tmp_path: Path) -> None:
+def test_each_fault_fires_only_its_own_alert(name: str, tmp_path: Path) -> None:
     assert fired(ILL[name], [name], tmp_path) == ""

@@ -1,4 +1,4 @@
-"""The page of metrics and the systemd unit against the node: every metric and every alert."""
+"""The metrics page, its alerts and the systemd unit agree with the node."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_names_follow_the_conventions(figures: Figures) -> None:
         assert name.endswith("_total") == (kind == "counter"), name
 
 
-def test_every_alert_is_over_metrics_and_outcomes_that_there_are(figures: Figures) -> None:
+def test_alerts_use_only_existing_metrics_and_outcomes(figures: Figures) -> None:
     (rules,) = (
         yaml.safe_load(block.text)["groups"][0]["rules"]
         for block in blocks(PAGE)
@@ -80,7 +80,7 @@ def test_every_alert_is_over_metrics_and_outcomes_that_there_are(figures: Figure
             assert set(outcomes.split("|")) <= set(OUTCOMES)
 
 
-def test_labels_are_bounded_and_the_rest_is_added_up(figures: Figures) -> None:
+def test_label_cardinality_is_bounded_and_the_rest_is_summed(figures: Figures) -> None:
     node = figures._node
     counts = {f"n{number}": number for number in range(1, 101)}
     status = node.inspection.status() | {"hints": counts, "hint_bytes": counts}
@@ -92,7 +92,7 @@ def test_labels_are_bounded_and_the_rest_is_added_up(figures: Figures) -> None:
     assert sum(hints.values()) == sum(counts.values())
 
 
-def test_figures_are_taken_once_a_second_however_many_ask(
+def test_metrics_are_cached_for_one_second(
     figures: Figures, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [1_000.0]
@@ -104,7 +104,7 @@ def test_figures_are_taken_once_a_second_however_many_ask(
     assert figures.report() is not first
 
 
-def test_a_node_that_does_not_serve_says_why(figures: Figures) -> None:
+def test_node_that_is_not_ready_reports_why(figures: Figures) -> None:
     report = figures.report()  # it has heard of nobody yet
     assert report["ready"] is False
     assert report["why"] == "n1 has not heard from another node of its ring yet"
@@ -113,7 +113,7 @@ def test_a_node_that_does_not_serve_says_why(figures: Figures) -> None:
 # --- systemd --------------------------------------------------------------------------------------
 
 
-def test_the_unit_restarts_what_a_restart_helps() -> None:
+def test_unit_restarts_on_failure_but_not_on_configuration_errors() -> None:
     parser = configparser.ConfigParser(interpolation=None, strict=False)
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     parser.read_string(UNIT.read_text("utf-8"))
@@ -145,7 +145,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.net
-def test_systemd_is_told_when_a_node_serves_and_when_it_stops(
+def test_node_notifies_systemd_when_ready_and_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

@@ -1,4 +1,4 @@
-"""The manual runs as it stands: of each page the Python blocks, and the commands, in order."""
+"""The Python examples and shell commands on each manual page run as written, in order."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Console(InteractiveConsole):
 
 
 @pytest.mark.parametrize("page", [README, DOCS / "tutorial.md"], ids=lambda page: page.stem)
-def test_what_is_to_be_typed_can_be_typed(page: Path) -> None:
+def test_examples_can_be_pasted_into_the_interactive_interpreter(page: Path) -> None:
     """A blank line ends a block there, and a block ends with nothing else."""
     console = Console()
     for block in programs(page.read_text("utf-8"), slow=False):
@@ -73,7 +73,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading).replace(" ", "-") for heading in headings}
 
 
-def test_links_lead_somewhere_and_every_page_is_reached_from_readme() -> None:
+def test_links_resolve_and_every_page_is_reachable_from_readme() -> None:
     reached, waiting = {README}, [README]
     while waiting:
         page = waiting.pop()
@@ -88,7 +88,7 @@ def test_links_lead_somewhere_and_every_page_is_reached_from_readme() -> None:
     assert {*PAGES} <= reached
 
 
-def test_lines_are_as_wide_as_those_of_the_code() -> None:
+def test_prose_lines_fit_100_columns() -> None:
     for page in PAGES:
         if page == reference.PAGE:  # signatures are as long as they are
             continue
@@ -99,7 +99,7 @@ def test_lines_are_as_wide_as_those_of_the_code() -> None:
             assert len(line) <= 100 or line[0] == "|" or line in shown, f"{page.name}:{number}"
 
 
-def test_the_page_of_the_command_line_has_every_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_page_mentions_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
     listed = re.findall(r"^  ([a-z]+)  +[A-Z]", capsys.readouterr().out, re.MULTILINE)
     assert len(listed) > 25
@@ -114,7 +114,7 @@ def test_the_manual_comes_with_the_package() -> None:
     assert {*PAGES[1:]} <= given
 
 
-def test_the_reference_is_that_of_the_code() -> None:
+def test_api_reference_is_up_to_date() -> None:
     assert reference.PAGE.read_text("utf-8") == reference.page(), (
         "python -m tests.support.reference"
     )

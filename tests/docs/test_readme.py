@@ -1,5 +1,8 @@
-"""README is run, not trusted. Its first two blocks of commands set the project up and run its
-tests; `.ci/run` takes the second one from README word for word."""
+"""The examples and commands in README run as written.
+
+Its first two command blocks set up the project and run its tests. `.ci/run` takes the second block
+from README verbatim.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def test_the_examples_run(readme: str, tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.net
 @pytest.mark.timeout(300)
-def test_the_other_commands_run_one_after_the_other(readme: str, tmp_path: Path) -> None:
+def test_remaining_commands_run_in_sequence(readme: str, tmp_path: Path) -> None:
     shown = commands(readme)[2:]
     assert not any(block.mark for block in shown), "each of them runs"
     printed = type_in(shown, tmp_path)
@@ -34,7 +37,7 @@ def test_the_other_commands_run_one_after_the_other(readme: str, tmp_path: Path)
     assert "HEALTHY" in printed
 
 
-def test_the_first_commands_set_up_and_the_second_ones_test(readme: str) -> None:
+def test_first_block_runs_the_demo_and_the_second_runs_the_tests(readme: str) -> None:
     """Each works alone on a fresh machine, so each begins by making the environment."""
     shown = [block.text for block in commands(readme)]
     assert shown[0].startswith("python3 -m venv .venv &&")
