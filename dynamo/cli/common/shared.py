@@ -282,7 +282,7 @@ def sentence(error: Exception) -> str:
         return f"{first.lower()} {rest}" if first.istitle() else text
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    return str(error)
+    return suggest.in_error(str(error))
 
 
 # --- options ----------------------------------------------------------------------------------

@@ -33,6 +33,8 @@ IN_GROUP = frozenset({
 })  # fmt: skip
 IN_BUCKET = IN_GROUP | {"export", "import", "range"}
 _EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
+# A key or name as `repr` quotes it, or a command in backticks.
+_QUOTED = re.compile(r"""(?<!\w)b?(['"])(?:\\.|(?!\1)[^\\])*\1|`dynamo (?P<command>[^`]+)`""")
 
 
 class Invocation(Protocol):
@@ -112,6 +114,14 @@ def from_node(text: str) -> str:
     Each command must extend to a punctuation mark or to the end of the text.
     """
     return _EMBEDDED.sub(lambda found: command(found[1]), text)
+
+
+def in_error(text: str) -> str:
+    """Add the connection options to the commands in backticks in a client's error message.
+
+    Quoted text, such as a key, is left as it is.
+    """
+    return _QUOTED.sub(lambda x: f"`{command(x['command'])}`" if x["command"] else x[0], text)
 
 
 def _url(current: Invocation, other: object) -> str | None:
