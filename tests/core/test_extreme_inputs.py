@@ -13,7 +13,7 @@ from dynamo.core.values import convergent
 from tests.support.hand import Hand
 
 
-def test_a_value_that_expires_at_the_end_of_time_ends_no_node():
+def test_huge_ttl_does_not_crash_a_node():
     hand = Hand()
     a, *_ = hand.owners()
     for ttl_ms in (1 << 62, 1 << 63, (1 << 64) - 1):
@@ -23,7 +23,7 @@ def test_a_value_that_expires_at_the_end_of_time_ends_no_node():
     hand.run(100)
 
 
-def test_a_register_from_the_end_of_time_ends_no_node():
+def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
     hand = Hand()
     a, *_ = hand.owners()
     state = convergent.State(convergent.REGISTER)
@@ -59,7 +59,7 @@ def deep(levels: int) -> list:
     return found
 
 
-def test_an_operation_nested_as_deeply_as_can_be_decoded_is_refused():
+def test_deeply_nested_operation_does_not_crash_a_node():
     hand = Hand()
     a, *_ = hand.owners()
     for levels in (*range(5, 1_200, 60), *range(900, 1_010)):
@@ -77,7 +77,7 @@ def test_an_operation_nested_as_deeply_as_can_be_decoded_is_refused():
     assert isinstance(hand.put(a, "v"), m.PutOk)
 
 
-def test_an_attempt_beyond_all_numbers_is_refused_before_it_is_passed_on():
+def test_huge_attempt_number_is_rejected_before_forwarding():
     hand = Hand(nodes=4)
     other = next(name for name in hand.names if name not in hand.owners())
     hand.lose = lambda src, dst, message: isinstance(message, m.Forward)
@@ -86,7 +86,7 @@ def test_an_attempt_beyond_all_numbers_is_refused_before_it_is_passed_on():
     assert answer.code == m.INVALID
 
 
-def test_the_key_after_the_last_one_is_refused(monkeypatch):
+def test_access_key_beyond_the_limit_is_rejected(monkeypatch):
     monkeypatch.setattr("dynamo.core.cluster.access.NODES_MAX", 2)
     monkeypatch.setattr("dynamo.core.cluster.cluster_state.NODES_MAX", 2)
     hand = Hand()

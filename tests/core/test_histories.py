@@ -1,7 +1,7 @@
-"""Histories that rules of the core prevent, each a scenario that fails without its rule.
+"""Scenarios that lose or corrupt data unless a specific invariant of the core holds.
 
-A history names the rule (an invariant id of the core) that makes it end well. The second half of
-each test breaks the rule in the real code and expects the loss that the rule prevents.
+Each test names its invariant. Most then disable that invariant in the real code and check that the
+failure appears.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def to(*names: str):
 
 
 def hints_without_ids(monkeypatch) -> None:
-    """Break D5 in hints: what they superseded is not told to their homes, and not told again."""
+    """Break D5 for hints: they no longer carry the ids of the puts that they superseded."""
     monkeypatch.setattr("dynamo.core.hints.hints._latest", lambda gone, more: ())
 
 
@@ -41,7 +41,7 @@ def kinds(*wanted: int):
 
 
 def stand_in_twice() -> Hand:
-    """S stands in, mints v1, delivers, erases; stands in again, holds nothing, mints v2."""
+    """A fallback coordinates v1, hands it off and deletes the hint; then it coordinates v2."""
     hand = Hand(nodes=4)
     owners = hand.owners()
     (spare,) = [name for name in hand.names if name not in owners]
@@ -57,7 +57,7 @@ def stand_in_twice() -> Hand:
     return hand
 
 
-def test_a_stand_in_that_erased_its_hint_mints_under_another_actor(monkeypatch):
+def test_fallback_uses_a_new_actor_after_deleting_its_hint(monkeypatch):
     """D3: v2 must not claim to have seen v1."""
     hand = stand_in_twice()
     assert hand.read(hand.owners()[0]) == ["v1", "v2"]
@@ -68,7 +68,7 @@ def test_a_stand_in_that_erased_its_hint_mints_under_another_actor(monkeypatch):
 
 
 def one_actor(monkeypatch) -> None:
-    """Break D3: one actor per arc for ever, whatever the store has forgotten."""
+    """Break D3: always use the same actor for a partition, even after data is lost."""
 
     def mint(self, arc, clock, context, value, update=None, apart=False):
         actor = self.identity.prefix(arc) + b"always"
@@ -81,20 +81,20 @@ def one_actor(monkeypatch) -> None:
 
 
 def forgotten_key() -> Hand:
-    """The coordinator's store loses one row silently; the next put must not look old."""
+    """The coordinator silently loses a row. Its next put must not look obsolete."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.put(a, "v2")
     hand.forget_row(a)
-    hand.lose = to(c)  # c holds v2 and hears nothing of what follows
+    hand.lose = to(c)  # c holds v2 and misses the next put
     hand.put(a, "v3", mode=m.BLIND, w=1, ms=3)
     hand.heal()
     return hand
 
 
-def test_a_store_that_forgot_a_key_counts_anew(monkeypatch):
-    """D3: 1,876 of 4,000 histories lose an update when a forgotten counter is used again."""
+def test_store_that_lost_a_key_does_not_reuse_its_counter(monkeypatch):
+    """D3: 1,876 of 4,000 histories lose an update when a lost counter is reused."""
     hand = forgotten_key()
     hand.settle()
     assert [hand.values(n) for n in hand.owners()] == [["v2", "v3"]] * 3
@@ -106,7 +106,7 @@ def test_a_store_that_forgot_a_key_counts_anew(monkeypatch):
 
 
 def rolled_back() -> tuple[Hand, m.Message]:
-    """The coordinator's row goes back in time; it mints a dot that its peers know already."""
+    """The coordinator's row is rolled back, so it issues a dot that its peers already have."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1", mode=m.BLIND)
@@ -118,8 +118,8 @@ def rolled_back() -> tuple[Hand, m.Message]:
     return hand, answer
 
 
-def test_an_acknowledgement_that_shows_amnesia_makes_the_value_minted_anew(monkeypatch):
-    """REPLICATE_OK carries the receiver's counter: that answer does not count toward W."""
+def test_put_is_reissued_when_an_acknowledgement_reveals_amnesia(monkeypatch):
+    """REPLICATE_OK carries the replica's counter; if it is higher, the response does not count."""
     hand, answer = rolled_back()
     assert isinstance(answer, m.PutOk)
     assert hand.nodes[hand.owners()[0]].stats["amnesia"] == 1
@@ -135,8 +135,8 @@ def test_an_acknowledgement_that_shows_amnesia_makes_the_value_minted_anew(monke
     assert "v4" not in hand.read(hand.owners()[1]), "v4, acknowledged, is gone"
 
 
-def test_a_clock_that_shows_more_of_an_own_actor_retires_it():
-    """Amnesia seen on a path that is not a put: a repair arrives (riak_kv#1643)."""
+def test_actor_is_retired_when_a_peers_clock_is_ahead_of_its_own():
+    """Amnesia is detected through read repair rather than a put (riak_kv#1643)."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -150,7 +150,7 @@ def test_a_clock_that_shows_more_of_an_own_actor_retires_it():
     assert hand.values(a) == ["v2"]
 
 
-def test_an_unclean_start_without_synced_writes_retires_all_actors():
+def test_restart_that_may_have_lost_writes_retires_all_actors():
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "v1")
@@ -167,7 +167,7 @@ def test_an_unclean_start_without_synced_writes_retires_all_actors():
 
 
 def power_fails_during_a_commit() -> Hand:
-    """Of a put that A mints, b hears and A's disk does not; then A and c store another one."""
+    """A put through a reaches b but not a's own disk; then a and c store another put."""
     hand = Hand(exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -188,8 +188,8 @@ def power_fails_during_a_commit() -> Hand:
     return hand
 
 
-def test_a_put_that_went_ahead_of_a_commit_that_never_came_shares_its_dot_with_none(monkeypatch):
-    """N1: what A sent while its disk was at work may be older than all that its disk knows."""
+def test_dot_replicated_before_a_failed_commit_is_not_reused(monkeypatch):
+    """N1: a message sent during a commit may carry a dot that never reaches the disk."""
     hand = power_fails_during_a_commit()
     hand.settle()
     assert hand.read(hand.owners()[0]) == ["v1", "v2", "v3"]
@@ -202,19 +202,19 @@ def test_a_put_that_went_ahead_of_a_commit_that_never_came_shares_its_dot_with_n
 
 
 def sibling_beside_the_answer() -> Hand:
-    """A puts 1; B blind-puts 2; A puts 3 over what it saw, then 4 over the answer's context."""
+    """A puts 1; B blindly puts 2; A puts 3 over 1, and then 4 with the response's context."""
     hand = Hand()
     a = hand.owners()[0]
     seen = hand.put(a, "1").context
     hand.put(a, "2", mode=m.BLIND)
     answer = hand.put(a, "3", mode=m.CAUSAL, context=seen)
-    # A client that got no value beside the context has seen nothing of 2.
+    # A client that gets a context without values has not seen 2.
     if not answer.values:
         hand.put(a, "4", mode=m.CAUSAL, context=answer.context)
     return hand
 
 
-def test_an_answer_with_siblings_carries_them(monkeypatch):
+def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch):
     """D4: 3,318 of 4,000 histories lose a value when the context comes without its siblings."""
     hand = sibling_beside_the_answer()
     assert [payload for _, payload in hand.replies[-1].values] == [b"3", b"2"]
@@ -234,7 +234,7 @@ def answer_without_siblings(self, op) -> None:
 
 
 def retried_put(away_ms: int = 0, **config) -> Hand:
-    """a stores a put and dies before it tells anyone; the retry is minted at b, and superseded."""
+    """a stores a put and dies before replicating it; b stores the retry, which is overwritten."""
     hand = Hand(**config)
     a, b, c = hand.owners()
     first = hand.put(a, "old")
@@ -251,8 +251,8 @@ def retried_put(away_ms: int = 0, **config) -> Hand:
 
 
 @pytest.mark.parametrize("reader", [0, 1, 2])
-def test_the_second_dot_of_a_superseded_put_is_never_shown(reader, monkeypatch):
-    """D5: a lone read-modify-write client never sees a sibling, whoever answers it."""
+def test_duplicate_of_a_superseded_put_is_never_returned(reader, monkeypatch):
+    """D5: a single read-modify-write client never sees a sibling, whichever node responds."""
     hand = retried_put()
     hand.run(60)
     assert hand.read(hand.owners()[reader], ms=60) == ["y"]
@@ -266,8 +266,8 @@ def test_the_second_dot_of_a_superseded_put_is_never_shown(reader, monkeypatch):
     assert hand.read(hand.owners()[reader]) == ["x", "y"]
 
 
-def test_a_retry_finds_its_id_at_another_owner_and_is_not_minted_again():
-    """§2: a retry asks R owners for its id before minting."""
+def test_retry_found_on_another_replica_is_not_applied_again():
+    """A retry looks up its put id on R replicas before it is given a dot."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.lose = kinds(m.ReplicateOk)
@@ -279,7 +279,7 @@ def test_a_retry_finds_its_id_at_another_owner_and_is_not_minted_again():
     assert hand.read(c) == ["x"]
 
 
-def test_a_retry_of_a_put_that_was_superseded_meanwhile_changes_nothing():
+def test_retry_of_a_superseded_put_changes_nothing():
     hand = Hand()
     a, b, c = hand.owners()
     seen = hand.put(a, "x").context
@@ -306,8 +306,8 @@ def test_ids_of_superseded_puts_survive_a_restart():
 
 
 @pytest.mark.parametrize("how", ["gone", "rotten"])
-def test_what_a_lost_row_had_superseded_is_believed_again(how, monkeypatch):
-    """D5: only the lost row had `newer` over `acked`, and the write was lost."""
+def test_value_is_visible_again_after_the_only_row_superseding_it_is_lost(how, monkeypatch):
+    """D5 regression: only the lost row had `newer`, but `acked` stayed hidden as well."""
 
     def lost() -> list[str]:
         hand = Hand()
@@ -337,7 +337,7 @@ def test_what_a_lost_row_had_superseded_is_believed_again(how, monkeypatch):
 
 
 def lone_value() -> Hand:
-    """Two blind values at a; c holds none of it and gets only the second message."""
+    """Write three blind values through a. c misses the second."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "1", mode=m.BLIND)
@@ -349,7 +349,7 @@ def lone_value() -> Hand:
 
 
 def test_replicas_get_the_whole_object(monkeypatch):
-    """§2: 3,994 of 4,000 histories lose writes when only the new value is sent."""
+    """3,994 of 4,000 histories lose writes when only the new value is sent."""
     hand = lone_value()
     assert hand.values(hand.owners()[2]) == ["1", "2", "3"]
 
@@ -365,7 +365,7 @@ def test_replicas_get_the_whole_object(monkeypatch):
     assert hand.read(hand.owners()[0]) != ["1", "2", "3"]
 
 
-def test_a_forged_or_foreign_context_is_refused_and_covers_nothing():
+def test_forged_or_foreign_context_is_rejected():
     hand = Hand()
     a = hand.owners()[0]
     context = hand.put(a, "v1").context
@@ -378,7 +378,7 @@ def test_a_forged_or_foreign_context_is_refused_and_covers_nothing():
     assert hand.read(a) == ["v1"]
 
 
-def test_an_auto_put_over_several_values_is_a_conflict_and_does_nothing():
+def test_auto_put_over_siblings_returns_a_conflict():
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "1", mode=m.BLIND)
@@ -405,7 +405,7 @@ def test_blind_puts_are_refused_at_the_sibling_limit_and_nothing_is_dropped():
 # --- requests -------------------------------------------------------------------------------------
 
 
-def test_a_duplicated_acknowledgement_does_not_reach_w_alone(monkeypatch):
+def test_duplicated_acknowledgement_counts_once_toward_w(monkeypatch):
     """C2: acknowledgements are counted per distinct node."""
 
     def strict_put() -> tuple[Hand, m.Message | None]:
@@ -435,7 +435,7 @@ def test_a_duplicated_acknowledgement_does_not_reach_w_alone(monkeypatch):
 
 
 def lonely_reader() -> m.Message | None:
-    """Two of three owners are cut off from the third; the stand-in holds nothing of the key."""
+    """Read with two of three replicas unreachable and nothing on the fallback."""
     hand = Hand(nodes=4)
     a, b, c = hand.owners()
     (spare,) = [name for name in hand.names if name not in (a, b, c)]
@@ -448,8 +448,8 @@ def lonely_reader() -> m.Message | None:
     return hand.get(a, r=2, ms=30, timeout_ms=20)
 
 
-def test_the_absence_at_a_stand_in_never_satisfies_r(monkeypatch):
-    """R4: 'not found' by an empty fallback, of a key that owners hold (riak_cs#170)."""
+def test_empty_fallback_does_not_count_toward_r(monkeypatch):
+    """R4, riak_cs#170: an empty fallback reported "not found" for a key that replicas held."""
     answer = lonely_reader()
     assert isinstance(answer, m.Failed)
 
@@ -466,12 +466,12 @@ def test_the_absence_at_a_stand_in_never_satisfies_r(monkeypatch):
 
 
 def wiped_reader() -> tuple[Hand, list[str]]:
-    """b loses its disk; with c cut off, a read at r=2 asks a wiped owner and a stale one."""
+    """a is down, b is wiped and c is stale. Read at r=2."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
     hand.lose = to(c)
-    hand.put(b, "v2", ms=6)  # at a and b
+    hand.put(b, "v2", ms=6)  # stored on a and b
     hand.kill(a)
     hand.heal()
     hand.kill(b)
@@ -483,8 +483,8 @@ def wiped_reader() -> tuple[Hand, list[str]]:
     return hand, answer
 
 
-def test_a_wiped_owner_does_not_count_toward_r_until_it_has_synced(monkeypatch):
-    """X1: a and b held v2 (W=2); with a away and b wiped, nobody may answer 'v1' at R=2."""
+def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
+    """X1: a and b held v2 (W=2). With a down and b wiped, R=2 must not return v1."""
     hand, answer = wiped_reader()
     assert isinstance(answer, m.Failed)
     hand.start(hand.owners()[0])
@@ -514,8 +514,8 @@ def test_a_request_under_an_older_register_is_refused_with_the_newer_one():
     assert any(isinstance(message, m.Refused) for _, _, message in hand.sent)
 
 
-def test_a_message_that_was_under_way_too_long_is_not_executed():
-    """A node that was paused must not act on the past, nor spread it."""
+def test_expired_message_is_not_executed():
+    """A node that was paused must not apply or propagate requests that have timed out."""
     hand = Hand()
     a, b, c = hand.owners()
     node = hand.nodes[b]
@@ -528,7 +528,7 @@ def test_a_message_that_was_under_way_too_long_is_not_executed():
     assert len(hand.sent) == before
 
 
-def test_every_operation_ends_by_its_deadline_with_what_is_known():
+def test_timed_out_put_reports_which_replicas_responded():
     hand = Hand()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst in (b, c)
@@ -542,7 +542,7 @@ def test_every_operation_ends_by_its_deadline_with_what_is_known():
     assert not hand.nodes[a].operations.pending
 
 
-def test_past_the_bound_the_answer_is_overloaded_at_once():
+def test_request_beyond_the_pending_limit_is_rejected_as_overloaded():
     hand = Hand(pending_ops_max=2)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst in (b, c)
@@ -555,7 +555,7 @@ def test_past_the_bound_the_answer_is_overloaded_at_once():
 
 
 def overtaken_get() -> Hand:
-    """A get has read its row and waits for an answer, while a put supersedes all of it."""
+    """A get has read its local row and is waiting for a replica when a put overwrites the row."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "1", mode=m.BLIND)
@@ -571,8 +571,8 @@ def overtaken_get() -> Hand:
     return hand
 
 
-def test_a_get_that_a_put_overtakes_shows_the_new_value_and_never_nothing(monkeypatch):
-    """D5: hide what was superseded only beside what superseded it."""
+def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
+    """D5: a superseded value may be hidden only if its successor is returned."""
     hand = overtaken_get()
     assert [payload for _, payload in hand.answer().values] == [b"3"]
 
@@ -592,13 +592,13 @@ def test_a_get_that_a_put_overtakes_shows_the_new_value_and_never_nothing(monkey
 
 
 def superseded_under_one_dot() -> Hand:
-    """A retry's dot at b is read and superseded there, while the first dot is still arriving."""
+    """On b, a retry's dot is overwritten just after the first attempt's dot has arrived."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: (src, dst) == (a, c) or dst == a
     hand.hold = lambda src, dst, message: (src, dst) == (a, b)
     hand.flying = []
-    hand.put(a, "x", ms=3, timeout_ms=2)  # at a; its copy for b is under way
+    hand.put(a, "x", ms=3, timeout_ms=2)  # stored on a; replication to b is delayed
     answer = hand.put(b, "x", attempt=1, ms=200)
     held, hand.held = hand.held, []
     assert len(hand.row(b)) == 1
@@ -625,8 +625,8 @@ def test_superseding_one_dot_of_a_put_supersedes_the_other_in_the_same_row(monke
     assert hand.values(hand.owners()[1]) == ["x", "y"]
 
 
-def test_a_retry_believes_that_its_put_was_applied_and_superseded():
-    """D5: the answer's row alone does not tell, and minted again the put covered its successor."""
+def test_retry_on_a_wiped_replica_learns_that_it_was_superseded():
+    """D5 regression: the row alone does not show it, and the retry overwrote its successor."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.lose = to(b)
@@ -645,12 +645,12 @@ def test_a_retry_believes_that_its_put_was_applied_and_superseded():
 
 
 def count_names(op, node, home):
-    """Break C2: every acknowledgement is one more."""
+    """Break C2: count every acknowledgement, including duplicates."""
     op.acked.append(node)
 
 
 def counted_twice() -> tuple[Hand, m.Message | None]:
-    """c is slow, its stand-in acknowledges, delivers and erases; then c acknowledges itself."""
+    """c is slow. Its fallback acknowledges and hands off the hint, and then c acknowledges too."""
     hand = Hand(nodes=5, probe_timeout_ms=90)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: (
@@ -665,8 +665,8 @@ def counted_twice() -> tuple[Hand, m.Message | None]:
     return hand, hand.answer()
 
 
-def test_an_owner_and_its_stand_in_count_once(monkeypatch):
-    """C2: W=3 was met by two disks, one of them under two names."""
+def test_replica_and_its_fallback_count_once(monkeypatch):
+    """C2 regression: W=3 was met by two disks, one of them counted twice."""
     hand, answer = counted_twice()
     assert answer is None
     monkeypatch.setattr(Put, "count", count_names)
@@ -674,8 +674,8 @@ def test_an_owner_and_its_stand_in_count_once(monkeypatch):
     assert len(answer.acked) == 3
 
 
-def test_put_ids_are_remembered_for_as_long_as_somebody_is_away(monkeypatch):
-    """D5: the first coordinator comes back after the ids' time."""
+def test_put_ids_are_kept_while_a_node_is_down(monkeypatch):
+    """D5: the first coordinator returns after the ids would normally have expired."""
     hand = retried_put(away_ms=3000, timeout_ms_max=1000)
     hand.settle()
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
@@ -690,7 +690,7 @@ def test_put_ids_are_remembered_for_as_long_as_somebody_is_away(monkeypatch):
 
 
 def late_first_attempt(hand: Hand) -> None:
-    """A first attempt lies in the network; its retry is minted, superseded, and then it arrives."""
+    """A first attempt is delayed until its retry has been applied and overwritten."""
     a, b, c = hand.owners()
     hand.lose = to(a)
     hand.put(b, "x", attempt=1, ms=60)
@@ -710,8 +710,8 @@ def late_first_attempt(hand: Hand) -> None:
     hand.run(20)
 
 
-def test_a_first_attempt_that_arrives_after_its_retry_is_not_minted_again(monkeypatch):
-    """D4, D5: the old value came back over everything written since."""
+def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch):
+    """D4, D5 regression: the old value overwrote everything written since."""
     hand = Hand(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
@@ -734,8 +734,8 @@ def auto_covers(self, op, clock):
     return op.context if op.mode == m.CAUSAL else dvv.context_of(clock)
 
 
-def test_a_late_attempt_does_not_cover_the_delete_that_covered_its_put(monkeypatch):
-    """D5: a value that was deleted came back with a second attempt of its put."""
+def test_late_attempt_does_not_undo_a_delete(monkeypatch):
+    """D5 regression: a second attempt of a put resurrected the deleted value."""
 
     def deleted_and_late() -> list[str]:
         hand = Hand(exchange_ms=1_000_000)
@@ -756,7 +756,8 @@ def test_a_late_attempt_does_not_cover_the_delete_that_covered_its_put(monkeypat
 
 
 def stand_in_with_an_old_context() -> list[str]:
-    """S stands in, erases, and stands in again for a client that knows only its first dot."""
+    """A fallback hands off its hint, then coordinates a put whose context has only its first
+    dot."""
     lost = []
     for key in (f"k{i}" for i in range(8)):
         hand = Hand(nodes=4)
@@ -779,8 +780,8 @@ def stand_in_with_an_old_context() -> list[str]:
     return lost
 
 
-def test_an_entry_that_came_with_a_context_is_not_continued(monkeypatch):
-    """D3: continued, it would name two writes, of which one is lost."""
+def test_actor_known_only_from_a_context_is_not_reused(monkeypatch):
+    """D3: reusing it would give two writes the same dot, and one would be lost."""
     assert stand_in_with_an_old_context() == []
 
     monkeypatch.setattr(Replica, "notice_foresight", lambda *args: None)
@@ -788,7 +789,7 @@ def test_an_entry_that_came_with_a_context_is_not_continued(monkeypatch):
 
 
 def read_beside_a_dying_owner() -> Hand:
-    """a, back with the first dot of x, reads; b, which remembers x, takes the repair and dies."""
+    """Read on a, which has x's first dot. The replica that knows x is superseded goes silent."""
     hand = retried_put()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
@@ -803,8 +804,8 @@ def read_beside_a_dying_owner() -> Hand:
     return hand
 
 
-def test_an_owner_not_asked_so_far_is_asked_when_a_repair_stays_unanswered(monkeypatch):
-    """D5: a lone writer met a sibling of its own."""
+def test_unacknowledged_read_repair_falls_back_to_another_replica(monkeypatch):
+    """D5 regression: a single writer saw its own old value as a sibling."""
     hand = read_beside_a_dying_owner()
     assert [payload for _, payload in hand.answer().values] == [b"y"]
 
@@ -814,9 +815,9 @@ def test_an_owner_not_asked_so_far_is_asked_when_a_repair_stays_unanswered(monke
     assert [payload for _, payload in hand.answer().values] == [b"y", b"x"]
 
 
-def test_a_question_that_is_refused_under_an_older_register_is_asked_again():
-    """C2: what was sent instead, an object that did not exist yet, was acknowledged, and that
-    counted for the one that was minted a millisecond later."""
+def test_put_id_lookup_refused_for_a_stale_register_is_repeated():
+    """C2 regression: an empty object was sent instead, and its acknowledgement was counted for the
+    object created a millisecond later."""
     hand = Hand(timeout_ms_max=1_000)
     a, b, c = hand.owners()
     arc = hand.arc()
@@ -830,9 +831,9 @@ def test_a_question_that_is_refused_under_an_older_register_is_asked_again():
     assert hand.values(b) == ["x"]
 
 
-def test_a_record_whose_check_is_damaged_leaves_its_arc_with_a_true_root():
-    """M1: the root kept what the damaged check took out of it, and owners that held the same
-    compared their arc for ever."""
+def test_record_with_a_corrupt_checksum_leaves_a_correct_root_hash():
+    """M1 regression: the corrupt checksum skewed the root hash, so identical replicas compared the
+    partition forever."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -848,14 +849,14 @@ def test_a_record_whose_check_is_damaged_leaves_its_arc_with_a_true_root():
 
 
 def late_attempt_after_hints() -> Hand:
-    """A put that stand-ins acknowledged is overwritten there; a late attempt meets the homes."""
+    """A put is overwritten while on fallbacks. After handoff, a late retry reaches a replica."""
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
-    hand.isolate(b, c)  # from everybody else: they still hear each other
+    hand.isolate(b, c)  # b and c can still reach each other
     hand.run(500)
     assert isinstance(hand.put(a, "v1"), m.PutOk)
     assert isinstance(hand.put(a, "v2"), m.PutOk), "over v1"
-    hand.lose = lambda src, dst, message: a in (src, dst)  # the stand-ins deliver, a is gone
+    hand.lose = lambda src, dst, message: a in (src, dst)  # the fallbacks deliver; a is unreachable
     hand.run(500)
     assert hand.values(b) == hand.values(c) == ["v2"]
     assert isinstance(hand.put(b, "v3"), m.PutOk), "over v2"
@@ -863,8 +864,8 @@ def late_attempt_after_hints() -> Hand:
     return hand
 
 
-def test_a_late_attempt_is_known_where_hints_have_brought_what_overwrote_it(monkeypatch):
-    """D5: an auto put, minted again, covers an acknowledged value that it never saw."""
+def test_hints_carry_superseded_put_ids_so_a_late_retry_is_ignored(monkeypatch):
+    """D5: if applied again, an auto put overwrites an acknowledged value that it never saw."""
     hand = late_attempt_after_hints()
     assert hand.values(hand.owners()[1]) == ["v3"]
 

@@ -1,7 +1,7 @@
-"""What people want of the ring: refused with the right word, planned, committed, taken back.
+"""Membership changes: staging, planning, committing and aborting.
 
-The first part asks whole nodes. The second takes rosters alone, and merges what several of them
-decided at once; the third draws long histories of changes for the planner.
+The first part sends requests to whole nodes. The second merges concurrent changes between bare
+cluster states. The third runs long random histories of changes through the planner.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def stage_refused(hand: Hand, via: str, verb: str, node: str, **more: Any) -> tu
 
 
 def introduce(hand: Hand, *names: str, zone: str = "") -> None:
-    """Every node hears of nodes that want to join."""
+    """Tell every node about nodes that want to join."""
     for node in hand.nodes.values():
         for name in names:
             node.cluster.take(f"n/{name}", JOINER._replace(zone=zone))
@@ -63,7 +63,7 @@ def down(hand: Hand, name: str) -> None:
 # --- staging --------------------------------------------------------------------------------------
 
 
-def test_a_leave_of_a_node_that_does_not_answer_names_remove() -> None:
+def test_leave_of_unreachable_node_suggests_remove() -> None:
     hand = Hand(5)
     down(hand, "n3")
     error, advice = stage_refused(hand, "n1", "leave", "n3")
@@ -75,20 +75,20 @@ def test_a_leave_of_a_node_that_does_not_answer_names_remove() -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n3"])
-def test_a_remove_of_a_node_that_answers_names_leave(node: str) -> None:
+def test_remove_of_running_node_suggests_leave(node: str) -> None:
     error, advice = stage_refused(Hand(5), "n1", "remove", node)
     assert "stop it first" in error
     assert advice == f"dynamo cluster leave {node}"
 
 
-def test_a_name_that_nobody_has_heard_of_is_met_with_the_nearest() -> None:
+def test_unknown_node_name_suggests_closest_match() -> None:
     hand = Hand(3)
     introduce(hand, "kiwi")
     assert "did you mean kiwi?" in stage_refused(hand, "n1", "join", "kivi")[0]
     assert stage_refused(hand, "n1", "join", "zebra")[1] == "dynamo config init --join FILE"
 
 
-def test_a_join_wants_a_node_that_is_out() -> None:
+def test_join_rejects_current_and_former_members() -> None:
     hand = Hand(3)
     assert "already a member" in stage_refused(hand, "n1", "join", "n2")[0]
     for status, word in ((LEFT, "left the ring"), (REMOVED, "was removed")):
@@ -99,7 +99,7 @@ def test_a_join_wants_a_node_that_is_out() -> None:
         assert "with an empty data directory" in error
 
 
-def test_a_replacement_wants_a_newcomer_that_is_out_and_not_taken() -> None:
+def test_replace_requires_an_unassigned_non_member() -> None:
     hand = Hand(5)
     introduce(hand, "n6", "n7")
     assert "specify a replacement" in stage_refused(hand, "n1", "replace", "n2")[0]
@@ -126,7 +126,7 @@ def test_the_last_member_cannot_leave() -> None:
     assert len(stage(hand, "n1", "leave", "n2")["staged"]) == 3
 
 
-def test_what_is_staged_can_be_cleared_one_by_one_or_all() -> None:
+def test_clear_removes_one_or_all_staged_changes() -> None:
     hand = Hand(5)
     for name in ("n1", "n2", "n3"):
         stage(hand, "n1", "leave", name)
@@ -136,7 +136,7 @@ def test_what_is_staged_can_be_cleared_one_by_one_or_all() -> None:
     assert "nothing is staged" in refused(hand, "n1", "plan")[0]
 
 
-def test_who_commits_twice_is_shown_the_task() -> None:
+def test_second_commit_points_to_the_running_task() -> None:
     hand = Hand(4)
     stage(hand, "n1", "leave", "n2")
     task = commit(hand, "n1")["task"]
@@ -152,21 +152,21 @@ def test_who_commits_twice_is_shown_the_task() -> None:
      ("stage", b'{"verb": "join", "node": 7}'), ("abort", b'{"task": {}}'), ("commit", b"{}"),
      ("stage", b'{"verb": "leave", "node": ["n1"]}'), ("clear", b'{"node": []}')],
 )  # fmt: skip
-def test_a_request_that_cannot_be_read_is_answered_and_harmless(verb: str, body: bytes) -> None:
+def test_malformed_change_request_gets_an_error_response(verb: str, body: bytes) -> None:
     hand = Hand(3)
     hand.nodes["n1"].step(hand.now, [(b"x", m.Change(1, 99, verb, body), hand.now)])
     outbox = hand.nodes["n1"].step(hand.now, [(b"x", m.Change(2, 99, verb, body), hand.now)])
     assert [(to, msg.done) for to, msg in outbox if isinstance(msg, m.Changed)] == [(b"x", 0)]
 
 
-def test_a_node_that_does_not_belong_to_the_ring_changes_nothing_in_it() -> None:
+def test_removed_node_cannot_stage_changes() -> None:
     hand = Hand(3)
     node = hand.nodes["n1"]
     node.cluster.take("w/n1", Wish(9, REMOVED, 1, 0))
     assert "was removed" in stage_refused(hand, "n1", "leave", "n2")[0]
 
 
-def test_what_is_staged_outlives_the_node_that_was_asked() -> None:
+def test_staged_changes_survive_a_restart() -> None:
     hand = Hand(3)
     stage(hand, "n1", "leave", "n2")
     hand.kill("n1")
@@ -200,7 +200,7 @@ def test_a_plan_shows_shares_before_and_after_and_changes_nothing() -> None:
     assert plan["violations"] == []
 
 
-def test_a_replacement_moves_exactly_the_places_of_the_one_that_goes() -> None:
+def test_replacement_takes_over_exactly_the_replaced_nodes_partitions() -> None:
     hand = Hand(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
@@ -232,7 +232,7 @@ def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
     assert "is still running" in refused(hand, "n1", "commit", plan=plan["plan"])[0]
 
 
-def test_the_plan_names_the_single_failures_that_would_cost_a_quorum() -> None:
+def test_plan_lists_single_node_failures_that_would_break_a_quorum() -> None:
     hand = Hand(5, partitions=64)
     assert done_plan(hand, "leave", "n2")["risks"] == []
     down(hand, "n2")
@@ -242,7 +242,7 @@ def test_the_plan_names_the_single_failures_that_would_cost_a_quorum() -> None:
     assert not any("in reach" in text for text in plan["violations"])
 
 
-def test_a_newcomer_that_is_down_costs_its_arcs_their_reserve() -> None:
+def test_plan_reports_risks_when_the_joining_node_is_down() -> None:
     hand = Hand(3)
     introduce(hand, "n6")
     hand.run(600)
@@ -258,7 +258,7 @@ def done_plan(hand: Hand, verb: str, node: str, **more: Any) -> dict[str, Any]:
     return done(hand, "n1", "plan")
 
 
-def test_with_two_of_three_owners_gone_a_change_waits_or_says_what_is_given_up() -> None:
+def test_removing_two_of_three_replicas_needs_force_and_reports_data_loss() -> None:
     hand = Hand(6, partitions=64)
     down(hand, "n2")
     down(hand, "n3")
@@ -275,10 +275,11 @@ def test_with_two_of_three_owners_gone_a_change_waits_or_says_what_is_given_up()
 
 
 @pytest.mark.parametrize("levels", [{"r": 1, "w": 1}, {"r": 3, "w": 3}, {"n": 2}])
-def test_the_plan_says_where_one_dead_owner_is_too_many_for_a_change(
+def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
     levels: dict[str, int],
 ) -> None:
-    """Fences meet every R and every W: where these may be any one owner, they are all owners."""
+    """The fenced replicas must overlap every read and write quorum, so a quorum of one requires
+    fencing all replicas."""
     hand = Hand(5, partitions=64, **levels)
     down(hand, "n2")
     told = " ".join(done_plan(hand, "remove", "n2")["violations"])
@@ -293,7 +294,7 @@ def test_the_plan_says_where_one_dead_owner_is_too_many_for_a_change(
     assert not any("--force" in text for text in plan["violations"])
 
 
-def test_giving_up_one_copy_of_three_loses_nothing_and_giving_up_all_loses_keys() -> None:
+def test_forced_removal_reports_data_loss_only_when_no_replica_remains() -> None:
     hand = Hand(5)
     down(hand, "n2")
     assert "no acknowledged writes" in done_plan(hand, "remove", "n2", force=True)["loss"]
@@ -302,7 +303,7 @@ def test_giving_up_one_copy_of_three_loses_nothing_and_giving_up_all_loses_keys(
     assert "all keys there are lost" in done_plan(alone, "remove", "n2", force=True)["loss"]
 
 
-def test_a_plan_names_too_few_members_zones_and_partitions() -> None:
+def test_plan_warns_of_too_few_members_zones_and_partitions() -> None:
     hand = Hand(3)
     assert (
         "2 members for N=3: only 2 replicas per key" in done_plan(hand, "leave", "n2")["violations"]
@@ -310,7 +311,7 @@ def test_a_plan_names_too_few_members_zones_and_partitions() -> None:
     introduce(hand, "n9", zone="b")
     plan = done_plan(hand, "join", "n9")
     assert any("fewer than 30" in text for text in plan["violations"])
-    # Two zones may be all that there are.
+    # Only a warning: the site may have just two zones.
     assert (
         "N=3 replicas share 2 zones: a zone failure may take down 2 replicas" in plan["warnings"][0]
     )
@@ -319,7 +320,7 @@ def test_a_plan_names_too_few_members_zones_and_partitions() -> None:
 # --- the commit -----------------------------------------------------------------------------------
 
 
-def test_a_commit_writes_wishes_goals_and_a_task_under_one_number_and_clears_the_stage() -> None:
+def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_staging() -> None:
     hand = Hand(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
@@ -337,7 +338,7 @@ def test_a_commit_writes_wishes_goals_and_a_task_under_one_number_and_clears_the
     cluster.check()
 
 
-def test_a_commit_is_refused_once_anything_was_decided_since_the_plan() -> None:
+def test_commit_rejects_a_stale_plan() -> None:
     hand = Hand(5)
     introduce(hand, "n6", "n7")
     stage(hand, "n1", "join", "n6")
@@ -355,7 +356,7 @@ def test_a_commit_is_refused_once_anything_was_decided_since_the_plan() -> None:
 
 
 @pytest.mark.parametrize("what", ["stage", "commit", "abort", "resume"])
-def test_the_answer_to_a_change_leaves_after_a_sync(what: str) -> None:
+def test_change_is_synced_to_disk_before_the_response(what: str) -> None:
     hand = Hand(3)
     node = hand.nodes["n1"]
     body = {"verb": "leave", "node": "n2"}
@@ -373,8 +374,8 @@ def test_the_answer_to_a_change_leaves_after_a_sync(what: str) -> None:
     assert synced == [True]
 
 
-def test_a_second_change_is_planned_from_the_present_owners_and_takes_over() -> None:
-    """Two joins in a row, before anything moved, move what one double join moves."""
+def test_second_change_is_planned_from_current_owners_and_supersedes_the_first() -> None:
+    """Two consecutive joins, before any data moves, cost the same as one double join."""
     one, two = Hand(5, partitions=64), Hand(5, partitions=64)
     for hand in (one, two):
         introduce(hand, "n6", "n7")
@@ -388,12 +389,12 @@ def test_a_second_change_is_planned_from_the_present_owners_and_takes_over() -> 
     assert plan_one["moves"] == plan_two["moves"]
 
 
-def test_a_stale_stage_is_left_out_and_said_so() -> None:
+def test_obsolete_staged_change_is_skipped_with_a_warning() -> None:
     hand = Hand(5)
     introduce(hand, "n6", "n7")
     stage(hand, "n1", "join", "n6")
     cluster = hand.nodes["n1"].cluster
-    cluster.change("w/n6", Wish(1, IN, 1, 0))  # committed on the other side meanwhile
+    cluster.change("w/n6", Wish(1, IN, 1, 0))  # committed concurrently on another node
     stage(hand, "n1", "join", "n7")
     plan = done(hand, "n1", "plan")
     assert [verb["node"] for verb in plan["staged"]] == ["n7"]
@@ -403,7 +404,7 @@ def test_a_stale_stage_is_left_out_and_said_so() -> None:
 # --- abort and resume -----------------------------------------------------------------------------
 
 
-def test_an_abort_brings_wishes_and_goals_back_and_a_resume_does_it_again() -> None:
+def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None:
     hand = Hand(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
@@ -423,8 +424,8 @@ def test_an_abort_brings_wishes_and_goals_back_and_a_resume_does_it_again() -> N
     assert "was not aborted" in refused(hand, "n1", "resume", task=again["task"])[0]
 
 
-def test_an_abort_takes_back_what_had_switched_and_keeps_what_had_not() -> None:
-    """From phase 2 on an arc goes on; its way back is a move of its own."""
+def test_abort_moves_back_only_partitions_that_have_switched() -> None:
+    """A move that has reached phase 2 completes; undoing it takes a separate move."""
     hand = Hand(5, partitions=64)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
@@ -443,7 +444,7 @@ def test_an_abort_takes_back_what_had_switched_and_keeps_what_had_not() -> None:
     assert not any("n6" in names for names in goals.wanted(cluster))
 
 
-def test_a_removal_cannot_be_taken_back() -> None:
+def test_removal_cannot_be_aborted() -> None:
     hand = Hand(5)
     down(hand, "n2")
     stage(hand, "n1", "remove", "n2")
@@ -451,7 +452,7 @@ def test_a_removal_cannot_be_taken_back() -> None:
     assert "can rejoin only with an empty disk" in refused(hand, "n1", "abort", task=task)[0]
 
 
-def test_an_abort_leaves_alone_what_was_changed_once_more_since() -> None:
+def test_abort_skips_nodes_changed_by_a_later_commit() -> None:
     hand = Hand(5)
     introduce(hand, "n6", "n7")
     cluster = hand.nodes["n1"].cluster
@@ -465,7 +466,7 @@ def test_an_abort_leaves_alone_what_was_changed_once_more_since() -> None:
     assert cluster.wishes["n7"][1:] == (OUT, 1, 0)
 
 
-def test_a_task_that_is_done_is_not_aborted_and_an_unknown_one_is_met_with_the_nearest() -> None:
+def test_abort_rejects_finished_and_unknown_tasks() -> None:
     hand = Hand(5)
     introduce(hand, "n6")
     cluster = hand.nodes["n1"].cluster
@@ -477,7 +478,7 @@ def test_a_task_that_is_done_is_not_aborted_and_an_unknown_one_is_met_with_the_n
 
 
 def arrive(cluster: ClusterState) -> None:
-    """Move every arc to its goal, as if by itself."""
+    """Complete every partition move immediately."""
     for arc, goal in enumerate(cluster.goals):
         register = cluster.table.registers[arc]
         if not goals.arrived(cluster, arc):
@@ -485,10 +486,10 @@ def arrive(cluster: ClusterState) -> None:
             cluster.adopt(arc, ring.advanced(ring.advanced(move)))
 
 
-# --- drain, and going when empty ------------------------------------------------------------------
+# --- drain and leave ------------------------------------------------------------------------------
 
 
-def test_a_node_that_is_drained_says_so_until_that_is_taken_back_or_it_starts_anew() -> None:
+def test_drain_lasts_until_cancelled_or_restart() -> None:
     hand = Hand(3)
     assert done(hand, "n1", "drain", node="n1") == {"node": "n1", "draining": True, "hints": 0}
     closed = hand.nodes["n1"].cluster.closed
@@ -506,7 +507,7 @@ def test_a_node_that_is_drained_says_so_until_that_is_taken_back_or_it_starts_an
     assert hand.nodes["n1"].cluster.closed is None
 
 
-def test_a_leaver_writes_itself_off_once_it_owns_holds_and_owes_nothing() -> None:
+def test_leaving_node_marks_itself_left_once_it_has_no_partitions_or_rows() -> None:
     hand = Hand(4)
     hand.put("n1", "v")
     holder = hand.owners()[0]
@@ -526,11 +527,11 @@ def test_a_leaver_writes_itself_off_once_it_owns_holds_and_owes_nothing() -> Non
     assert node.cluster.closed is not None
 
 
-# --- two changes that met -------------------------------------------------------------------------
+# --- concurrent changes ---------------------------------------------------------------------------
 
 
 class Side:
-    """A cluster state with the changes of one node, and no network."""
+    """One node's cluster state and `Changes`, without a network."""
 
     def __init__(self, name: str, founders: Sequence[ring.Member], config: Config) -> None:
         me = next(member for member in founders if member.name == name)
@@ -541,7 +542,7 @@ class Side:
         self.changes = Changes(self.cluster, config, alone, alone, [], alone, MemoryStore(), {})
 
     def commit(self, verbs: Sequence[tuple[str, dict[str, Any]]]) -> str:
-        """Stage and commit; what cannot be staged is left out. The task, "" for none."""
+        """Stage the valid changes and commit. Return the task id, or "" if refused."""
         for verb, body in verbs:
             try:
                 self.changes._stage({"verb": verb, **body})
@@ -560,7 +561,7 @@ class Side:
 
 
 class Alone:
-    """What `Changes` asks of the rest of a node, for one that hears everybody but the dead."""
+    """Stub for the dependencies of `Changes`. Every peer is up unless listed in `dead`."""
 
     def __init__(self) -> None:
         self.stats: Counter[str] = Counter()
@@ -590,7 +591,7 @@ class Everybody(dict):
 
 
 def merge(sides: Sequence[Side], rng: random.Random) -> None:
-    """Everybody learns everything, each in an order of its own."""
+    """Give every side all items, each in a different order."""
     items = [item for side in sides for item in side.items()]
     for side in sides:
         mine = items[:]
@@ -613,7 +614,7 @@ def check_wanted(cluster: ClusterState, config: Config) -> None:
 
 
 def draw(rng: random.Random, side: Side, fresh: Iterator[str]) -> list[tuple[str, dict[str, Any]]]:
-    """One to three things that people want, some of which make no sense."""
+    """Generate one to three membership changes, some of them invalid."""
     cluster, verbs = side.cluster, []
     inside = [name for name, wish in cluster.wishes.items() if wish.status == IN] or ["n1"]
     out = [name for name in cluster.records if cluster.status(name) == OUT]
@@ -639,7 +640,7 @@ def founders(rng: random.Random, count: int, zones: int) -> list[ring.Member]:
 
 
 def advance(side: Side, rng: random.Random) -> None:
-    """Some arcs go some way."""
+    """Advance random partition moves by a random number of phases."""
     cluster = side.cluster
     for arc, goal in enumerate(cluster.goals):
         register = cluster.table.registers[arc]
@@ -653,8 +654,8 @@ def advance(side: Side, rng: random.Random) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(40))
-def test_changes_that_met_are_planned_anew_once_and_alike_everywhere(seed: int) -> None:
-    """K1, K2: merged in any order, mended once, and then nothing is left to mend."""
+def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(seed: int) -> None:
+    """K1, K2: after a merge in any order, one replan reaches a fixpoint."""
     rng = random.Random(seed)
     config = Config(n=3, partitions=32)
     members = founders(rng, rng.randint(3, 9), rng.randint(1, 3))
@@ -668,7 +669,7 @@ def test_changes_that_met_are_planned_anew_once_and_alike_everywhere(seed: int) 
         merge(sides, rng)
         tasks = max(side.cluster.tasks, default=0) if (side := sides[0]) else 0
         if not sides[0].cluster.planned():
-            return  # each side let go whom the other kept: people have to say who stays
+            return  # the sides together removed every member: an operator must decide
         mended = [side.changes.mend() for side in sides]
         assert len({*mended}) == 1
         assert len({side.cluster.hash for side in sides}) == 1, "all would write the same"
@@ -679,8 +680,8 @@ def test_changes_that_met_are_planned_anew_once_and_alike_everywhere(seed: int) 
             side.cluster.check()
 
 
-def test_two_joins_at_once_end_as_one_double_join_would() -> None:
-    """Where nothing has moved yet, planning anew from the present owners is the joint plan."""
+def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
+    """If no data has moved yet, replanning from the current owners gives the joint plan."""
     config = Config(n=3, partitions=64)
     members = founders(random.Random(1), 5, 1)
     left, right, both = (Side(name, members, config) for name in ("n1", "n2", "n3"))
@@ -703,7 +704,7 @@ def test_two_joins_at_once_end_as_one_double_join_would() -> None:
     assert list(states.values()) == ["superseded", "superseded", "done"]
 
 
-def test_equal_commits_on_two_sides_are_one() -> None:
+def test_identical_concurrent_commits_merge_into_one_task() -> None:
     config = Config(n=3, partitions=64)
     members = founders(random.Random(1), 5, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
@@ -726,7 +727,7 @@ def crossed(zone: str = "") -> tuple[Side, Side]:
 
 
 def rounds(side: Side, count: int, start: int = 0) -> int:
-    """Let so many rounds of gossip pass; in which of them, counted from 1, it planned anew."""
+    """Run `count` gossip rounds. Return the round (from 1) that replanned, or 0."""
     found = 0
     for turn in range(1, count + 1):
         before = max(side.cluster.tasks)
@@ -737,7 +738,7 @@ def rounds(side: Side, count: int, start: int = 0) -> int:
     return found
 
 
-def test_only_the_lowest_that_is_up_plans_anew_and_only_when_all_is_steady() -> None:
+def test_only_the_lowest_named_live_node_replans_after_a_quiet_period() -> None:
     left, right = crossed()
     merge([left, right], random.Random(1))
     assert rounds(right, 3 * ROUNDS) == 0, "n1 is up, and lower"
@@ -748,7 +749,7 @@ def test_only_the_lowest_that_is_up_plans_anew_and_only_when_all_is_steady() -> 
     assert rounds(right, 3 * ROUNDS) == ROUNDS + 1
 
 
-def test_what_is_staged_puts_planning_anew_off_and_not_for_ever() -> None:
+def test_staged_changes_delay_replanning_for_a_limited_time() -> None:
     left, right = crossed()
     merge([left, right], random.Random(1))
     left.changes._stage({"verb": "reweight", "node": "n2", "weight": 2})
@@ -756,7 +757,7 @@ def test_what_is_staged_puts_planning_anew_off_and_not_for_ever() -> None:
     assert rounds(left, ROUNDS, ROUNDS_STAGED) == 1
 
 
-def test_news_put_planning_anew_off_but_moves_do_not() -> None:
+def test_membership_updates_delay_replanning_but_moves_do_not() -> None:
     left, right = crossed()
     merge([left, right], random.Random(1))
     assert rounds(left, ROUNDS) == 0
@@ -766,8 +767,8 @@ def test_news_put_planning_anew_off_but_moves_do_not() -> None:
     assert rounds(left, ROUNDS, 2 * ROUNDS) == ROUNDS - ROUNDS // 2 + 1
 
 
-def test_a_node_that_starts_in_another_zone_moves_nothing_by_itself() -> None:
-    """Only people move arcs; what they change next takes the zone into account."""
+def test_zone_change_does_not_trigger_automatic_rebalancing() -> None:
+    """Only an operator's commit moves partitions; the next plan uses the new zone."""
     left, right = crossed()
     merge([left, right], random.Random(1))
     assert left.changes.mend()
@@ -780,7 +781,7 @@ def test_a_node_that_starts_in_another_zone_moves_nothing_by_itself() -> None:
     assert decision.goals, "people may plan with nothing staged, for balance alone"
 
 
-def test_with_nobody_to_stay_nothing_is_planned_and_nothing_breaks() -> None:
+def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     config = Config(n=3, partitions=16)
     members = founders(random.Random(1), 2, 1)
     left, right = (Side(name, members, config) for name in ("n1", "n2"))
@@ -789,12 +790,12 @@ def test_with_nobody_to_stay_nothing_is_planned_and_nothing_breaks() -> None:
     merge([left, right], random.Random(1))
     assert left.cluster.planned() == {}
     assert not left.changes.mend()
-    left.commit([("join", {"node": "n1"})])  # it is leaving, and stays after all
+    left.commit([("join", {"node": "n1"})])  # cancels its leave
     assert left.cluster.status("n1") == IN
     check_wanted(left.cluster, config)
 
 
-def test_a_split_ring_that_was_changed_on_both_sides_mends_itself_once_and_rests() -> None:
+def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> None:
     hand = Hand(6, partitions=16, gossip_ms=20)
     hand.isolate("n1", "n2", "n3")
     hand.run(600)
@@ -821,7 +822,7 @@ def test_a_split_ring_that_was_changed_on_both_sides_mends_itself_once_and_rests
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(30))
-def test_every_commit_of_a_long_history_is_valid_and_moves_no_more_than_it_must(seed: int) -> None:
+def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> None:
     rng = random.Random(1_000 + seed)
     zones = rng.randint(1, 5)
     config = Config(n=rng.choice([1, 2, 3, 3, 3, 5]), partitions=64)
@@ -857,7 +858,7 @@ def test_every_commit_of_a_long_history_is_valid_and_moves_no_more_than_it_must(
         assert not side.changes.mend()
 
 
-def test_a_forced_removal_after_the_fact_gives_the_copies_up() -> None:
+def test_removal_can_be_forced_afterwards() -> None:
     side = Side("n1", founders(random.Random(1), 5, 1), Config(n=3, partitions=16))
     side.changes._detector.dead = ["n4"]
     assert side.commit([("remove", {"node": "n4"})])
@@ -868,11 +869,11 @@ def test_a_forced_removal_after_the_fact_gives_the_copies_up() -> None:
     assert side.cluster.wishes["n4"].flags == FORCED
 
 
-# --- from outside ---------------------------------------------------------------------------------
+# --- real nodes -----------------------------------------------------------------------------------
 
 
 @pytest.mark.net
-def test_an_operator_asks_a_real_node_and_is_told_what_became_of_it() -> None:
+def test_admin_client_stages_changes_on_a_real_node() -> None:
     with local(nodes=4, durability="memory") as nodes:
         admin, (address, *_) = Admin(), nodes._addresses(["n1"]).values()
         told = admin.change(address, "stage", {"verb": "leave", "node": "n3"}, 5.0)

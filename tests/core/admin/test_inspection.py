@@ -1,4 +1,4 @@
-"""What a node says of itself, of what it owes and of one key. Asking changes nothing."""
+"""Read-only inspection of a node: its status, its hints, single keys and the ring."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ask_key(hand: Hand, name: str, key: str = "k") -> dict[str, Any]:
 
 
 def shown(obj: dict[str, Any]) -> list[tuple[str, bool]]:
-    """(payload, minted here) of every value in an answer."""
+    """Return (payload, minted here) for every value in a response."""
     return [
         (b64decode(value["payload"]).decode(), entry["minted_here"])
         for entry in obj["entries"]
@@ -37,7 +37,7 @@ def shown(obj: dict[str, Any]) -> list[tuple[str, bool]]:
     ]
 
 
-def test_every_owner_shows_its_row_and_only_the_coordinator_calls_the_dot_its_own() -> None:
+def test_key_inspection_shows_each_replicas_row_and_which_node_minted_the_dot() -> None:
     hand = Hand(4)
     a, b, c = hand.owners()
     outsider = next(name for name in hand.names if name not in hand.owners())
@@ -53,7 +53,7 @@ def test_every_owner_shows_its_row_and_only_the_coordinator_calls_the_dot_its_ow
     assert answers[outsider]["synced"] is False
 
 
-def test_a_hint_shows_with_its_home_and_its_object() -> None:
+def test_hint_inspection_shows_target_replica_and_object() -> None:
     hand = Hand(4)
     a, b, c = hand.owners()
     outsider = next(name for name in hand.names if name not in hand.owners())
@@ -77,7 +77,7 @@ def test_a_hint_shows_with_its_home_and_its_object() -> None:
     assert b in ask_key(hand, c)["owners"]
 
 
-def test_a_node_that_is_back_is_behind_until_its_arcs_are_found_equal() -> None:
+def test_restarted_node_reports_partitions_behind_until_synced() -> None:
     hand = Hand(3, hint_bytes_max=1)
     a, b, c = hand.owners()
     assert ask(hand, a, "status")["behind"] == {"arcs": 0, "of": 8}
@@ -94,12 +94,12 @@ def test_a_node_that_is_back_is_behind_until_its_arcs_are_found_equal() -> None:
     assert hand.nodes[c].replica.keys == hand.nodes[a].replica.keys == 40
 
 
-def test_a_node_tells_its_settings_and_a_quorum_as_a_number() -> None:
+def test_status_reports_settings_with_numeric_quorums() -> None:
     told = ask(Hand(3, w=3, value_bytes_max=4096), "n1", "status")["settings"]
     assert [told[name] for name in ("n", "r", "w", "value_bytes_max")] == [3, 2, 3, 4096]
 
 
-def test_keys_that_are_still_counted_are_told() -> None:
+def test_status_reports_partitions_still_being_counted() -> None:
     hand = Hand(3)
     hand.put(hand.owners()[0], "tea")
     name = hand.owners()[1]
@@ -108,7 +108,7 @@ def test_keys_that_are_still_counted_are_told() -> None:
     assert hand.nodes[name].inspection.status()["counting"] == 1
 
 
-def test_siblings_and_tombstones_show_dot_by_dot() -> None:
+def test_key_inspection_shows_siblings_and_tombstones_per_dot() -> None:
     hand = Hand(3)
     a, b, _ = hand.owners()
     hand.put(a, "tea", mode=m.BLIND)
@@ -121,7 +121,7 @@ def test_siblings_and_tombstones_show_dot_by_dot() -> None:
     assert sum(not entry["values"] for entry in row["entries"]) == 1  # jam: known, superseded
 
 
-def test_a_retired_actor_still_counts_as_the_stores_own() -> None:
+def test_dot_of_a_retired_actor_is_shown_as_minted_here() -> None:
     hand = Hand(3)
     a, _, _ = hand.owners()
     hand.put(a, "tea")
@@ -129,7 +129,7 @@ def test_a_retired_actor_still_counts_as_the_stores_own() -> None:
     assert shown(ask_key(hand, a)["row"]) == [("tea", True)]
 
 
-def test_a_corrupt_record_is_reported_and_left_where_it_is() -> None:
+def test_inspection_reports_a_corrupt_record_without_quarantining_it() -> None:
     hand = Hand(3)
     a, b, _ = hand.owners()
     hand.put(a, "tea")
@@ -143,7 +143,7 @@ def test_a_corrupt_record_is_reported_and_left_where_it_is() -> None:
     assert hand.stores[b].get(OBJECTS, hand.skey()) == bytes(record)
 
 
-def test_asking_changes_nothing() -> None:
+def test_inspection_does_not_modify_the_store() -> None:
     hand = Hand(4)
     a, _, c = hand.owners()
     hand.isolate(c)
@@ -158,19 +158,19 @@ def test_asking_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "zz", "00", "0162"])
-def test_what_is_no_full_key_is_named_and_harmless(text: str) -> None:
+def test_invalid_full_key_returns_an_error(text: str) -> None:
     hand = Hand(3)
     assert "hex-encoded full key" in ask(hand, "n1", f"key {text}")["error"]
 
 
-def test_a_question_that_nobody_knows_is_answered_with_nothing() -> None:
+def test_unknown_status_query_returns_an_empty_object() -> None:
     assert ask(Hand(3), "n1", "the weather") == {}
 
 
 # --- the ring -------------------------------------------------------------------------------------
 
 
-NOT_HEARD = ("unknown", "suspect", "down")  # of a node, since this one started
+NOT_HEARD = ("unknown", "suspect", "down")  # states of a peer not heard from since startup
 
 
 def tell(hand: Hand, name: str, what: str, /, **body: Any) -> dict[str, Any]:
@@ -187,7 +187,7 @@ def commit(hand: Hand, name: str) -> str:
     return task
 
 
-def test_members_are_all_nodes_of_whatever_status() -> None:
+def test_members_lists_nodes_of_every_status() -> None:
     hand = Hand(4)
     hand.kill("n4")
     hand.run(600)
@@ -229,7 +229,7 @@ def test_the_table_shows_registers_and_goals() -> None:
         assert told["goals"][arc] == list(node.cluster.goals[arc].owners)
 
 
-def test_a_task_shows_what_it_is_how_far_it_is_and_what_it_waits_for() -> None:
+def test_task_shows_changes_progress_and_blockers() -> None:
     hand = Hand(4)
     cluster = hand.nodes["n1"].cluster
     cluster.take("n/n5", Record(1, "far", 7, 8, ""))
@@ -257,7 +257,7 @@ def test_a_task_shows_what_it_is_how_far_it_is_and_what_it_waits_for() -> None:
     assert (told["state"], told["waiting"]) == ("done", [])
 
 
-def test_a_task_that_waits_for_an_owner_without_a_say_tells_whom_it_takes() -> None:
+def test_task_blocked_by_an_unsynced_replica_names_the_node_it_needs() -> None:
     hand = Hand(5)
     tell(hand, "n4", "stage", verb="leave", node="n1")
     for name in ("n3", "n5"):
@@ -276,7 +276,7 @@ def test_a_task_that_waits_for_an_owner_without_a_say_tells_whom_it_takes() -> N
     assert there["waiting_here"] == []
 
 
-def test_an_aborted_task_and_a_taken_over_one_say_so() -> None:
+def test_tasks_report_aborted_and_superseded_states() -> None:
     hand = Hand(4)
     cluster = hand.nodes["n1"].cluster
     for name in ("n5", "n6"):
@@ -311,7 +311,7 @@ def arrive(cluster: Any) -> None:
             cluster.adopt(arc, ring.advanced(ring.advanced(move)))
 
 
-def test_transfers_and_gossip_show_what_their_owners_tell() -> None:
+def test_transfers_and_gossip_queries_return_component_reports() -> None:
     hand = Hand(3)
     inspection = hand.nodes["n1"].inspection
     movers = (lambda: [{"what": "copy", "arc": 3}], lambda: [{"what": "drop"}])
@@ -329,7 +329,7 @@ def test_transfers_and_gossip_show_what_their_owners_tell() -> None:
     assert told == {"node": "n1", "hash": f"{hand.nodes['n1'].cluster.hash:016x}", "rounds": 4}
 
 
-def test_a_node_that_is_drained_shows_it() -> None:
+def test_status_reports_draining() -> None:
     hand = Hand(3)
     assert ask(hand, "n1", "status")["draining"] is False
     tell(hand, "n1", "drain")

@@ -1,4 +1,4 @@
-"""Owners compare arcs and bring each other up to date."""
+"""Anti-entropy: replicas compare partitions and repair each other."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.hand import Hand
 
 
 def load(hand: Hand, count: int, missing_at: str = "") -> list[str]:
-    """Put `count` keys whose replicas at `missing_at` never arrive; the keys it should own."""
+    """Put `count` keys, dropping replication to `missing_at`. Return the keys that it owns."""
     keys = [f"key{i}" for i in range(count)]
     hand.lose = lambda src, dst, message: dst == missing_at and isinstance(message, m.Replicate)
     for key in keys:
@@ -35,7 +35,7 @@ def roots_agree(hand: Hand) -> bool:
     return True
 
 
-def test_what_an_owner_missed_is_found_without_a_read():
+def test_missed_writes_are_repaired_without_a_read():
     hand = Hand(replica_timeout_ms=100_000)
     c = "n3"
     keys = load(hand, 60, missing_at=c)
@@ -45,7 +45,7 @@ def test_what_an_owner_missed_is_found_without_a_read():
     assert [hand.values(c, key) for key in keys] == [[f"v-{key}"] for key in keys]
 
 
-def test_both_sides_of_a_difference_take_the_others_rows():
+def test_repair_copies_rows_in_both_directions():
     hand = Hand(replica_timeout_ms=100_000)
     a, b, c = hand.owners()
     hand.isolate(a)
@@ -56,7 +56,7 @@ def test_both_sides_of_a_difference_take_the_others_rows():
 
 
 @pytest.mark.parametrize("rows", [1, 3, 1000])
-def test_a_walk_goes_page_by_page_and_carries_on(rows):
+def test_repair_completes_with_any_page_size(rows):
     hand = Hand(replica_timeout_ms=100_000, exchange_rows=rows, partitions=2)
     keys = load(hand, 40, missing_at="n2")
     hand.settle(400)
@@ -64,7 +64,7 @@ def test_a_walk_goes_page_by_page_and_carries_on(rows):
     assert all(hand.values("n2", key) for key in keys)
 
 
-def test_a_walk_whose_page_was_lost_is_taken_up_again():
+def test_repair_resumes_after_a_lost_page():
     hand = Hand(replica_timeout_ms=100_000, exchange_ms=500)
     load(hand, 20, missing_at="n2")
     hand.lose = lambda src, dst, message: isinstance(message, m.KeysAre)
@@ -78,23 +78,23 @@ def test_a_walk_whose_page_was_lost_is_taken_up_again():
 
 
 @pytest.mark.parametrize("deaf", ["n1", "n2", "n3"])
-def test_two_owners_compare_though_the_third_speaks_and_hears_nothing(deaf):
-    """I5: both asked the deaf one about the arc, again and again."""
+def test_two_replicas_sync_while_the_third_can_send_but_not_receive(deaf):
+    """I5 regression: both kept choosing the unreachable replica to sync with."""
     hand = Hand(replica_timeout_ms=100_000, partitions=1)
     hand.lose = lambda src, dst, message: dst == deaf or isinstance(message, m.Replicate)
     for name in hand.names:
         hand.put(name, "alone", key=f"of {name}", mode=m.BLIND, w=1)
     hand.lose = lambda src, dst, message: dst == deaf
     for name in hand.names:
-        if name != deaf:  # it has told its root, and did not hear the question that followed
+        if name != deaf:  # it sent its root hash, but never received the follow-up request
             hand.nodes[name].exchange.peer_progress.peers[deaf].differing[0] = True
     hand.run(12_000)
     a, b = (hand.nodes[name].replica.trees.root(0) for name in hand.names if name != deaf)
     assert a == b
 
 
-def test_a_wiped_node_is_filled_again_and_is_ready_only_then():
-    """X1."""
+def test_wiped_node_becomes_ready_only_after_it_is_refilled():
+    """Invariant X1."""
     hand = Hand(partitions=4)
     keys = load(hand, 50)
     hand.kill("n2")
@@ -123,8 +123,8 @@ def test_a_fresh_ring_is_ready_once_its_members_have_met():
     assert lone.read("n1") == ["v"]
 
 
-def test_a_corrupt_record_is_unknown_set_aside_and_healed():
-    """I14: corrupt is not absent; it is never returned, and peers heal it."""
+def test_corrupt_record_is_quarantined_and_repaired():
+    """I14: a corrupt record is neither returned nor treated as absent; peers repair it."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -148,8 +148,8 @@ def test_a_corrupt_record_is_unknown_set_aside_and_healed():
     assert hand.record(a) == good
 
 
-def test_an_auto_put_at_a_wiped_owner_is_a_plain_overwrite():
-    """ "What the coordinator holds" must not be nothing because its disk was lost."""
+def test_auto_put_on_a_wiped_replica_overwrites_without_siblings():
+    """A coordinator that lost its disk must not take its empty row as the put's context."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -175,8 +175,8 @@ def test_equal_replicas_exchange_roots_and_nothing_else():
     assert found == {m.Roots, m.RootsAre}
 
 
-def test_a_difference_that_is_a_write_under_way_is_not_walked():
-    """A difference is confirmed before anything is compared key by key."""
+def test_in_flight_write_does_not_trigger_a_key_comparison():
+    """A root hash mismatch must persist before keys are compared."""
     hand = Hand(exchange_ms=100, replica_timeout_ms=10_000)
     a, b, c = hand.owners()
     hand.hold = lambda src, dst, message: dst == c and isinstance(message, m.Replicate)
@@ -193,8 +193,8 @@ def test_a_difference_that_is_a_write_under_way_is_not_walked():
     assert roots_agree(hand)
 
 
-def test_two_wiped_owners_do_not_vouch_for_each_other():
-    """X1: their roots are equal, and so is what they do not know."""
+def test_two_wiped_replicas_do_not_mark_each_other_synced():
+    """X1: their root hashes are equal only because both are empty."""
     hand = Hand(r=1, w=3)
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -216,9 +216,9 @@ def test_two_wiped_owners_do_not_vouch_for_each_other():
     assert hand.read(a, r=1) == ["v1"]
 
 
-def test_an_owner_that_finds_rot_while_it_is_compared_with_is_no_witness():
-    """X1: two of three copies rot. The first owner to notice walks with the other one, which sets
-    its own row aside on the way, and was taken for evidence."""
+def test_replica_that_finds_corruption_during_sync_is_not_a_trusted_source():
+    """X1 regression: two of three replicas are corrupt. The first to notice syncs with the second,
+    which quarantines its own row during the sync but was still trusted."""
     hand = Hand(r=1, w=3)
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -234,11 +234,11 @@ def test_an_owner_that_finds_rot_while_it_is_compared_with_is_no_witness():
     assert hand.read(a, r=1) == ["v1"]
 
 
-# --- owners change ------------------------------------------------------------------------------
+# --- ownership changes --------------------------------------------------------------------------
 
 
 def move(hand: Hand, *owners: str) -> None:
-    """Have the arc of "k" owned by others, as `moves` does it."""
+    """Move the partition of "k" to `owners`."""
     goal = Goal(1 << ring.BALLOT_BITS, tie_of(owners, ()), owners)
     hand.run(ABSTAIN_MS)
     next(iter(hand.nodes.values())).cluster.change(f"g/{hand.arc()}", goal)
@@ -246,8 +246,8 @@ def move(hand: Hand, *owners: str) -> None:
     assert hand.owners() == owners
 
 
-def test_a_node_that_has_let_go_of_an_arc_does_not_pull_it_back():
-    """It had kept asking those it once owned the arc with, found a difference, and walked it."""
+def test_former_replica_does_not_pull_the_partition_back():
+    """Regression: it kept comparing with its former peers and fetched the difference."""
     hand = Hand(nodes=5, exchange_ms=200)
     a, b, c = hand.owners()
     new = next(name for name in hand.names if name not in (a, b, c))
@@ -270,7 +270,7 @@ def test_a_node_that_has_let_go_of_an_arc_does_not_pull_it_back():
     assert not hand.nodes[a].replica.identity.synced(arc)
 
 
-def test_a_new_owner_is_repaired_like_any_other():
+def test_new_replica_takes_part_in_anti_entropy():
     hand = Hand(nodes=5, exchange_ms=200)
     a, b, c = hand.owners()
     new = next(name for name in hand.names if name not in (a, b, c))
@@ -282,8 +282,8 @@ def test_a_new_owner_is_repaired_like_any_other():
     assert hand.values(new) == ["v"]
 
 
-def test_an_unsynced_owner_counts_nobody_that_holds_another_register():
-    """V7: first one of the two is taught, then they compare."""
+def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
+    """V7: the two must agree on the register before their comparison counts."""
     hand = Hand(nodes=4)
     a, b, c = hand.owners()
     arc = hand.arc()
@@ -291,7 +291,7 @@ def test_an_unsynced_owner_counts_nobody_that_holds_another_register():
     hand.run(ABSTAIN_MS)
     hand.kill(a)
     hand.wipe(a)
-    # Nobody but the owners' comparison may tell.
+    # Block every other way of learning the register.
     told = (m.Items, m.Buckets, m.Gossip)
     other = next(name for name in hand.names if name not in (a, b, c))
     coming = ring.proposal(3, ring.COPYING, (a, b, c), (other, b, c))
@@ -312,8 +312,8 @@ def test_an_unsynced_owner_counts_nobody_that_holds_another_register():
     assert hand.nodes[a].replica.identity.synced(arc)
 
 
-def test_what_an_owner_knows_as_superseded_counts_where_its_rows_have_come():
-    """D5: with the ids alone a new owner would hide what was replaced, and not have what did it."""
+def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
+    """D5: with only the ids, a new replica would hide a value without having its successor."""
     hand = Hand(nodes=4)
     a, b, c = hand.owners()
     hand.put(a, "w1", put_id="w1")
@@ -333,13 +333,13 @@ def test_what_an_owner_knows_as_superseded_counts_where_its_rows_have_come():
     assert hand.values(c) == ["w2"]
 
 
-# --- trees ----------------------------------------------------------------------------------------
+# --- Merkle trees ---------------------------------------------------------------------------------
 
 COMPARING = (m.State, m.StateIs, m.Roots, m.RootsAre, m.Parents, m.Leaves, m.Keys, m.KeysAre)
 
 
 def exchanged(hand: Hand, a: str, b: str) -> tuple[int, int]:
-    """Bytes that two nodes sent each other to compare, and those of objects."""
+    """Return the bytes that two nodes exchanged, as (comparison, objects)."""
     compared = objects = 0
     for src, dst, msg in hand.sent:
         if {src, dst} == {a, b}:
@@ -356,8 +356,8 @@ def leaves_of(keys: list[str], hand: Hand) -> int:
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 60])
-def test_what_it_takes_to_compare_grows_with_what_differs(count):
-    """With writes paused at most 2 x (1 kB + 0.6 kB per differing leaf), beside the objects."""
+def test_sync_traffic_is_proportional_to_the_difference(count):
+    """With writes paused: at most 2 x (1 kB + 0.6 kB per differing leaf), plus the objects."""
     hand = Hand(partitions=1, replica_timeout_ms=100_000, exchange_ms=2_500)
     a, b, c = hand.owners()
     for i in range(300):
@@ -381,8 +381,8 @@ def test_what_it_takes_to_compare_grows_with_what_differs(count):
     assert pulled <= 3 * count, "an object does not travel again and again"
 
 
-def test_each_owner_is_asked_once_what_it_knows_as_superseded():
-    """To look through its ids for each question would cost it too much."""
+def test_superseded_put_ids_are_requested_once_per_peer():
+    """Scanning the ids on every request would be too expensive."""
     hand = Hand(partitions=1, exchange_ms=60)
     a, b, c = hand.owners()
     hand.put(a, "v")
@@ -399,7 +399,7 @@ def test_each_owner_is_asked_once_what_it_knows_as_superseded():
         assert asked == [1] + [0] * (len(asked) - 1)
 
 
-def test_answers_to_the_latest_questions_count_in_any_order_and_older_ones_do_not():
+def test_responses_match_recent_requests_in_any_order_and_old_ones_are_ignored():
     asked = Asked()
     for req in range(QUESTIONS_KEPT + 1):
         asked.note("n2", req, [1, 2], sure=req > 3)
@@ -414,7 +414,7 @@ def test_answers_to_the_latest_questions_count_in_any_order_and_older_ones_do_no
     assert asked.answered("n4", 1) is None
 
 
-def test_at_rest_one_hash_is_all_that_is_said():
+def test_idle_replicas_exchange_a_single_hash():
     hand = Hand(exchange_ms=500)
     load(hand, 30)
     hand.settle(3_000)
@@ -423,8 +423,8 @@ def test_at_rest_one_hash_is_all_that_is_said():
     assert {type(msg) for _, _, msg in hand.sent} & {*COMPARING} == {m.State, m.StateIs}
 
 
-def test_what_an_owner_has_nothing_of_is_streamed():
-    """A wiped node is filled page by page, and nobody lists keys for it."""
+def test_empty_replica_is_filled_by_streaming():
+    """A wiped node is filled page by page, without exchanging key lists."""
     hand = Hand(partitions=1, exchange_rows=8)
     load(hand, 60)
     keys = [f"key{i}" for i in range(60)]
@@ -440,7 +440,7 @@ def test_what_an_owner_has_nothing_of_is_streamed():
     assert sum(len(msg.objs) for msg in answers) == len(keys), "each row once, though two have it"
 
 
-def test_a_leaf_that_keeps_changing_is_left_out_and_the_others_are_not():
+def test_frequently_changing_leaf_is_skipped_while_others_are_repaired():
     hand = Hand(partitions=1, exchange_ms=100, replica_timeout_ms=100_000)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, msg: dst == c and isinstance(msg, m.Replicate)
@@ -454,7 +454,7 @@ def test_a_leaf_that_keeps_changing_is_left_out_and_the_others_are_not():
     assert not any(low <= busy < high for some in spans[:3] for low, high in some)
 
 
-def test_the_arc_that_was_not_found_equal_for_the_longest_time_goes_first():
+def test_least_recently_synced_partition_is_repaired_first():
     hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
     exchange = hand.nodes["n1"].exchange
     peer = exchange._peers["n2"]
@@ -469,7 +469,7 @@ def test_the_arc_that_was_not_found_equal_for_the_longest_time_goes_first():
     assert asked == sorted(ages, key=ages.__getitem__)
 
 
-def test_an_arc_without_evidence_goes_before_those_that_merely_differ():
+def test_unsynced_partition_is_repaired_before_differing_ones():
     hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
     exchange = hand.nodes["n1"].exchange
     peer = exchange._peers["n2"]
@@ -485,8 +485,8 @@ def test_an_arc_without_evidence_goes_before_those_that_merely_differ():
     assert asked[0] == last
 
 
-def test_between_two_rounds_only_what_is_not_synced_is_asked_about():
-    """All arcs were, of all peers in one step, and clients waited for it."""
+def test_only_unsynced_partitions_are_compared_between_rounds():
+    """Regression: all partitions were compared with all peers in one step, delaying clients."""
     hand = Hand(exchange_ms=5_000)
     hand.run(6_000)
     exchange = hand.nodes["n1"].exchange
@@ -505,8 +505,8 @@ def test_between_two_rounds_only_what_is_not_synced_is_asked_about():
     assert hand.nodes["n1"].ready
 
 
-def test_one_walk_is_enough_where_the_others_hold_the_same():
-    """Questions about roots show it, many arcs at a time."""
+def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
+    """Batched root hash requests show that the other peer has nothing more."""
     hand = Hand(replica_timeout_ms=100_000, partitions=32, exchange_bytes_per_s=100_000)
     load(hand, 120, missing_at="n3")
     for name in ("n1", "n2"):
@@ -524,15 +524,15 @@ def test_one_walk_is_enough_where_the_others_hold_the_same():
     assert roots_agree(hand)
 
 
-def test_questions_leave_one_by_one_while_clients_wait():
-    """Of a node that was back 16 left at once, and all answers were handled in one step."""
+def test_sync_requests_are_sent_one_at_a_time_under_client_load():
+    """Regression: a restarted node sent 16 at once and handled all responses in one step."""
     hand = Hand(exchange_ms=1_000_000, exchange_bytes_per_s=1 << 20)
     exchange = hand.nodes["n1"].exchange
     for peer in exchange._peers.values():
         peer.differing.update(dict.fromkeys(peer.arcs, True))
     for _ in range(200):
         exchange.pace.feel(20, hand.now)
-    exchange.pace.take(0, 1 << 14, hand.now)  # nothing is left of calmer times
+    exchange.pace.take(0, 1 << 14, hand.now)  # use up the budget saved while idle
     exchange.stir()
     steps = []
     for _ in range(2_000):
@@ -544,7 +544,7 @@ def test_questions_leave_one_by_one_while_clients_wait():
     assert max(steps) == 1
 
 
-def test_repair_can_be_paused_and_an_owner_without_evidence_is_not():
+def test_pausing_repair_does_not_stop_an_unsynced_replica():
     hand = Hand(replica_timeout_ms=100_000, exchange_ms=200)
     for node in hand.nodes.values():
         node.exchange.pace.paused = True
@@ -562,7 +562,7 @@ def test_repair_can_be_paused_and_an_owner_without_evidence_is_not():
     assert hand.nodes["n3"].ready
 
 
-def test_repair_keeps_to_its_rate_and_slows_down_when_clients_wait():
+def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
     pace = Pace(1_000_000, 0)
     sent, now = 0, 0
     while now < 10_000:
@@ -587,7 +587,7 @@ def test_repair_keeps_to_its_rate_and_slows_down_when_clients_wait():
 
 
 def ask_people(hand: Hand, name: str, kind: type[m.Message], what: str, **body) -> dict:
-    """The answer to a STATUS or CHANGE."""
+    """Send a STATUS or CHANGE request and return the decoded response."""
     more = [msgspec.json.encode(body)] if kind is m.Change else []
     hand.replies.clear()
     hand.flying.append(("client", name, kind(1, 1_000, what, *more)))
@@ -595,7 +595,7 @@ def ask_people(hand: Hand, name: str, kind: type[m.Message], what: str, **body) 
     return msgspec.json.decode(hand.replies[-1].body)
 
 
-def test_people_see_how_old_each_comparison_is_and_change_the_pace():
+def test_operator_can_inspect_trigger_throttle_and_pause_repair():
     hand = Hand(partitions=2, exchange_ms=1_000_000, replica_timeout_ms=100_000)
     load(hand, 30, missing_at="n3")
     hand.run(500)
@@ -626,8 +626,8 @@ def test_people_see_how_old_each_comparison_is_and_change_the_pace():
         (m.Roots, {"roots": [{}]}),
     ],
 )
-def test_a_node_that_answers_nonsense_breaks_nobody(kind, wrong):
-    """Each of these ended the node that heard it."""
+def test_malformed_sync_message_does_not_crash_the_receiver(kind, wrong):
+    """Regression: each of these crashed the node that received it."""
     hand = Hand(exchange_ms=60)
     load(hand, 20, missing_at="n3")
     heard = []

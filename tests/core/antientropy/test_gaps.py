@@ -1,4 +1,4 @@
-"""Rows that a damaged disk has lost are no evidence, and come back, or are named as gone."""
+"""Rows lost to disk corruption are restored from other replicas, or reported as lost."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def settled(hand: Hand, ms: int = 1_500) -> None:
 
 
 @pytest.mark.parametrize("met_by", ["read", "commit"])
-def test_a_lost_range_is_brought_back_by_the_other_owners(met_by):
+def test_lost_key_range_is_restored_from_other_replicas(met_by):
     hand, keys = filled()
     before = {key: hand.record("n2", key) for key in keys}
     arc = hand.arc(keys[0])
@@ -77,7 +77,7 @@ def test_a_lost_range_is_brought_back_by_the_other_owners(met_by):
     assert len(lost) > 1
 
 
-def test_an_owner_that_has_lost_rows_does_not_count_until_it_has_compared_them():
+def test_replica_with_lost_rows_does_not_count_toward_quorum_until_synced():
     hand, keys = filled()
     key = keys[0]
     a, b, c = hand.owners(key)
@@ -93,7 +93,7 @@ def test_an_owner_that_has_lost_rows_does_not_count_until_it_has_compared_them()
 
 
 @pytest.mark.parametrize("config", [{"nodes": 1}, {"nodes": 3, "n": 1, "r": 1, "w": 1}])
-def test_keys_that_nobody_else_has_are_gone_and_counted(config):
+def test_lost_keys_without_another_replica_are_reported_until_accepted(config):
     hand, keys = filled(**config)
     key = keys[0]
     (owner,) = hand.owners(key)
@@ -118,7 +118,7 @@ def test_keys_that_nobody_else_has_are_gone_and_counted(config):
     settled(hand)
 
 
-def test_whoever_dies_before_it_has_written_down_the_loss_hears_of_it_again():
+def test_loss_is_reported_again_after_a_crash_before_it_was_recorded():
     hand, keys = filled()
     store = hand.stores["n2"]
     store.damage(OBJECTS, *arc_of(hand, keys[0]))
@@ -133,7 +133,7 @@ def test_whoever_dies_before_it_has_written_down_the_loss_hears_of_it_again():
     assert gaps(hand, "n2")["healing"]["arcs"] == []
 
 
-def test_damage_found_while_a_node_is_stopped_is_counted_from_its_trees():
+def test_keys_lost_while_stopped_are_counted_from_saved_merkle_trees():
     hand, keys = filled(nodes=1)
     hand.nodes["n1"].close()
     store = hand.stores["n1"]
@@ -148,8 +148,8 @@ def test_damage_found_while_a_node_is_stopped_is_counted_from_its_trees():
     settled(hand)
 
 
-def test_a_tree_that_is_being_added_up_when_rows_are_lost_begins_anew():
-    """The slice that meets the damage must not go on in a tree that has the rows before it."""
+def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
+    """The scan that hits the damage must not continue a tree that includes lost rows."""
     hand, keys = filled(800, nodes=1, partitions=1)
     trees = hand.nodes["n1"].replica.trees
     skeys = [skey for skey, _ in hand.stores["n1"].scan(OBJECTS)]
@@ -165,7 +165,7 @@ def test_a_tree_that_is_being_added_up_when_rows_are_lost_begins_anew():
     assert gaps(hand, "n1")["gone"]["keys"] == len(keys) - len(left) == 400
 
 
-def test_a_whole_table_may_be_lost():
+def test_loss_of_all_rows_is_repaired():
     hand, keys = filled(partitions=64)
     before = {key: hand.record("n3", key) for key in keys}
     hand.stores["n3"].damage(OBJECTS, *ALL)
@@ -174,7 +174,7 @@ def test_a_whole_table_may_be_lost():
     assert {key: hand.record("n3", key) for key in keys} == before
 
 
-def test_writes_go_on_under_new_names_and_nothing_is_lost():
+def test_write_after_row_loss_uses_a_new_actor_and_overwrites_nothing():
     hand, keys = filled()
     key = keys[0]
     a = hand.owners(key)[0]
@@ -189,7 +189,7 @@ def test_writes_go_on_under_new_names_and_nothing_is_lost():
 
 
 @pytest.mark.parametrize("found_by", ["delivery", "commit", "start"])
-def test_what_a_lost_hint_was_for_comes_from_the_owners(found_by):
+def test_write_in_a_lost_hint_is_restored_by_anti_entropy(found_by):
     hand = Hand(nodes=4)
     a, b, c = hand.owners()
     (spare,) = [name for name in hand.names if name not in (a, b, c)]
@@ -211,7 +211,7 @@ def test_what_a_lost_hint_was_for_comes_from_the_owners(found_by):
     assert hand.values(c) == ["v"]
 
 
-def test_deleted_keys_are_collected_though_the_notes_on_them_are_lost():
+def test_tombstones_are_collected_after_the_expiry_index_is_lost():
     hand, keys = filled(10, timeout_ms_max=200, background_timeout_ms=100)
     for key in keys[:5]:
         hand.delete(hand.owners(key)[0], f"gone-{key}", key=key)
@@ -227,7 +227,7 @@ def test_deleted_keys_are_collected_though_the_notes_on_them_are_lost():
         assert len(list(hand.stores[name].scan(OBJECTS))) == 5
 
 
-def test_notes_that_were_not_written_anew_before_the_end_are_at_the_start():
+def test_interrupted_expiry_index_rebuild_completes_at_startup():
     hand, keys = filled(10, nodes=1)
     hand.delete("n1", "gone", key=keys[0])
     store = hand.stores["n1"]
@@ -239,7 +239,7 @@ def test_notes_that_were_not_written_anew_before_the_end_are_at_the_start():
     assert hand.start("n1").replica.expiry_index.rows() == 1
 
 
-def test_a_retry_is_not_taken_for_new_where_ids_are_lost():
+def test_retry_is_not_applied_again_after_put_ids_are_lost():
     hand, keys = filled(5)
     hand.put("n1", "first", put_id="p1")
     hand.put("n1", "second", put_id="p2")
@@ -255,7 +255,7 @@ def test_a_retry_is_not_taken_for_new_where_ids_are_lost():
     assert hand.read("n1") == ["second"]
 
 
-def test_a_damaged_key_stays_one_though_its_record_is_lost():
+def test_corrupt_key_stays_unreadable_after_its_quarantine_record_is_lost():
     hand, keys = filled(5, nodes=1)
     store, skey = hand.stores["n1"], hand.skey(keys[0])
     store.put(OBJECTS, skey, b"rot" + store.get(OBJECTS, skey))
@@ -268,7 +268,7 @@ def test_a_damaged_key_stays_one_though_its_record_is_lost():
     assert isinstance(hand.get("n1", key=keys[0], timeout_ms=50, ms=60), m.Failed)
 
 
-def test_trees_that_are_lost_are_added_up_from_the_rows():
+def test_lost_merkle_trees_are_rebuilt_from_rows():
     hand, keys = filled()
     hand.nodes["n1"].close()
     store = hand.stores["n1"]
@@ -280,8 +280,8 @@ def test_trees_that_are_lost_are_added_up_from_the_rows():
     assert hand.nodes["n1"].replica.trees.rows == len(keys)
 
 
-def test_an_increment_is_not_made_again_by_who_has_lost_its_row():
-    """A copy of it comes late, to an owner that has later ones: they hold it already."""
+def test_increment_is_not_applied_twice_after_the_coordinator_loses_its_row():
+    """A delayed message reaches a replica whose later state already includes the increment."""
     hand = Hand()
     a, b, c = hand.owners()
     increment = [[], cv.INCREMENT, 1]
@@ -299,11 +299,11 @@ def test_an_increment_is_not_made_again_by_who_has_lost_its_row():
     assert [hand.merged(name) for name in (a, b, c)] == [3, 3, 3]
 
 
-# --- what people see ------------------------------------------------------------------------------
+# --- operator commands ----------------------------------------------------------------------------
 
 
 @pytest.mark.net
-def test_people_are_told_of_keys_that_are_gone_until_they_accept_it(
+def test_commands_report_lost_keys_until_the_loss_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with local(nodes=1, path=tmp_path / "ring", partitions=16) as ring:
@@ -328,11 +328,11 @@ def test_people_are_told_of_keys_that_are_gone_until_they_accept_it(
         assert run_json(capsys, "repair", "accept") == {"accepted": {}, "missing": []}
 
 
-# --- while arcs move ------------------------------------------------------------------------------
+# --- during partition moves -----------------------------------------------------------------------
 
 
-def test_a_copy_that_has_lost_rows_is_compared_anew_before_it_counts():
-    """They are lost when the last of them has come, and nobody has said yet that it is whole."""
+def test_incoming_replica_that_loses_rows_resyncs_before_the_switch():
+    """The rows are lost after the last one arrives, but before the transfer is confirmed."""
     hand = Ring(partitions=1, exchange_rows=2)
     new = hand.spare[0]
     goal = (new, hand.b, hand.c)

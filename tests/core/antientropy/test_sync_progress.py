@@ -12,7 +12,7 @@ from tests.support.moving_ring import Ring
 
 
 def test_a_page_of_large_values_is_bounded_in_bytes():
-    """The size counted after 64 rows: an empty owner of large values was never filled."""
+    """Regression: size was checked only after 64 rows, so an empty replica never filled."""
     hand = Hand(partitions=1)
     for i in range(12):
         hand.put("n1", "v" * 300_000, key=f"k{i}", put_id=f"k{i}", ms=6)
@@ -30,8 +30,8 @@ def test_a_page_of_large_values_is_bounded_in_bytes():
     assert max(sizes) <= (1 << 20) + 300_000 + 1_000
 
 
-def test_an_owner_that_compares_anew_does_not_wait_for_one_that_was_given_up():
-    """X1: one dead for good, one without evidence, and the arc could have no other owner."""
+def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
+    """X1 regression: with one replica dead and one unsynced, the partition could not move."""
     hand = Ring()
     x = hand.spare[0]
     hand.kill(hand.a)
@@ -46,8 +46,8 @@ def test_an_owner_that_compares_anew_does_not_wait_for_one_that_was_given_up():
     assert hand.values(x) == ["v"]
 
 
-def test_a_comparison_from_before_a_doubt_is_none():
-    """V7: an owner was sure again without having learnt what the others had promised."""
+def test_response_requested_before_becoming_unsynced_is_ignored():
+    """V7 regression: a replica became synced without learning its peers' ballot promises."""
     hand = Hand()
     a, b, c = hand.owners()
     node = hand.nodes[a]
@@ -65,8 +65,8 @@ def test_a_comparison_from_before_a_doubt_is_none():
     assert node.replica.identity.synced(hand.arc())
 
 
-def test_a_page_with_a_rotten_row_is_no_end_of_the_arc():
-    """What was left of the page's bytes bounded the second try: the rest passed for compared."""
+def test_corrupt_row_does_not_truncate_a_page():
+    """Regression: the retry got only the leftover byte budget, and skipped the other rows."""
     hand = Hand(partitions=1)
     for i in range(6):
         hand.put("n1", "v" * 200_000, key=f"k{i}", put_id=f"k{i}", ms=6)
@@ -80,7 +80,7 @@ def test_a_page_with_a_rotten_row_is_no_end_of_the_arc():
     assert upto > skeys[5]
 
 
-def test_an_owner_is_filled_over_a_link_on_which_a_page_takes_five_seconds():
+def test_replica_is_refilled_when_each_page_takes_five_seconds():
     hand = Hand(partitions=1)
     for i in range(4):
         hand.put("n1", f"v{i}", key=f"k{i}", put_id=f"k{i}", ms=6)
@@ -93,7 +93,7 @@ def test_an_owner_is_filled_over_a_link_on_which_a_page_takes_five_seconds():
     def send(src, dst, message) -> None:
         if isinstance(message, m.KeysAre):
             slow.append((hand.now + 5_000, (src, dst, message)))
-        elif not isinstance(message, m.Replicate):  # what is pushed would come in another way
+        elif not isinstance(message, m.Replicate):  # drop pushed rows, so that only pages fill it
             real(src, dst, message)
 
     hand._send = send

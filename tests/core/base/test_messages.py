@@ -1,4 +1,4 @@
-"""The frame and the shapes: whole and intact, or refused; and how old a frame is."""
+"""Wire frames: encoding, validation and age estimation; and signed contexts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def frame(*messages, tag: bytes = TAG) -> bytes:
     return frames.encode_frame(tag, "n1", 3, 1234, list(messages))
 
 
-def test_a_frame_comes_back_as_it_went():
+def test_frame_round_trip():
     put = m.Put(1, 1000, b"\x01bk", 1, 0, m.AUTO, b"", b"i" * 16, 0, 0, 0, 1, 0, b"\0v")
     assert frames.decode_frame(frame(put), TAG, m.FROM_CLIENT) == ("n1", 3, 1234, [put])
     assert frames.frame_tag(frame(PING)) == TAG
@@ -32,7 +32,7 @@ def test_every_kind_has_a_number_and_one_direction():
     assert not m.FROM_CLIENT & m.TO_CLIENT
 
 
-def test_programs_of_earlier_releases_read_and_write_messages_by_number():
+def test_legacy_tuple_style_message_api_still_works():
     m = import_module("dynamo.core.messages")
     asked = (m.PUT, 1, 1000, b"\x01bk", 1, 0, m.AUTO, b"", b"i" * 16, 0, 0, 0, 1, 0, b"\0v")
     raw = m.encode_frame(TAG, "n1", 3, 1234, [asked])
@@ -46,8 +46,8 @@ def test_programs_of_earlier_releases_read_and_write_messages_by_number():
         _ = m.PUT_AWAY
 
 
-def test_what_a_newer_sender_adds_is_passed_over():
-    """Unknown kinds are left out, unknown trailing fields are cut."""
+def test_unknown_message_kinds_and_trailing_fields_are_ignored():
+    """Newer releases may add either."""
     got = frames.decode_frame(frame((200, "new"), (41, 7, "more")), TAG, m.FROM_PEER)
     assert got[3] == [PING]
 
@@ -77,14 +77,14 @@ def test_a_malformed_frame_is_refused(bad):
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_more_than_raise_malformed(raw):
+def test_arbitrary_bytes_raise_malformed(raw):
     with pytest.raises(m.Malformed):
         frames.decode_frame(raw, TAG, m.FROM_PEER)
 
 
 @given(st.data())
-def test_a_flipped_bit_is_found(data):
-    """S3, 2008: one flipped bit in gossip without a checksum, and hours of outage."""
+def test_flipped_bit_is_detected(data):
+    """In 2008, one flipped bit in gossip without a checksum took S3 down for hours."""
     good = frame(PING, m.Pong(3))
     at = data.draw(st.integers(0, len(good) - 1).filter(lambda i: i != 3))
     bad = bytearray(good)
@@ -93,8 +93,8 @@ def test_a_flipped_bit_is_found(data):
         frames.decode_frame(bytes(bad), TAG, m.FROM_PEER)
 
 
-def test_a_name_that_is_no_utf8_is_malformed_and_ends_nobody():
-    """msgspec raises something else than its DecodeError for such a name."""
+def test_invalid_utf8_sender_name_raises_malformed():
+    """For such a name, msgspec raises an exception other than DecodeError."""
     head = frames._HEAD.size
     body = frame(PING)[head:].replace(b"n1", b"\xff\xfe")
     raw = frames._HEAD.pack(frames.MAGIC, frames.VERSION, 0, frames.crc32(body)) + body
@@ -102,7 +102,7 @@ def test_a_name_that_is_no_utf8_is_malformed_and_ends_nobody():
         frames.decode_frame(raw, TAG, m.FROM_PEER)
 
 
-def test_the_age_of_a_frame_is_what_it_took_beyond_the_fastest():
+def test_frame_age_is_the_delay_relative_to_the_fastest_frame():
     ages = frames.Ages()
     assert ages.age_ms("n1", 1, 500, 10_000) == 0
     assert ages.age_ms("n1", 1, 600, 10_100) == 0
@@ -112,7 +112,7 @@ def test_the_age_of_a_frame_is_what_it_took_beyond_the_fastest():
     assert ages.age_ms("n1", 2, 0, 10_400) == 0, "another life of the sender starts anew"
 
 
-def test_clocks_that_drift_apart_do_not_age_every_frame_for_ever():
+def test_clock_drift_does_not_accumulate_in_frame_age():
     ages = frames.Ages()
     ages.age_ms("n1", 1, 0, 0)
     hour = 3_600_000
@@ -120,10 +120,10 @@ def test_clocks_that_drift_apart_do_not_age_every_frame_for_ever():
 
 
 @pytest.mark.parametrize(("each_ms", "until_ms"), [(100, 5_000), (700, 5_600), (2_000, 14_000)])
-def test_a_sender_whose_clock_stood_still_is_believed_again_after_some_seconds(each_ms, until_ms):
-    """A suspended machine: its monotonic clock missed a minute, and will not make up for it.
+def test_frame_age_recovers_within_seconds_after_the_senders_clock_pauses(each_ms, until_ms):
+    """A suspended machine's monotonic clock permanently misses a minute.
 
-    That holds for one that sends a frame a second, too.
+    Recovery must also work for a sender that sends frames rarely.
     """
     ages = frames.Ages()
     for at in range(0, 8_400, each_ms):
@@ -134,7 +134,7 @@ def test_a_sender_whose_clock_stood_still_is_believed_again_after_some_seconds(e
     assert next(at for at, age in found.items() if not age) == until_ms
 
 
-def test_a_burst_of_frames_that_were_held_up_does_not_count_as_a_clock_that_stood_still():
+def test_burst_of_delayed_frames_is_not_mistaken_for_a_paused_clock():
     ages = frames.Ages()
     for at in range(0, 10_000, 100):
         ages.age_ms("n1", 1, at, at)
@@ -144,7 +144,7 @@ def test_a_burst_of_frames_that_were_held_up_does_not_count_as_a_clock_that_stoo
     assert ages.age_ms("n1", 1, 41_000, 50_000) >= 8_900, "nor does it raise what comes later"
 
 
-def test_the_memory_of_ages_is_bounded():
+def test_number_of_tracked_senders_is_bounded():
     ages = frames.Ages(limit=10)
     for i in range(1000):
         ages.age_ms(f"client{i}", 0, 0, i)
@@ -155,7 +155,7 @@ CLOCK = [(b"A" * 12, 3, []), (b"B" * 12, 1, [])]
 
 
 def test_a_context_is_bound_to_its_key_and_its_cluster():
-    """Opaque, key-bound, MACed."""
+    """A context is opaque and carries a MAC over its key."""
     token = context.seal(b"secret", b"key", CLOCK)
     assert context.unseal(b"secret", b"key", token) == {b"A" * 12: 3, b"B" * 12: 1}
     assert context.unseal(b"secret", b"key", b"") == {}

@@ -1,4 +1,4 @@
-"""What a key is good for, and how keys are given, replaced and revoked. No sockets."""
+"""Access keys: authorization, creation, rotation and revocation. No sockets are used."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ ALL_THERE_IS: dict[str, Message] = {
         (("admin", "", ""), "status, list of keys, compare now, change, faults, backup"),
     ],
 )  # fmt: skip
-def test_what_is_not_given_is_refused(grant: tuple[str, str, str], may: str) -> None:
+def test_grant_allows_only_its_own_requests(grant: tuple[str, str, str], may: str) -> None:
     rights = Rights("someone", Key(1, ("x" * 40,), (grant,)))
     allowed = [name for name, message in ALL_THERE_IS.items() if not rights.lacks(message)]
     assert sorted(allowed) == sorted(["ring", *filter(None, may.split(", "))])
@@ -132,18 +132,18 @@ def test_a_truncated_group_prefix_does_not_reach_a_bucket_with_a_longer_name() -
         assert rights.lacks(status("top " + head[:length].hex())) == "read"
 
 
-def test_every_request_that_a_client_may_send_is_judged() -> None:
-    """A2. A new kind of request is an admin's until somebody says otherwise."""
+def test_every_client_request_type_is_subject_to_authorization() -> None:
+    """A2: a new request type requires the admin role by default."""
     assert {type(message) for message in ALL_THERE_IS.values()} == m.FROM_CLIENT
     nobody = Rights("nobody", Key(1, ("x" * 40,), ()))
     assert [name for name, x in ALL_THERE_IS.items() if not nobody.lacks(x)] == ["ring"]
 
 
-# --- Names ----------------------------------------------------------------------------------------
+# --- Node identity --------------------------------------------------------------------------------
 
 
-def test_a_node_speaks_under_its_own_name_only() -> None:
-    """A1"""
+def test_node_key_authenticates_only_its_own_name() -> None:
+    """Invariant A1."""
     access = Access(cluster())
     assert access.speaks_for("2" * 40, "n2")
     assert not access.speaks_for("2" * 40, "n3")
@@ -153,7 +153,7 @@ def test_a_node_speaks_under_its_own_name_only() -> None:
     assert not access.is_node("a" * 40)
 
 
-def test_who_knows_no_ring_yet_takes_the_word_of_those_with_its_secret() -> None:
+def test_unconfirmed_joiner_trusts_unknown_keys_until_it_learns_the_ring() -> None:
     joiner = ClusterState(
         Config(partitions=8), Member("n3", "10.0.0.3", 1, 2), [], MemoryStore(), [], Counter()
     )
@@ -167,8 +167,8 @@ def test_who_knows_no_ring_yet_takes_the_word_of_those_with_its_secret() -> None
     assert not access.speaks_for("?" * 40, "n1")
 
 
-def test_a_removed_node_may_speak_until_its_key_is_revoked() -> None:
-    """It may have what nobody else has. What it may say is the core's question (FROM_STRANGER)."""
+def test_removed_node_can_authenticate_until_its_key_is_revoked() -> None:
+    """It may hold the only replica of some data. FROM_STRANGER limits what it may send."""
     ring = cluster()
     access = Access(ring)
     ring.take("w/n2", Wish(2, REMOVED, 1, 0))
@@ -185,7 +185,7 @@ def new(name: str, public: str, *allow: tuple[str, str, str]) -> dict[str, Any]:
     return {"name": name, "do": "new", "public": public * 40, "allow": [list(x) for x in allow]}
 
 
-def test_a_key_is_given_replaced_and_revoked() -> None:
+def test_key_creation_rotation_and_revocation() -> None:
     ring = cluster()
     access = Access(ring)
     change_key(ring, new("shop", "s", ("write", "carts", "")))
@@ -202,7 +202,7 @@ def test_a_key_is_given_replaced_and_revoked() -> None:
     assert access.holder("u" * 40).name == "shop"
 
 
-def test_of_two_changes_on_two_sides_of_a_split_a_revocation_holds() -> None:
+def test_revocation_wins_over_concurrent_rotation() -> None:
     here, there = cluster(), cluster()
     change_key(here, {"name": "n2", "do": "revoke"})
     change_key(there, {"name": "n2", "do": "rotate", "public": "z" * 40})
@@ -231,9 +231,7 @@ def test_of_two_changes_on_two_sides_of_a_split_a_revocation_holds() -> None:
         ({}, "the name of an access key"),
     ],
 )
-def test_what_makes_no_sense_is_refused_and_changes_nothing(
-    body: dict[str, Any], sentence: str
-) -> None:
+def test_invalid_key_change_is_rejected_without_effect(body: dict[str, Any], sentence: str) -> None:
     ring = cluster()
     before = ring.hash
     with pytest.raises(Refusal, match=sentence):
@@ -241,7 +239,7 @@ def test_what_makes_no_sense_is_refused_and_changes_nothing(
     assert ring.hash == before
 
 
-def test_keys_are_kept_and_those_of_the_file_count_only_where_there_are_none() -> None:
+def test_stored_keys_take_precedence_over_configured_keys() -> None:
     store = MemoryStore()
     change_key(cluster(store), {"name": "n2", "do": "rotate", "public": "z" * 40})
     again = cluster(store)
@@ -249,8 +247,8 @@ def test_keys_are_kept_and_those_of_the_file_count_only_where_there_are_none() -
     assert again.keys["n2"].publics == ("z" * 40, "2" * 40)
 
 
-def test_a_ring_without_keys_gives_none() -> None:
-    """Else one key would be known, and nobody let in with those of the files."""
+def test_ring_without_authentication_refuses_to_create_keys() -> None:
+    """Otherwise one key would be known, and the keys in the configuration files rejected."""
     ring = ClusterState(Config(partitions=8), FOUNDERS[0], FOUNDERS, MemoryStore(), [], Counter())
     with pytest.raises(Refusal, match="does not use authentication"):
         change_key(ring, new("shop", "s", ("read", "", "")))

@@ -1,4 +1,4 @@
-"""Properties of buckets: how they are set, known to all, and what they do to requests."""
+"""Bucket properties: validation, propagation and their effect on requests."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def change(ring: Any, bucket: str = "61", **wanted: Any) -> dict[str, Any]:
     return change_bucket(ring, 3, {"bucket": bucket, "set": wanted})
 
 
-# --- the item -------------------------------------------------------------------------------------
+# --- setting properties ---------------------------------------------------------------------------
 
 
-def test_a_change_keeps_the_other_properties_and_none_is_the_default():
+def test_change_keeps_other_properties_and_none_resets_to_default():
     ring = cluster()
     change(ring, conflicts="newest", r="all")
     told = change(ring, ttl_ms=5000, w=2)
@@ -67,7 +67,7 @@ def test_a_change_keeps_the_other_properties_and_none_is_the_default():
         ({"type": "counter", "ttl_ms": 5}, "cannot have a default expiry"),
     ],
 )
-def test_what_cannot_be_is_refused_when_it_is_set(wanted, sentence):
+def test_invalid_properties_are_rejected(wanted, sentence):
     ring = cluster()
     before = ring.hash
     with pytest.raises(Refusal, match=sentence):
@@ -76,7 +76,7 @@ def test_what_cannot_be_is_refused_when_it_is_set(wanted, sentence):
 
 
 @pytest.mark.parametrize("name", ["", "6", "zz", None, "61" * 129])
-def test_a_bucket_has_a_name_of_bytes(name):
+def test_invalid_bucket_name_is_rejected(name):
     with pytest.raises(Refusal, match="1 to 128 bytes"):
         change_bucket(cluster(), 3, {"bucket": name, "set": {}})
 
@@ -90,7 +90,7 @@ def test_the_number_of_buckets_with_properties_is_bounded():
     change(ring, "00000000", r=2)
 
 
-# --- a ring whose nodes know them -----------------------------------------------------------------
+# --- effect on requests ---------------------------------------------------------------------------
 
 
 def with_properties(nodes: int = 3, **wanted: Any) -> Hand:
@@ -100,7 +100,7 @@ def with_properties(nodes: int = 3, **wanted: Any) -> Hand:
 
 
 def give(hand: Hand, **wanted: Any) -> None:
-    """Tell one node; by the end all know it."""
+    """Set properties on one node and wait until all nodes have them."""
     body = json.dumps({"bucket": DEFAULT, "set": wanted}).encode()
     hand._req += 1
     answer = hand._ask(hand.names[0], m.Change(hand._req, 1000, "bucket", body), 220)
@@ -112,7 +112,7 @@ def payloads(answer: m.Message) -> list[bytes]:
     return [value[1] for value in answer.values]
 
 
-def test_the_levels_of_a_bucket_count_where_a_request_names_none():
+def test_bucket_consistency_levels_are_the_request_defaults():
     hand = with_properties(r="all", w=1)
     a, b, c = hand.owners()
     assert len(hand.put(a, "v1").acked) == 1
@@ -121,8 +121,8 @@ def test_the_levels_of_a_bucket_count_where_a_request_names_none():
     assert len(hand.put(a, "v2", w=3).acked) == 3
 
 
-def test_a_node_that_was_started_again_knows_them():
-    """The items must not lie where a node keeps its promises, or it cannot start."""
+def test_properties_survive_a_restart():
+    """Properties must not share a key prefix with ballot promises, or startup fails."""
     hand = with_properties(r="all")
     a = hand.owners()[0]
     hand.kill(a)
@@ -131,13 +131,13 @@ def test_a_node_that_was_started_again_knows_them():
     assert len(hand.get(a).acked) == 3
 
 
-def test_a_ring_of_fewer_nodes_than_replicas_asks_those_that_there_are():
+def test_bucket_quorum_is_capped_at_the_number_of_nodes():
     hand = with_properties(nodes=2, r=3, w=3)
     assert len(hand.put("n1", "v").acked) == 2
     assert hand.read("n2") == ["v"]
 
 
-def test_values_expire_when_their_bucket_says_and_their_put_does_not():
+def test_bucket_ttl_is_the_default_for_plain_puts():
     hand = with_properties(ttl_ms=100)
     a = hand.owners()[0]
     hand.put(a, "short")
@@ -151,7 +151,7 @@ def test_values_expire_when_their_bucket_says_and_their_put_does_not():
     assert hand.merged(a, key="hits") == 1
 
 
-def test_a_bucket_with_a_type_takes_nothing_else_and_refuses_before_anything_is_done():
+def test_typed_bucket_rejects_other_types_without_writing():
     hand = with_properties(type="counter")
     a, b, c = hand.owners()
     for answer, what in (
@@ -171,7 +171,7 @@ def test_a_bucket_with_a_type_takes_nothing_else_and_refuses_before_anything_is_
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x92\x91\x01\x90", b"\x91" * 100_000], ids=range(3))
-def test_what_is_no_value_at_all_stops_no_node_where_a_bucket_has_a_type(payload):
+def test_typed_bucket_rejects_a_malformed_payload(payload):
     hand = with_properties(type="counter")
     for flags, tag in ((m.UPDATE, b""), (0, b"\x05")):
         hand._req += 1
@@ -182,11 +182,11 @@ def test_what_is_no_value_at_all_stops_no_node_where_a_bucket_has_a_type(payload
         assert hand._ask(hand.owners()[0], message, 12).code == m.INVALID
 
 
-# --- the last write holds -------------------------------------------------------------------------
+# --- last write wins ------------------------------------------------------------------------------
 
 
 def split_writes(hand: Hand) -> tuple[str, str, str]:
-    """`here` is written on one side of a split, `there` a little later on the other."""
+    """Write `here` on one side of a network partition, then `there` on the other."""
     a, b, c = hand.owners()
     hand.put(a, "first")
     hand.isolate(a)
@@ -196,7 +196,7 @@ def split_writes(hand: Hand) -> tuple[str, str, str]:
     return a, b, c
 
 
-def test_a_put_that_has_seen_nothing_replaces_what_there_is():
+def test_last_write_wins_put_replaces_values_it_has_not_read():
     hand = with_properties(conflicts="newest")
     a, b, c = hand.owners()
     for number in range(5):
@@ -208,7 +208,7 @@ def test_a_put_that_has_seen_nothing_replaces_what_there_is():
     assert hand.values(a) == ["old context"]
 
 
-def test_of_two_sides_of_a_split_a_reader_sees_the_last_write_and_replicas_keep_both():
+def test_last_write_wins_read_returns_the_latest_while_replicas_keep_siblings():
     hand = with_properties(conflicts="newest")
     a, b, c = split_writes(hand)
     assert [hand.read(name) for name in (a, b, c)] == [["there"]] * 3
@@ -220,7 +220,7 @@ def test_of_two_sides_of_a_split_a_reader_sees_the_last_write_and_replicas_keep_
     assert hand.values(b) == ["next"]
 
 
-def test_a_delete_is_a_write_and_what_was_older_does_not_come_back():
+def test_last_write_wins_delete_hides_older_concurrent_values():
     hand = with_properties(conflicts="newest")
     a, b, c = hand.owners()
     hand.put(a, "first")
@@ -234,7 +234,7 @@ def test_a_delete_is_a_write_and_what_was_older_does_not_come_back():
     assert hand.values(a) == ["anew"]
 
 
-def test_a_clock_that_is_ahead_wins_against_nobody_who_has_heard_of_it():
+def test_later_write_supersedes_a_value_with_a_future_timestamp():
     clock: dvv.Clock = []
     for put_id, wall_ms in ((b"1" * 16, 9_000_000), (b"2" * 16, 1_000)):
         put = newest.Latest({}, first=True)
@@ -244,7 +244,7 @@ def test_a_clock_that_is_ahead_wins_against_nobody_who_has_heard_of_it():
     assert [value[:3] for value in dvv.values_of(clock)] == [(b"2" * 16, 0, 9_000_001)]
 
 
-def test_a_stand_in_takes_the_last_write_too():
+def test_last_write_wins_applies_on_a_fallback_node():
     hand = Hand(nodes=5)
     give(hand, conflicts="newest")
     owners = hand.owners()
@@ -257,8 +257,8 @@ def test_a_stand_in_takes_the_last_write_too():
     assert hand.values(owners[0]) == ["v2"]
 
 
-def test_a_second_dot_of_what_was_replaced_is_gone_once_replicas_meet():
-    """D5. A further attempt covers nothing that its client has not seen."""
+def test_duplicate_of_a_replaced_write_disappears_after_sync():
+    """D5: a retry supersedes only what its client has seen."""
     hand = with_properties(conflicts="newest")
     a, b, c = hand.owners()
     hand.isolate(a)
@@ -269,7 +269,7 @@ def test_a_second_dot_of_what_was_replaced_is_gone_once_replicas_meet():
     assert [hand.read(name) for name in (a, b, c)] == [["v2"]] * 3
 
 
-def test_many_blind_writers_are_never_refused():
+def test_last_write_wins_blind_puts_do_not_hit_the_sibling_limit():
     hand = Hand(siblings_max=2)
     give(hand, conflicts="newest")
     a = hand.owners()[0]
@@ -277,7 +277,7 @@ def test_many_blind_writers_are_never_refused():
         assert isinstance(hand.put(a, f"v{number}", mode=m.BLIND), m.PutOk)
 
 
-def test_counters_in_such_a_bucket_lose_nothing():
+def test_counter_in_a_last_write_wins_bucket_keeps_concurrent_increments():
     hand = with_properties(conflicts="newest")
     a, b, c = hand.owners()
     hand.isolate(a)
@@ -288,7 +288,7 @@ def test_counters_in_such_a_bucket_lose_nothing():
     assert hand.put(a, "v").code == m.WRONG_TYPE
 
 
-def test_where_a_counter_is_the_last_write_plain_values_are_not_shown():
+def test_last_write_wins_hides_older_values_behind_a_counter_or_expired_value():
     count = encode(State(COUNTER))
     values = [(b"1" * 16, 0, 5, 0, b"plain"), (b"2" * 16, dvv.MERGES, 9, 0, count)]
     clock: dvv.Clock = [(bytes([i]) * 12, 1, [value]) for i, value in enumerate(values)]
@@ -303,7 +303,7 @@ def test_where_a_counter_is_the_last_write_plain_values_are_not_shown():
 
 
 def use(kv: Any) -> None:
-    """What a client may rely on, of a ring as of a fake one."""
+    """Check the properties API, on a simulated ring or a fake client."""
     sessions = kv.bucket("sessions")
     assert sessions.properties() == dynamo.Properties()
     made = sessions.set_properties(conflicts="newest", ttl=60, r="all")
@@ -323,13 +323,13 @@ def use(kv: Any) -> None:
             sessions.set_properties(**wrong)
 
 
-def test_a_client_sets_properties_and_may_rely_on_them_in_the_next_line():
+def test_properties_take_effect_as_soon_as_set_properties_returns():
     with dynamo.sim.Ring(nodes=5) as ring:
         use(ring.client())
     use(FakeClient())
 
 
-def test_a_node_that_is_away_does_not_keep_a_client_waiting_and_hears_of_it_later():
+def test_set_properties_succeeds_with_a_node_down_and_reaches_it_later():
     with dynamo.sim.Ring(nodes=5) as ring:
         kv = ring.client()
         kv.ping()
@@ -340,7 +340,7 @@ def test_a_node_that_is_away_does_not_keep_a_client_waiting_and_hears_of_it_late
         assert ring.client(via="n3").properties().r == 1
 
 
-def test_the_same_awaited():
+def test_async_client_sets_and_reads_properties():
     async def change(kv: Any) -> Any:
         await kv.set_properties(w="all")
         return await kv.properties()

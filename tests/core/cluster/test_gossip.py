@@ -1,4 +1,4 @@
-"""Gossip: what one node knows of the ring, all come to know, and nobody believes nonsense."""
+"""Gossip: cluster state spreads to every node, and invalid state is rejected."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ SPOKEN = (m.Gossip, m.Buckets, m.Items)
 
 
 class Ring(Hand):
-    """A `Hand` in which frames go where the sender believes that a node is.
+    """A `Hand` that routes frames to the address that the sender has for a node.
 
-    Nodes may join, by the address of another, and move to other addresses.
+    Nodes can join through a seed and change their addresses.
     """
 
     def __init__(self, nodes: int = 3, **config) -> None:
@@ -60,7 +60,7 @@ class Ring(Hand):
         return Member(name, "10.0.0.1", 6000, port)
 
     def move(self, name: str) -> None:
-        """Let a node be elsewhere when it is started next."""
+        """Give a node a new address for its next start."""
         self.places[name] = max(self.places.values()) + 1
 
     def _send(self, src: str, dst, message: m.Message) -> None:
@@ -103,11 +103,11 @@ def wish(name: str, status: int = it.IN, ver: int = 2, flags: int = 0):
     return ["w/" + name, [ver, status, 1, flags]]
 
 
-# --- how a ring begins ----------------------------------------------------------------------------
+# --- bootstrap ------------------------------------------------------------------------------------
 
 
 def test_fresh_nodes_serve_after_one_round_trip():
-    """G5. Local rings and tests start many nodes, and expect them to serve at once."""
+    """G5: local rings and tests start many nodes and expect them to serve immediately."""
     some = Ring(nodes=8)
     for name in list(some.nodes):
         some.kill(name)
@@ -122,7 +122,7 @@ def test_fresh_nodes_serve_after_one_round_trip():
     assert some.same()
 
 
-def test_a_node_that_nobody_answers_asks_again_and_ever_more_rarely():
+def test_isolated_fresh_node_retries_with_backoff():
     some = Ring(gossip_ms=1000)
     some.kill("n1")
     some.wipe("n1")
@@ -137,7 +137,7 @@ def test_a_node_that_nobody_answers_asks_again_and_ever_more_rarely():
     assert some.cluster("n1").closed is None
 
 
-def test_a_peer_that_comes_up_is_asked_at_once():
+def test_gossip_starts_as_soon_as_a_peer_comes_up():
     some = Ring(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
@@ -147,8 +147,8 @@ def test_a_peer_that_comes_up_is_asked_at_once():
     assert some.same()
 
 
-def test_an_answer_of_an_earlier_life_confirms_nothing():
-    """G5: it was under way while its receiver lost its disk."""
+def test_response_to_a_previous_boot_does_not_confirm_membership():
+    """G5: the response was in flight while the node lost its disk."""
     some = Ring()
     some.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.Items)
     some.nodes["n1"].gossip.hurry(["n2"])
@@ -164,8 +164,8 @@ def test_an_answer_of_an_earlier_life_confirms_nothing():
     assert some.cluster("n1").closed[0] == m.NOT_READY
 
 
-def test_news_of_others_confirm_nothing():
-    """G5: half of what is known is not enough to serve."""
+def test_pushed_updates_do_not_confirm_membership():
+    """G5: partial cluster state is not enough to start serving."""
     some = Ring()
     some.kill("n1")
     some.wipe("n1")
@@ -177,7 +177,7 @@ def test_news_of_others_confirm_nothing():
 
 
 def test_two_joiners_do_not_confirm_each_other():
-    """G5: neither is a member, and neither knows of a ring."""
+    """G5: neither is a member or knows the ring."""
     some = Ring()
     some.lose = lambda src, dst, message: {src, dst} != {"n8", "n9"}
     some.start("n8", founders=())
@@ -206,7 +206,7 @@ def test_a_joiner_learns_the_ring_from_a_seed_and_all_learn_of_it():
 
 
 @pytest.mark.thorough
-def test_a_large_ring_is_told_in_bounded_messages_without_waiting_for_rounds():
+def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
     some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
     for arc in range(0, 4096, 3):
         owners = ("n2", "n3", "n1")
@@ -224,8 +224,8 @@ def test_a_large_ring_is_told_in_bounded_messages_without_waiting_for_rounds():
 
 
 @pytest.mark.thorough
-def test_who_is_far_behind_and_ahead_at_once_catches_up_both_ways():
-    """One side goes on at a time: else each exchange would beget two."""
+def test_large_differences_are_reconciled_in_both_directions():
+    """Only one side continues at a time; otherwise each exchange would trigger two more."""
     some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
     for name, arcs in (("n1", range(2048)), ("n2", range(2048, 4096))):
         for arc in arcs:
@@ -240,10 +240,10 @@ def test_who_is_far_behind_and_ahead_at_once_catches_up_both_ways():
     assert sum(words) < 60
 
 
-# --- news and rounds ------------------------------------------------------------------------------
+# --- pushed updates and rounds --------------------------------------------------------------------
 
 
-def test_news_are_everywhere_before_the_next_round():
+def test_pushed_update_reaches_most_nodes_before_the_next_round():
     some = Ring(nodes=8, gossip_ms=60_000, probe_ms=10_000)
     some.run(200)
     some.sent.clear()
@@ -255,7 +255,7 @@ def test_news_are_everywhere_before_the_next_round():
     assert len(words) <= 8 * g.NEWS_PEERS, "each passes them on once"
 
 
-def test_rounds_bring_what_no_news_brought():
+def test_rounds_spread_updates_that_were_not_pushed():
     some = Ring(nodes=8, gossip_ms=100)
     some.cluster("n4").change("w/n9", Wish(1, it.IN, 1, 0))
     some.cluster("n4").news.clear()
@@ -263,7 +263,7 @@ def test_rounds_bring_what_no_news_brought():
     assert some.same()
 
 
-def test_news_wait_for_somebody_to_be_heard():
+def test_updates_stay_queued_until_a_peer_is_reachable():
     some = Ring(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
@@ -276,7 +276,7 @@ def test_news_wait_for_somebody_to_be_heard():
     assert not some.cluster("n1").news
 
 
-def test_a_flood_of_news_is_left_to_rounds():
+def test_too_many_updates_are_left_to_rounds():
     some = Ring(partitions=1024, gossip_ms=500)
     some.sent.clear()
     for arc in range(g.NEWS_MAX + 1):
@@ -289,7 +289,7 @@ def test_a_flood_of_news_is_left_to_rounds():
     assert some.same()
 
 
-def test_the_report_says_with_whom_a_node_agrees():
+def test_report_lists_peers_with_the_same_state():
     some = Ring()
     report = some.nodes["n1"].gossip.report()
     assert report["hash"] == f"{some.cluster('n2').hash:016x}"
@@ -298,10 +298,10 @@ def test_the_report_says_with_whom_a_node_agrees():
     assert (report["items_taken"], report["items_refused"]) == (4, 0)
 
 
-# --- splits, addresses, lives ---------------------------------------------------------------------
+# --- network partitions, address changes and restarts ---------------------------------------------
 
 
-def test_a_split_ring_heals_whatever_both_sides_did():
+def test_state_converges_after_changes_on_both_sides_of_a_network_partition():
     some = Ring(nodes=6, gossip_ms=200)
     some.isolate("n1", "n2", "n3")
     some.run(400)
@@ -321,8 +321,8 @@ def test_a_split_ring_heals_whatever_both_sides_did():
         node.check_rows()
 
 
-def test_a_ring_whose_addresses_all_changed_finds_itself_by_its_seeds():
-    """Else every node would look for all others where they were."""
+def test_ring_reconnects_through_seeds_after_all_addresses_change():
+    """Without seeds, every node would look for its peers at their old addresses."""
     some = Ring(nodes=4, gossip_ms=100)
     for name in some.names:
         some.kill(name)
@@ -337,8 +337,8 @@ def test_a_ring_whose_addresses_all_changed_finds_itself_by_its_seeds():
     assert some.cluster("n1").records["n3"].incarnation == 2
 
 
-def test_without_disk_and_at_another_address_a_node_passes_its_former_record():
-    """G4. Others know it under a higher incarnation, elsewhere, and answer it there."""
+def test_wiped_node_at_a_new_address_supersedes_its_old_record():
+    """G4: peers have a higher incarnation for it, and respond to its old address."""
     some = Ring(gossip_ms=100)
     for _ in range(3):
         some.kill("n1")
@@ -354,7 +354,7 @@ def test_without_disk_and_at_another_address_a_node_passes_its_former_record():
     assert some.cluster("n3").member("n1").peer_port == some.places["n1"]
 
 
-def test_a_node_among_the_seeds_does_not_speak_with_itself():
+def test_node_listed_in_its_own_seeds_does_not_gossip_with_itself():
     some = Ring()
     some.tell("n1", "n1", items_message(some, [wish("n9")]))
     assert not some.cluster("n1").belongs("n9")
@@ -365,7 +365,7 @@ def test_a_node_among_the_seeds_does_not_speak_with_itself():
     assert not some.spoken("n1", "n1")
 
 
-def test_a_node_with_many_seeds_finds_the_one_that_lives():
+def test_joiner_finds_the_only_live_seed_among_many():
     some = Ring(nodes=3)
     nobody = [f"x{number}" for number in range(3 * g.FIRST_PEERS)]
     for number, name in enumerate(nobody):
@@ -374,11 +374,11 @@ def test_a_node_with_many_seeds_finds_the_one_that_lives():
     assert some.cluster("n9").confirmed
 
 
-# --- nodes that are gone --------------------------------------------------------------------------
+# --- removed nodes --------------------------------------------------------------------------------
 
 
 def removed(some: Ring, name: str = "n1") -> None:
-    """Remove a node that does not run."""
+    """Stop a node and remove it from the ring."""
     some.kill(name)
     some.run(20)
     some.cluster("n2").change("w/" + name, Wish(2, it.REMOVED, 1, 0))
@@ -386,8 +386,8 @@ def removed(some: Ring, name: str = "n1") -> None:
 
 
 @pytest.mark.parametrize("disk", ["kept", "lost", "lost, and joins"])
-def test_a_removed_node_that_comes_back_is_told_at_first_contact(disk):
-    """G2."""
+def test_removed_node_learns_of_its_removal_on_first_contact(disk):
+    """Invariant G2."""
     some = Ring()
     removed(some)
     if disk != "kept":
@@ -406,7 +406,7 @@ def test_a_removed_node_that_comes_back_is_told_at_first_contact(disk):
     assert some.cluster("n1").closed is not None, "it knows, whomever it reaches"
 
 
-def test_a_removed_node_is_told_where_it_is_now():
+def test_removed_node_is_notified_at_its_new_address():
     some = Ring()
     removed(some)
     some.move("n1")
@@ -414,7 +414,7 @@ def test_a_removed_node_is_told_where_it_is_now():
     assert some.cluster("n1").closed[0] == m.NOT_A_MEMBER
 
 
-def test_what_a_removed_node_asks_for_is_refused_and_it_is_told_not_too_often():
+def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
     some = Ring(gossip_ms=1000)
     some.isolate("n1")
     some.cluster("n2").change("w/n1", Wish(2, it.REMOVED, 1, 0))
@@ -430,7 +430,7 @@ def test_what_a_removed_node_asks_for_is_refused_and_it_is_told_not_too_often():
     assert len(told) == 1
 
 
-def test_nothing_is_believed_of_a_node_that_is_gone_but_its_address():
+def test_only_the_address_is_accepted_from_a_removed_node():
     some = Ring()
     removed(some)
     before = some.cluster("n2").hash
@@ -445,8 +445,8 @@ def test_nothing_is_believed_of_a_node_that_is_gone_but_its_address():
     assert cluster.member("n1").peer_port == 7009
 
 
-def test_a_removed_node_hears_who_owns_what_it_has_to_hand_over():
-    """By the registers that it comes back with it is the owner itself."""
+def test_removed_node_learns_the_current_partition_owners():
+    """It needs them for handoff: its stored registers still list it as an owner."""
     some = Ring()
     removed(some)
     cluster = some.cluster("n2")
@@ -460,8 +460,8 @@ def test_a_removed_node_hears_who_owns_what_it_has_to_hand_over():
     assert some.cluster("n1").table.arcs_of("n1") == []
 
 
-def test_two_that_removed_each_other_both_learn_it():
-    """Else each would go on serving on its side of a split that has healed."""
+def test_nodes_that_removed_each_other_both_stop_serving():
+    """Otherwise each would keep serving after the network partition heals."""
     some = Ring(nodes=4, gossip_ms=100)
     some.isolate("n1", "n2")
     some.cluster("n1").change("w/n3", Wish(2, it.REMOVED, 1, 0))
@@ -473,7 +473,7 @@ def test_two_that_removed_each_other_both_learn_it():
     assert some.cluster("n2").hash == some.cluster("n4").hash
 
 
-# --- strangers, and other rings -------------------------------------------------------------------
+# --- non-members and other rings ------------------------------------------------------------------
 
 
 def blank(kind):
@@ -486,7 +486,7 @@ def blank(kind):
     return kind()
 
 
-def test_a_stranger_may_ask_about_the_ring_and_for_nothing_else():
+def test_non_member_can_send_only_membership_messages():
     some = Ring()
     for kind in m.FROM_PEER:
         before = some.nodes["n2"].stats["refused_of_strangers"]
@@ -499,8 +499,8 @@ def test_a_stranger_may_ask_about_the_ring_and_for_nothing_else():
     assert ("n2", "nobody", 5) in pongs
 
 
-def test_a_member_not_known_as_one_yet_is_asked_about_the_ring():
-    """Its requests come before the news that it has joined."""
+def test_request_from_an_unknown_member_triggers_gossip():
+    """Its requests arrive before the update that says it has joined."""
     some = Ring(gossip_ms=60_000)
     some.start("n9", founders=(), seeds=["n1"], run=50)
     some.lose = lambda src, dst, message: dst == "n3" and type(message) in SPOKEN
@@ -512,7 +512,7 @@ def test_a_member_not_known_as_one_yet_is_asked_about_the_ring():
     assert some.cluster("n3").belongs("n9")
 
 
-def test_a_node_with_other_promises_is_refused_and_named_once():
+def test_node_with_different_ring_settings_is_rejected_and_logged_once():
     some = Ring(gossip_ms=100)
     some.kill("n1")
     some.start("n1", config=replace(some.config, w=3))
@@ -528,8 +528,8 @@ def test_a_node_with_other_promises_is_refused_and_named_once():
     ]  # fmt: skip
 
 
-def test_a_joiner_with_other_promises_hears_why_nobody_tells_it_of_the_ring():
-    """People look into the log of the node that they have just started."""
+def test_joiner_with_different_ring_settings_logs_the_mismatch():
+    """Operators look in the log of the node that they have just started."""
     some = Ring(gossip_ms=100)
     some.start("n9", founders=(), seeds=["n1"], config=replace(some.config, n=2), run=2_000)
     assert some.cluster("n9").closed[0] == m.NOT_READY
@@ -542,8 +542,8 @@ def test_a_joiner_with_other_promises_hears_why_nobody_tells_it_of_the_ring():
     assert len(answers) <= len(some.spoken("n9", "n1", m.Items))
 
 
-def test_promises_are_what_they_come_to():
-    """r = 0 says a quorum, in other words."""
+def test_ring_settings_are_compared_by_effective_value():
+    """The default r=0 means a quorum, so it matches r=2."""
     some = Ring()
     some.kill("n1")
     some.wipe("n1")
@@ -551,11 +551,11 @@ def test_promises_are_what_they_come_to():
     assert some.cluster("n1").closed is None
 
 
-# --- nonsense -------------------------------------------------------------------------------------
+# --- invalid input --------------------------------------------------------------------------------
 
 
-def test_a_bad_item_is_counted_and_not_passed_on_and_others_travel_on():
-    """G3."""
+def test_invalid_item_is_counted_and_dropped_while_valid_items_spread():
+    """Invariant G3."""
     some = Ring(nodes=4)
     bad = ["r/3", [1 << 60, 0, 5, ["n1"], []]]
     some.sent.clear()
@@ -595,15 +595,15 @@ MESSAGES = (
 
 @pytest.fixture(scope="module")
 def standing() -> Ring:
-    """A ring that all garbage is thrown at."""
+    """One ring, shared by all generated examples."""
     return Ring()
 
 
 @pytest.mark.thorough
 @given(st.lists(st.tuples(st.sampled_from(["n1", "n3", "n7"]), MESSAGES), max_size=6))
 @settings(max_examples=300)
-def test_garbage_never_makes_a_node_fall_and_is_never_forwarded(standing, sent):
-    """G3."""
+def test_garbage_never_crashes_a_node_and_is_never_forwarded(standing, sent):
+    """Invariant G3."""
     node = standing.nodes["n2"]
     standing.sent.clear()
     standing.now += 1
@@ -617,8 +617,8 @@ def test_garbage_never_makes_a_node_fall_and_is_never_forwarded(standing, sent):
 
 @given(st.integers(0, 10_000), st.integers(1, 255), st.booleans())
 @settings(max_examples=300)
-def test_real_messages_with_a_flipped_byte_never_make_a_node_fall(at, flip, other):
-    """G3: frames have a checksum; what a bad memory flips comes before it."""
+def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
+    """G3: the frame checksum does not catch memory corruption that precedes it."""
     some = gossiping.Crowd(3, 1, 0, partitions=8)
     one, two, *_ = some.talkers.values()
     one.cluster.change("w/n1", Wish(2, it.LEAVING, 1, 0))
@@ -642,8 +642,8 @@ def test_real_messages_with_a_flipped_byte_never_make_a_node_fall(at, flip, othe
 
 
 @pytest.mark.thorough
-def test_a_bucket_that_cannot_be_agreed_upon_does_not_keep_the_others_waiting():
-    """A peer holds what is refused here; it fills messages again and again."""
+def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
+    """A peer holds items that this node rejects, enough to fill every message."""
     some = Ring(nodes=2, partitions=2048, gossip_ms=50)
     for arc in range(1024):
         register = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
@@ -658,7 +658,7 @@ def test_a_bucket_that_cannot_be_agreed_upon_does_not_keep_the_others_waiting():
     assert some.cluster("n2").table.registers[5].round == 0
 
 
-# --- a crowd --------------------------------------------------------------------------------------
+# --- large clusters -------------------------------------------------------------------------------
 
 
 def measured(nodes: int) -> gossiping.Figures:
@@ -669,16 +669,16 @@ def measured(nodes: int) -> gossiping.Figures:
     return found
 
 
-def test_a_hundred_nodes_hear_of_a_change_within_rounds():
+def test_change_reaches_a_hundred_nodes_within_twelve_rounds():
     assert measured(100).change_bytes_per_s < 3_000
 
 
 @pytest.mark.slow
-def test_a_thousand_nodes_hear_of_a_change_within_twelve_rounds():
+def test_change_reaches_a_thousand_nodes_within_twelve_rounds():
     assert measured(1000).change_bytes_per_s < 3_000
 
 
-def test_without_news_rounds_alone_are_enough():
+def test_rounds_converge_without_pushed_updates():
     crowd = gossiping.Crowd(100, 3)
     crowd.run(2000)
     crowd.commit("n7", "n8x")
@@ -687,7 +687,7 @@ def test_without_news_rounds_alone_are_enough():
 
 
 def test_a_burst_of_register_changes_does_not_flood():
-    """500 in a second, four nodes hearing of each at once: news go in bundles."""
+    """With 500 changes a second, each known to four nodes at once, updates are batched."""
     found = gossiping.burst()
     told = 500 * 80
     assert found.change_bytes_per_s < 3 * told
@@ -695,7 +695,7 @@ def test_a_burst_of_register_changes_does_not_flood():
     assert found.change_frames_per_s < 60
 
 
-def test_a_crowd_is_the_same_each_time():
-    """N2."""
+def test_gossip_simulation_is_deterministic():
+    """Invariant N2."""
     assert gossiping.measure(20, seed=5) == gossiping.measure(20, seed=5)
     assert gossiping.measure(20, seed=5) != gossiping.measure(20, seed=6)

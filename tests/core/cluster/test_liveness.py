@@ -1,4 +1,4 @@
-"""Opinions about peers: drawn from silence, never from one's own absence."""
+"""Failure detector: direct probes, indirect probes and changes in membership."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ def test_an_unanswered_probe_is_repeated_and_not_piled_up():
     assert len(pings) == 10
 
 
-def test_a_node_that_was_stopped_itself_calls_nobody_dead():
-    """L2: after a pause of ten seconds all peers would look dead at once."""
+def test_paused_node_does_not_mark_its_peers_down():
+    """L2: after a ten-second pause, all peers would otherwise look dead at once."""
     watch = Watch()
     watch.run(200, heard=True)
     watch.now += 10_000
@@ -69,7 +69,7 @@ def test_a_node_that_was_stopped_itself_calls_nobody_dead():
     assert watch.run(400) == DOWN
 
 
-def test_a_peer_that_is_heard_and_answers_no_probe_is_mute():
+def test_peer_that_sends_but_ignores_probes_is_reported_mute():
     watch = Watch()
     watch.run(50, heard=True)
     assert watch.detector.mute_since_ms("n2") == 1, "since the first probe"
@@ -79,7 +79,7 @@ def test_a_peer_that_is_heard_and_answers_no_probe_is_mute():
     assert watch.detector.mute_since_ms("n2") == watch.detector.mute_since_ms("n9") == -1
 
 
-def test_a_frame_that_could_not_be_handed_over_is_doubt_at_once():
+def test_send_failure_makes_a_peer_suspect_immediately():
     watch = Watch()
     watch.run(5, heard=True)
     watch.detector.lost("n2")
@@ -93,8 +93,8 @@ def test_a_frame_that_could_not_be_handed_over_is_doubt_at_once():
     assert watch.detector.state("n1") == UP, "this node itself"
 
 
-def test_no_opinion_moves_an_arc():
-    """L1: liveness picks fallbacks and read order, nothing else."""
+def test_failure_detection_never_changes_partition_ownership():
+    """L1: liveness affects only the choice of fallback nodes and the read order."""
     hand = Hand(nodes=5)
     before = list(hand.nodes["n1"].table.registers)
     for name in ("n2", "n3", "n4"):
@@ -105,7 +105,7 @@ def test_no_opinion_moves_an_arc():
     assert hand.owners() == hand.nodes["n5"].table.owners(hand.arc())
 
 
-def test_suspects_are_asked_last():
+def test_reads_prefer_replicas_that_are_not_suspect():
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v")
@@ -115,7 +115,7 @@ def test_suspects_are_asked_last():
     assert [dst for _, dst, msg in hand.sent if isinstance(msg, m.Fetch)] == [c]
 
 
-def test_the_next_due_time_is_never_later_than_what_is_due():
+def test_next_due_time_is_within_one_probe_interval():
     hand = Hand()
     node = hand.nodes["n1"]
     for _ in range(50):
@@ -124,8 +124,8 @@ def test_the_next_due_time_is_never_later_than_what_is_due():
         hand.run(7)
 
 
-def test_a_list_of_members_does_not_change_a_ring_that_exists():
-    """R1: were owners derived from a changed list, keys would be looked for where they are not."""
+def test_configured_member_list_does_not_change_an_existing_ring():
+    """R1: deriving owners from a changed list would send requests to the wrong nodes."""
     hand = Hand()
     registers = list(hand.nodes["n1"].table.registers)
     hand.put("n1", "v")
@@ -138,11 +138,11 @@ def test_a_list_of_members_does_not_change_a_ring_that_exists():
     ]
 
 
-# --- Through others -------------------------------------------------------------------------------
+# --- Indirect probes ------------------------------------------------------------------------------
 
 
 class Net:
-    """Detectors that talk to each other, a millisecond a hop, over links that lose messages."""
+    """Failure detectors connected by lossy links with 1 ms of latency."""
 
     def __init__(self, nodes: int, config: Config = CONFIG, seed: int = 1) -> None:
         self.names = [f"n{i}" for i in range(nodes)]
@@ -191,8 +191,8 @@ class Net:
         return sum(e[0] == "down" for node in self.nodes.values() for e in node._events)
 
 
-def test_a_peer_that_others_reach_is_suspect_for_twice_as_long():
-    """And DOWN in the end: direct writes would go nowhere, and nobody would stand in for them."""
+def test_indirectly_reachable_peer_stays_suspect_twice_as_long():
+    """It must become DOWN eventually, or its writes would never go to a fallback node."""
     net = Net(5)
     net.run(200)
     net.cut = [("n0", "n1")]
@@ -210,7 +210,7 @@ def test_a_peer_that_others_reach_is_suspect_for_twice_as_long():
     assert net.nodes["n0"].state("n1") == UP
 
 
-def test_a_peer_that_nobody_reaches_is_down_after_one_suspicion():
+def test_unreachable_peer_is_down_after_one_suspicion_timeout():
     net = Net(5)
     net.run(200)
     net.dead = ["n1"]
@@ -237,7 +237,7 @@ def test_each_unanswered_probe_asks_a_few_helpers_once():
     assert set(helpers) <= {"n3", "n4", "n5", "n6", "n7"}, "only peers that are UP"
 
 
-def test_a_late_answer_about_an_earlier_probe_vouches_for_nothing():
+def test_late_indirect_response_to_an_earlier_probe_is_ignored():
     watch = Watch()
     watch.detector.follow(["n2", "n3"], 0)
     watch.detector.heard("n3", 0)
@@ -253,7 +253,7 @@ def test_a_late_answer_about_an_earlier_probe_vouches_for_nothing():
     assert watch.detector.stats["peers_vouched_for"] == 1
 
 
-def test_a_helper_remembers_a_bounded_number_of_probes_for_others():
+def test_relayed_probes_are_bounded_and_validated():
     helper = watching("n1", ["n2", "n3"])
     for seq in range(RELAYS_MAX + 5):
         helper.on_ping_for("n2", m.PingFor(seq, "n3"), 0)
@@ -274,9 +274,9 @@ def test_a_helper_remembers_a_bounded_number_of_probes_for_others():
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_with_lost_messages_indirect_probes_prevent_most_false_verdicts(seed, monkeypatch):
-    """Five nodes for a minute, one message in twenty lost, and a suspicion of little more than one
-    probe: too short, so that there is something to count."""
+def test_indirect_probes_prevent_most_false_positives_under_message_loss(seed, monkeypatch):
+    """Five nodes run for a minute with 5% message loss. The suspicion timeout is barely one probe
+    interval, deliberately too short, so that there are false positives to count."""
     config = Config(probe_ms=100, probe_timeout_ms=40, suspicion_ms=110)
 
     def false_verdicts() -> int:
@@ -294,10 +294,10 @@ def test_with_lost_messages_indirect_probes_prevent_most_false_verdicts(seed, mo
     assert with_helpers * 4 <= without, (with_helpers, without)
 
 
-# --- Who is watched -------------------------------------------------------------------------------
+# --- Membership changes ---------------------------------------------------------------------------
 
 
-def test_who_joins_is_probed_at_once_and_who_left_is_forgotten():
+def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     watch = Watch()
     detector = watch.detector
     watch.run(50, heard=True)
@@ -323,8 +323,8 @@ def test_who_joins_is_probed_at_once_and_who_left_is_forgotten():
     assert probed == {"n2": 10, "n3": 10}, "one timer each"
 
 
-def test_a_name_in_the_owner_lists_that_is_no_peer_is_a_doubt():
-    """With no doubts nobody looks before asking: a removed node would be asked first, for ever."""
+def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
+    """With `doubts` at zero, liveness checks are skipped and it would always be asked first."""
     hand = Hand(nodes=4)
     node = hand.nodes["n1"]
     hand.run(50)
@@ -340,7 +340,7 @@ def test_a_name_in_the_owner_lists_that_is_no_peer_is_a_doubt():
     assert node.detector.doubts == 0
 
 
-def test_a_thousand_peers_are_probed_in_turns():
+def test_probes_of_a_thousand_peers_are_rate_limited_and_fair():
     names = [f"p{i}" for i in range(1000)]
     config = Config(probe_ms=1000, probe_timeout_ms=300, suspicion_ms=8000)
     detector = watching("me", names, config=config)
@@ -365,8 +365,8 @@ def test_a_thousand_peers_are_probed_in_turns():
     assert detector.doubts == 0
 
 
-def test_in_a_large_ring_a_dead_peer_is_down_a_suspicion_after_its_probe():
-    """Its last sign of life may be half a minute old by then, and that alone proves nothing."""
+def test_suspicion_timeout_in_a_large_ring_runs_from_the_failed_probe():
+    """A healthy peer may have been silent for half a minute simply because it was not probed."""
     names = [f"p{i}" for i in range(200)]
     detector = watching("me", names)
     at: dict[str, list[int]] = {"probe": []}

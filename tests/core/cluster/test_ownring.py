@@ -1,4 +1,4 @@
-"""What a ring knows, made that of a copy: the same owners, and nothing else of the old nodes."""
+"""Converting a cloned ring's state: ownership is kept, and the old nodes' details are dropped."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NEW = [Member(f"n{at}", "10.0.9.9", 8000 + at, 8100 + at, "west", at) for at in 
 
 
 def cluster(store: Any, members: list[Member], names: str) -> ClusterState:
-    """That of n1, which has first keys with these public parts."""
+    """Return n1's cluster state, with an initial public key made from `names`."""
     keys = {"n1": Key(1, (names * 40,), ((NODE, "", ""),))}
     config = Config(partitions=PARTITIONS)
     return ClusterState(config, members[0], members, store, [], Counter(), keys)
@@ -44,7 +44,7 @@ def cluster(store: Any, members: list[Member], names: str) -> ClusterState:
 
 @pytest.fixture
 def store() -> MemoryStore:
-    """Of n1, in a ring that has been lived in."""
+    """The store of n1, with every kind of cluster state in it."""
     store = MemoryStore()
     known = cluster(store, OLD, "a")
     known.confirm()
@@ -68,7 +68,7 @@ def store() -> MemoryStore:
     return store
 
 
-def test_owners_and_properties_stay_and_all_that_was_of_the_old_nodes_goes(
+def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
     store: MemoryStore,
 ) -> None:
     before = dict(store.scan(RING))
@@ -94,11 +94,11 @@ def test_owners_and_properties_stay_and_all_that_was_of_the_old_nodes_goes(
     assert [key.publics for key in known.keys.values()] == [("z" * 40,)]
     assert known.goals[3].owners == ("n3", "n2", "n1")
 
-    alone = cluster(MemoryStore(), NEW, "z")  # a node of the same files whose disk is empty
+    alone = cluster(MemoryStore(), NEW, "z")  # a node with the same configuration and an empty disk
     assert known.take_all((key, alone.item(key)) for key in ("w/n1", "w/n2", "n/n2")) == (0, 0)
 
 
-def test_who_owns_nothing_and_never_belonged_cannot_be_listed(store: MemoryStore) -> None:
+def test_clone_with_a_different_member_list_is_rejected(store: MemoryStore) -> None:
     rows = dict(store.scan(RING))
     more = [*NEW, Member("n4", "10.0.9.9", 8004, 8104)]
     for members in (NEW[:2], more):

@@ -1,8 +1,8 @@
-"""The planner: shares kept, nothing moved in vain, the same answer everywhere.
+"""Partition planner: balance, minimal movement and determinism.
 
-Tables of odd shapes and seeded histories of joins, leaves and changes of weight and zone; after
-each change the plan is held against invariants P1-P4 of `planner` and against lower
-bounds that any planner obeys.
+The tests use irregular tables and seeded histories of joins, leaves and changes of weight and zone.
+Each plan is checked against invariants P1-P4 of `planner`, and against lower bounds that apply to
+any planner.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 
 from dynamo.core.cluster.planner import Members, Owners, Quota, plan, tie_of
 
-# The bootstrap of test_the_plan_is_the_one_every_earlier_version_made, as a number.
+# Hash of the table in test_bootstrap_plan_is_stable_across_releases.
 PINNED_TIE = 7932096634635391183
 
 
@@ -34,7 +34,7 @@ def loads(planned: list[Owners], members: Members) -> dict[str, int]:
 
 
 def moved(before: list[Owners], after: list[Owners]) -> int:
-    """Replicas that have to travel."""
+    """Count the replicas that have to be transferred."""
     return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
 
 
@@ -47,7 +47,7 @@ def peers(planned: list[Owners]) -> dict[str, int]:
 
 
 def check(planned: list[Owners], members: Members, n: int) -> None:
-    """P1 and P2."""
+    """Check invariants P1 and P2."""
     quota = Quota(members, n, len(planned))
     for owners in planned:
         assert len(owners) == min(n, len(members)), "P1"
@@ -60,7 +60,7 @@ def check(planned: list[Owners], members: Members, n: int) -> None:
 
 
 def least_moves(before: list[Owners], members: Members, n: int) -> int:
-    """What any plan must move in one zone: fill the holes, empty the full, fill the empty."""
+    """Lower bound on moves in one zone: vacancies plus overload, or underload if greater."""
     quota = Quota(members, n, len(before))
     kept = loads(before, members)
     holes = sum(
@@ -79,7 +79,7 @@ def histories(seed: int, count: int) -> Iterator[tuple[random.Random, int, int, 
 
 
 def change(rng: random.Random, members: dict[str, tuple[str, int]], zones: int) -> None:
-    """One thing an operator does: join, leave, replace, reweight, move to another zone."""
+    """Apply one random change: join, leave, replace, reweight or change of zone."""
     zone = f"z{rng.randint(1, zones)}"
     weight = rng.choice([1, 1, 1, 2, 5])
     what = rng.choice(["join", "join", "leave", "replace", "reweight", "rezone"])
@@ -104,8 +104,8 @@ def test_random_histories_keep_shares_zones_and_the_fixpoint() -> None:
             change(rng, members, zones)
 
 
-def test_equal_members_in_one_zone_move_no_more_than_they_must() -> None:
-    """Random joins, leaves and replacements. The bound itself is a replica low now and then."""
+def test_equal_members_in_one_zone_need_near_minimal_moves() -> None:
+    """Random joins, leaves and replacements. The lower bound is sometimes one replica short."""
     total = bound = 0
     for rng, arcs, _, _ in histories(seed=2, count=40):
         members = flat(rng.randint(3, 16))
@@ -146,14 +146,14 @@ def test_a_leave_moves_only_what_the_leaver_held(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [4, 6, 12])
-def test_two_that_join_at_once_never_take_two_replicas_of_one_arc(count: int) -> None:
-    """An arc that keeps two of three owners keeps its quorum whatever happens to the move."""
+def test_two_concurrent_joins_move_at_most_one_replica_per_partition(count: int) -> None:
+    """A partition that keeps two of its three replicas keeps its quorum even if the move fails."""
     before = plan(empty(256), flat(count), 3)
     after = plan(before, flat(count) | {"x": ("", 1), "y": ("", 1)}, 3)
     assert max(moved([old], [new]) for old, new in zip(before, after, strict=True)) == 1
 
 
-def test_a_replacement_takes_exactly_the_seats_of_the_one_that_left() -> None:
+def test_replacement_takes_exactly_the_positions_of_the_replaced_node() -> None:
     before = plan(empty(256), flat(9), 3)
     members = flat(9) | {"new": ("", 1)}
     del members["n4"]
@@ -168,8 +168,8 @@ def test_survivors_keep_their_position_and_newcomers_take_the_gaps() -> None:
     assert after[0][1] in "de"
 
 
-def test_damaged_tables_are_mended() -> None:
-    """Doubles, strangers, lists too long: whatever a merge of two sides may produce."""
+def test_invalid_tables_are_repaired() -> None:
+    """A merge of concurrent changes can produce duplicates, non-members and overlong lists."""
     members = flat(4)
     table = [("n1", "n1", "n2"), ("gone", "n3"), ("n4", "n3", "n2", "n1"), (), ("n1",), ()]
     after = plan(table, members, 3)
@@ -201,8 +201,8 @@ def test_the_order_of_members_makes_no_difference() -> None:
         assert plan(first, dict(shuffled), n) == plan(first, members, n)
 
 
-def test_the_plan_is_the_one_every_earlier_version_made() -> None:
-    """Nodes of different versions bootstrap the same table, or the ring never agrees (R1)."""
+def test_bootstrap_plan_is_stable_across_releases() -> None:
+    """R1: nodes of different versions must bootstrap the same table, or they never agree."""
     members = {f"n{i}": (f"z{i % 3}", 1 + i % 2) for i in range(1, 8)}
     planned = plan(empty(64), members, 3)
     assert tie_of(tuple(",".join(owners) for owners in planned), ()) == PINNED_TIE
@@ -210,7 +210,7 @@ def test_the_plan_is_the_one_every_earlier_version_made() -> None:
 
 @pytest.mark.parametrize("arcs", [64, 256])
 def test_bootstrap_gives_every_node_many_peers(arcs: int) -> None:
-    """Loads alone do not show it: ties by name were level, with 2 peers per node."""
+    """Regression: breaking ties by name balanced the load, but gave each node only 2 peers."""
     for count in range(2, arcs * 3 // 10):
         fewest = min(peers(plan(empty(arcs), flat(count), 3)).values())
         assert fewest >= 0.7 * min(count - 1, 2 * arcs * 3 / count), count
@@ -224,20 +224,20 @@ def test_bootstrap_makes_every_node_first_equally_often(count: int) -> None:
     assert max(firsts.values()) <= -(-256 // count)
 
 
-def test_weights_are_honoured_until_a_node_holds_every_arc() -> None:
+def test_weights_are_honoured_until_a_node_holds_every_partition() -> None:
     members = {"a": ("", 1), "b": ("", 1), "c": ("", 2), "d": ("", 100)}
     held = loads(plan(empty(64), members, 3), members)
     assert held == {"a": 32, "b": 32, "c": 64, "d": 64}
 
 
 def test_zones_come_before_balance() -> None:
-    """Three zones of 4, 3 and 3 nodes: one replica in each, whatever that does to the loads."""
+    """Three zones of 4, 3 and 3 nodes get one replica each, even though load is then uneven."""
     members = {f"n{i}": ("abc"[i % 3], 1) for i in range(10)}
     for owners in plan(empty(128), members, 3):
         assert sorted(members[name][0] for name in owners) == ["a", "b", "c"]
 
 
-def test_one_big_and_one_small_zone_share_an_arc_two_to_one() -> None:
+def test_single_node_zone_gets_a_replica_of_every_partition() -> None:
     members = {"a1": ("a", 1), "a2": ("a", 1), "a3": ("a", 1), "b1": ("b", 1)}
     for owners in plan(empty(64), members, 3):
         assert "b1" in owners
@@ -251,12 +251,12 @@ def test_one_big_and_one_small_zone_share_an_arc_two_to_one() -> None:
         ({"a": ("", 0)}, 3, "weight of a"),
     ],
 )
-def test_what_cannot_be_planned_is_refused(members: Members, n: int, text: str) -> None:
+def test_invalid_planner_input_is_rejected(members: Members, n: int, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         plan(empty(4), members, n)
 
 
-def test_ties_tell_owner_lists_apart() -> None:
+def test_tie_breaker_distinguishes_owner_lists() -> None:
     pairs = [
         (("a", "b"), ()),
         (("a",), ("b",)),

@@ -1,11 +1,11 @@
-"""The planner against the true optimum (`optimum`: a linear program over shares and zone caps).
+"""The planner compared with the optimum (`optimum`: a linear program over shares and zone caps).
 
-The figures to hold: all moves together within 2 % of the bound, and no single change of five moves
-or more beyond 20 % where the ring has the 30 replicas per node that its rule asks for (below that
-one in 2,000 is: 11 moves for 9).
+Total moves must be within 2% of the bound. No single change of five or more moves may exceed it by
+20%, provided that the ring has the recommended 30 replicas per node. (With fewer, about one change
+in 2,000 does: 11 moves instead of 9.)
 
-Moving a node to another zone is left out: no command does it, and it is the one change where the
-planner, which settles zones before loads, now and then moves a third more than it must.
+Moving a node to another zone is excluded. No command does that, and it is the only change for which
+the planner, which settles zones before load, sometimes moves a third more than necessary.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Ring = dict[str, tuple[str, int]]
 
 
 def change(rng: random.Random, members: Ring, zones: int) -> None:
-    """What an operator commits at once: joins, leaves, a replacement, another weight."""
+    """Apply one commit's worth of changes: joins, a leave, a replacement or a new weight."""
     zone, weight = f"z{rng.randrange(zones)}", rng.choice([1, 1, 1, 2, 5])
     what = rng.choice(["join", "two join", "leave", "replace", "reweight"])
     if what in ("leave", "replace") and len(members) > 1:

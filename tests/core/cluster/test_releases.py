@@ -1,4 +1,4 @@
-"""Nodes know each other's release, and refuse what an older one would harm while there is one."""
+"""Mixed versions: nodes track each other's release and refuse features that an older one breaks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 
 
 class Mixed(Hand):
-    """A ring of which some nodes say nothing of their release, as those of the first one."""
+    """A ring in which some nodes omit their release from gossip, as the first release does."""
 
     def __init__(self, *old: str) -> None:
         self.old = set(old)
@@ -42,7 +42,7 @@ class Mixed(Hand):
         self.run(200)
 
     def counts(self, via: str, put_id: str, ttl_ms: int = HOUR_MS, attempt: int = 0):
-        """The answer to an increment that gives the counter an end."""
+        """Increment a counter with a TTL and return the response."""
         return self.ends(via, COUNTER, [[], INCREMENT, 1], put_id, ttl_ms, attempt)
 
     def ends(self, via: str, kind: int, change: list, put_id: str, ttl_ms: int, attempt: int = 0):
@@ -60,13 +60,13 @@ class Mixed(Hand):
         return super()._ask(via, message, ms)
 
 
-def test_the_version_is_that_of_the_program_and_its_level_has_one() -> None:
+def test_package_version_and_feature_levels_are_consistent() -> None:
     assert dynamo.__version__ == VERSION
     assert len(SINCE) == LEVEL + 1
     assert SINCE[0] == FIRST_VERSION
 
 
-def test_a_counter_gets_no_end_while_a_node_would_forget_it() -> None:
+def test_crdt_ttl_is_rejected_until_all_nodes_are_upgraded() -> None:
     hand = Mixed("n3")
     hand.run(200)
     for via in ("n1", "n2", "n4"):
@@ -85,18 +85,18 @@ def test_a_counter_gets_no_end_while_a_node_would_forget_it() -> None:
     assert hand.merged("n2") == 5
 
 
-def test_what_is_known_of_others_outlives_a_restart() -> None:
+def test_known_peer_releases_survive_a_restart() -> None:
     hand = Mixed("n3", "n4")
     hand.run(200)
     hand.kill("n3")
     hand.kill("n4")
     hand.upgrade("n1")
     assert Releases(hand.nodes["n1"].cluster).behind(LEVEL) == ["n3", "n4"]
-    hand.run(1_000)  # it serves without having heard of the others
+    hand.run(1_000)  # it starts serving without hearing from the old nodes
     assert "n3 and n4 run an older version" in hand.counts("n1", "one").text
 
 
-def test_a_node_that_nobody_has_met_keeps_nobody_from_anything() -> None:
+def test_member_of_unknown_release_does_not_block_features() -> None:
     hand = Mixed()
     hand.kill("n4")
     for name in ("n1", "n2", "n3"):
@@ -110,14 +110,14 @@ def test_a_node_that_nobody_has_met_keeps_nobody_from_anything() -> None:
     assert isinstance(hand.counts("n1", "one"), m.PutOk)
 
 
-def test_a_further_attempt_is_not_told_that_nothing_was_done() -> None:
+def test_retry_is_exempt_from_the_release_check() -> None:
     hand = Mixed("n3")
     hand.run(200)
     answer = hand.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS, attempt=1)
     assert isinstance(answer, m.PutOk)
 
 
-def test_a_stranger_leaves_no_trace_and_a_level_beyond_all_bounds_is_a_high_one() -> None:
+def test_release_of_a_non_member_is_ignored_and_extreme_levels_are_clamped() -> None:
     hand = Hand(3)
     releases = Releases(hand.nodes["n1"].cluster)
     releases.heard("nobody", 0)

@@ -1,4 +1,4 @@
-"""Keys to arcs, arcs to owners."""
+"""Consistent hashing: keys map to partitions, and partitions to replicas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def members(count: int) -> list[Member]:
     return [Member(f"n{i}", "127.0.0.1", 7000 + i, 7100 + i) for i in range(count)]
 
 
-def test_a_full_key_splits_into_what_it_was_made_of():
+def test_full_key_round_trip_and_validation():
     assert ring.split_key(ring.full_key(b"shop", b"cart:7")) == (b"shop", b"cart:7")
     for bad in (b"", b"\0", b"\0k", b"\x05shop", b"\x04shop", b"\xff" + b"x" * 300):
         with pytest.raises(ValueError, match="full key"):
@@ -23,7 +23,7 @@ def test_a_full_key_splits_into_what_it_was_made_of():
 
 
 @pytest.mark.parametrize("partitions", [1, 2, 64, 1024, 65536])
-def test_an_arc_is_one_range_of_storage_keys(partitions):
+def test_partition_is_a_contiguous_range_of_storage_keys(partitions):
     for i in range(300):
         full = ring.full_key(b"b", str(i).encode())
         skey = ring.storage_key(full, partitions)
@@ -35,7 +35,7 @@ def test_an_arc_is_one_range_of_storage_keys(partitions):
         assert skey[4:] == full
 
 
-def test_keys_spread_evenly_over_arcs():
+def test_keys_spread_evenly_over_partitions():
     counts = Counter(ring.arc_of(ring.full_key(b"b", b"%d" % i), 64) for i in range(64_000))
     assert len(counts) == 64
     assert max(counts.values()) < 1_150
@@ -43,7 +43,7 @@ def test_keys_spread_evenly_over_arcs():
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5, 9])
 def test_every_node_computes_the_same_table_from_members_in_any_order(count):
-    """R1, R2."""
+    """Invariants R1 and R2."""
     some = members(count)
     table = Table(some, 3, 64)
     table.check()
@@ -52,8 +52,8 @@ def test_every_node_computes_the_same_table_from_members_in_any_order(count):
     assert len(table.owners(0)) == min(3, count)
 
 
-def test_fallbacks_are_the_nodes_beyond_the_owners_that_are_usable():
-    """Dynamo §4.6: walk on clockwise over distinct nodes."""
+def test_fallbacks_are_the_usable_non_replica_nodes():
+    """Dynamo §4.6: continue clockwise around the ring, skipping repeated nodes."""
     table = Table(members(7), 3, 64)
     for arc in range(64):
         owners = table.owners(arc)
@@ -65,7 +65,7 @@ def test_fallbacks_are_the_nodes_beyond_the_owners_that_are_usable():
     assert len({tuple(table.fallbacks(arc, lambda name: True)) for arc in range(64)}) > 8
 
 
-def test_a_register_never_falls():
+def test_ownership_register_never_goes_backwards():
     """R3: merge is the maximum of (ver, phase, tie), in any order."""
     table = Table(members(4), 3, 8)
     old = table.registers[5]

@@ -1,4 +1,4 @@
-"""Ring time: values expire, and the last of two writes is found, by the median of all clocks."""
+"""Ring time: expiry and last write wins use the median of all nodes' clocks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HOUR_MS = 3_600_000
 
 
 def ring(*ahead_ms: int, mono_ms: int = 5_000) -> list[tuple[int, int | None]]:
-    """Ring time at each of these nodes, and by how much each thinks that its own clock is ahead."""
+    """Return (offset of ring time, estimated skew of the local clock) for each node."""
     found = []
     for me, own_ms in enumerate(ahead_ms):
         clocks = RingTime()
@@ -30,28 +30,28 @@ def ring(*ahead_ms: int, mono_ms: int = 5_000) -> list[tuple[int, int | None]]:
 
 
 @pytest.mark.parametrize("off_ms", [HOUR_MS, -HOUR_MS, 365 * 24 * HOUR_MS])
-def test_a_clock_that_is_wrong_is_corrected_and_moves_no_other(off_ms):
+def test_skewed_clock_is_corrected_without_affecting_the_others(off_ms):
     assert ring(0, 0, off_ms) == [(0, 0), (0, 0), (0, off_ms)]
     assert ring(0, off_ms, 0, 2 * off_ms, 0)[1] == (0, off_ms)
 
 
-def test_clocks_that_are_about_right_count_as_they_are():
+def test_clocks_within_tolerance_are_not_corrected():
     assert [at for at, _ in ring(0, 20, -30)] == [0, 20, -30]
     assert [at for at, _ in ring(0, SLACK_MS + 1, 0)] == [0, 0, 0]
 
 
-def test_two_nodes_that_do_not_agree_both_follow_the_earlier_clock():
+def test_even_split_follows_the_earlier_clock():
     assert ring(0, HOUR_MS) == [(0, 0), (0, HOUR_MS)]
     assert ring(0, HOUR_MS, 0, HOUR_MS) == [(0, 0), (0, HOUR_MS)] * 2
 
 
-def test_a_clock_that_was_never_set_does_not_count():
+def test_unset_clock_is_ignored():
     never = -NOW_MS + 60_000
     assert ring(0, never) == [(0, None), (0, never)]
     assert ring(0, never, HOUR_MS)[1] == (HOUR_MS, never - HOUR_MS)
 
 
-def test_all_nodes_have_one_time_whatever_their_clocks_show():
+def test_all_nodes_agree_on_ring_time_despite_skew():
     rng = random.Random(7)
     for _ in range(500):
         count = rng.randrange(1, 8)
@@ -62,7 +62,7 @@ def test_all_nodes_have_one_time_whatever_their_clocks_show():
             assert count == 1 or ahead_ms is not None
 
 
-def test_a_clock_that_jumps_does_not_move_ring_time_and_silent_peers_keep_it():
+def test_local_clock_jump_does_not_move_ring_time_while_peers_are_known():
     clocks = RingTime()
     assert clocks.at(10, NOW_MS + HOUR_MS) == NOW_MS + HOUR_MS, "nobody to ask"
     assert clocks.ahead_ms(10, NOW_MS) is None
@@ -76,7 +76,7 @@ def test_a_clock_that_jumps_does_not_move_ring_time_and_silent_peers_keep_it():
     assert clocks.at(2_010, NOW_MS + 2_000 + HOUR_MS) == NOW_MS + 2_000 + HOUR_MS
 
 
-def test_only_answers_that_are_in_time_tell_of_a_clock():
+def test_timely_probe_responses_are_preferred_as_clock_samples():
     node = watching("n1", ["n2", "n3"])
     node.run(0)
     node.heard("n2", 5)
@@ -94,7 +94,7 @@ def test_only_answers_that_are_in_time_tell_of_a_clock():
     assert node.ring_time(6, NOW_MS + 1) == NOW_MS + 1 - HOUR_MS
 
 
-def test_a_node_an_hour_ahead_takes_no_value_away_early_and_wins_no_write():
+def test_node_an_hour_ahead_neither_expires_values_early_nor_wins_writes():
     with Ring(nodes=3, seed=1) as ring:
         for name, ahead_ms in (("n1", 0), ("n2", HOUR_MS), ("n3", 0)):
             ring.world.hosts[name].wall_ms = ring.world.hosts["n1"].wall_ms + ahead_ms

@@ -1,4 +1,4 @@
-"""The ring as items that merge: any order, any repetition, any garbage in between."""
+"""Cluster state merges to the same result despite reordering, duplicates and invalid items."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def everything(some: ClusterState) -> dict:
     return {key: some.item(key) for bucket in buckets for key in some.keys_in(bucket)}
 
 
-# --- items that a real ring may send --------------------------------------------------------------
+# --- strategies for valid items -------------------------------------------------------------------
 
 names = st.sampled_from(NAMES)
 counters = st.integers(1, 5)
@@ -94,8 +94,8 @@ def items(draw) -> tuple[str, tuple]:
 
 
 @given(st.lists(items(), max_size=40), st.randoms(use_true_random=False))
-def test_any_order_and_any_repetition_give_the_same_ring(sent, rng):
-    """G1."""
+def test_merge_is_independent_of_order_and_duplicates(sent, rng):
+    """Invariant G1."""
     again = sent + rng.choices(sent, k=10) if sent else []
     rng.shuffle(again)
     one, two = cluster(), cluster()
@@ -118,12 +118,12 @@ def test_any_order_and_any_repetition_give_the_same_ring(sent, rng):
 
 
 @given(st.lists(items(), max_size=40))
-def test_two_that_tell_each_other_all_know_the_same(sent):
-    """G1: by merging each other's items, not the ones they were made of."""
+def test_two_nodes_converge_after_exchanging_all_items(sent):
+    """G1: they merge each other's current state, not the original updates."""
     one, two = cluster(), cluster(me=FOUNDERS[1])
     for i, (key, item) in enumerate(sent):
         (one, two)[i % 2].take(key, item)
-    for _ in range(2):  # the second time brings what each had to say against claims about itself
+    for _ in range(2):  # the second pass carries each node's refutations
         for here, there in ((one, two), (two, one)):
             here.take_all(list(everything(there).items()))
     assert everything(one) == everything(two)
@@ -131,7 +131,7 @@ def test_two_that_tell_each_other_all_know_the_same(sent):
 
 
 @given(st.lists(items(), max_size=40))
-def test_what_is_known_is_on_disk(sent):
+def test_cluster_state_survives_a_restart(sent):
     store = MemoryStore()
     first = cluster(store=store)
     first.take_all(sent)
@@ -145,7 +145,7 @@ def test_what_is_known_is_on_disk(sent):
     assert not again.news
 
 
-def test_many_tasks_leave_the_latest_in_any_order():
+def test_task_limit_keeps_the_latest_tasks_in_any_order():
     """G1 at the limit: which tasks are kept does not depend on which came first."""
     numbers = range(1, it.TASKS_MAX + 20)
     task = Task(it.RUNNING, 1, (), ())
@@ -159,8 +159,8 @@ def test_many_tasks_leave_the_latest_in_any_order():
     one.check()
 
 
-def test_an_item_never_falls():
-    """G1, R3."""
+def test_older_item_never_replaces_a_newer_one():
+    """Invariants G1 and R3."""
     some = cluster()
     assert some.take("w/n4", (5, it.IN, 1, 0))
     assert not some.take("w/n4", (5, it.IN, 1, 0))
@@ -172,7 +172,7 @@ def test_an_item_never_falls():
     assert some.table.registers[2] == higher
 
 
-def test_what_is_written_here_must_rise():
+def test_local_change_must_be_newer_than_the_current_item():
     some = cluster()
     some.change("w/n4", Wish(1, it.IN, 1, 0))
     with pytest.raises(AssertionError, match="must be newer"):
@@ -183,8 +183,8 @@ def test_what_is_written_here_must_rise():
 
 
 @given(st.sampled_from([it.LEFT, it.REMOVED]), st.lists(items(), max_size=20))
-def test_who_is_gone_stays_gone_whatever_comes(status, sent):
-    """G2."""
+def test_left_and_removed_statuses_are_final(status, sent):
+    """Invariant G2."""
     some = cluster()
     some.take("w/n3", (1, status, 1, 0))
     for key, item in [*sent, ("w/n3", (it.JUMP_MAX, it.IN, 1, 0))]:
@@ -194,7 +194,7 @@ def test_who_is_gone_stays_gone_whatever_comes(status, sent):
     assert "n3" not in some.peers()
 
 
-def test_a_node_that_was_removed_is_closed_and_stays_so_over_its_disk():
+def test_removed_node_refuses_clients_even_after_a_restart():
     store = MemoryStore()
     some = cluster(store=store)
     some.confirm()
@@ -245,7 +245,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("key", "item"), BAD)
-def test_an_item_that_cannot_be_is_refused_and_changes_nothing(key, item):
+def test_invalid_item_is_rejected_without_effect(key, item):
     """G3: one flipped bit in a gossiped counter can stop a whole ring."""
     some = cluster()
     before, people = everything(some), some.people
@@ -270,7 +270,7 @@ keys = st.builds("{}/{}".format, st.sampled_from("nwstrgpx"), st.sampled_from([*
 
 @given(st.lists(st.tuples(keys | plain, plain), max_size=12))
 def test_garbage_is_refused_and_never_raises_anything_else(sent):
-    """G3."""
+    """Invariant G3."""
     some = cluster()
     known = some.hash
     learnt, _ = some.take_all(sent)
@@ -279,8 +279,8 @@ def test_garbage_is_refused_and_never_raises_anything_else(sent):
 
 
 @given(items(), st.integers(0, 400), st.integers(1, 255), st.lists(items(), max_size=5))
-def test_a_real_item_with_a_flipped_byte_is_refused_or_is_an_item(real, at, flip, around):
-    """G3: whatever is taken in is a proper item, so that it merges everywhere alike."""
+def test_item_with_a_flipped_byte_is_rejected_or_still_valid(real, at, flip, around):
+    """G3: any accepted item is well formed, so it merges identically on every node."""
     raw = bytearray(msgspec.msgpack.encode(real))
     raw[at % len(raw)] ^= flip
     try:
@@ -296,15 +296,15 @@ def test_a_real_item_with_a_flipped_byte_is_refused_or_is_an_item(real, at, flip
         assert it.KINDS[name[0]].parse(tuple(held)) == held
 
 
-def test_one_bad_item_does_not_keep_the_others_out():
+def test_invalid_item_does_not_block_valid_items():
     some = cluster()
     good = ("w/n4", (1, it.IN, 1, 0))
     assert some.take_all([("r/99", GOOD), good, ("w/n4", None)]) == (1, 2)
     assert some.belongs("n4")
 
 
-def test_names_are_bounded():
-    """B1: whoever has the secret can invent names, and cannot fill the memory with them."""
+def test_number_of_node_records_is_bounded():
+    """B1: a peer with the cluster secret cannot exhaust memory by inventing node names."""
     some = cluster()
     learnt, _ = some.take_all([(f"n/x{i}", (1, "h", 1, 2, "")) for i in range(it.NODES_MAX + 50)])
     assert learnt == it.NODES_MAX - 3
@@ -315,8 +315,8 @@ def test_names_are_bounded():
 # --- G4 -------------------------------------------------------------------------------------------
 
 
-def test_what_others_claim_of_this_node_it_refutes():
-    """G4."""
+def test_node_refutes_a_newer_false_record_of_itself():
+    """Invariant G4."""
     some = cluster()
     mine = some.records["n1"]
     assert not some.take("n/n1", mine)
@@ -326,8 +326,8 @@ def test_what_others_claim_of_this_node_it_refutes():
     assert "n/n1" in some.news
 
 
-def test_a_namesake_that_goes_on_claiming_is_told_of_once():
-    """A copied file, and two processes that answer for one node in turn."""
+def test_duplicate_node_name_is_logged_once():
+    """A copied configuration file makes two processes claim the same node in turn."""
     some = cluster()
     for turn in range(10):
         claim = some.records["n1"]._replace(incarnation=10 * turn + 9, host="10.0.0.7")
@@ -336,8 +336,8 @@ def test_a_namesake_that_goes_on_claiming_is_told_of_once():
     assert some.events == [("namesake", "10.0.0.7:7001")]
 
 
-def test_over_an_old_disk_a_node_passes_its_former_incarnations():
-    """G4: others know its record under 9; under 1 or 2 nobody would believe its new address."""
+def test_node_on_an_old_disk_supersedes_its_former_incarnations():
+    """G4: peers have incarnation 9, and would ignore a new address under 1 or 2."""
     store = MemoryStore()
     cluster(store=store)
     store.commit()
@@ -347,17 +347,17 @@ def test_over_an_old_disk_a_node_passes_its_former_incarnations():
     assert moved.records["n1"] == Record(10, "10.0.0.9", 7000, 7001, "")
 
 
-def test_a_restart_with_nothing_new_keeps_the_incarnation():
+def test_unchanged_restart_keeps_the_incarnation():
     store = MemoryStore()
     first = cluster(store=store)
     store.commit()
     assert cluster(store=store).records == first.records
 
 
-# --- G5, and who founds a ring --------------------------------------------------------------------
+# --- G5 and bootstrap -----------------------------------------------------------------------------
 
 
-def test_a_store_that_nobody_told_of_the_ring_does_not_serve():
+def test_empty_store_does_not_serve_until_confirmed_by_a_peer():
     """G5: a lost disk looks like a new one."""
     some = cluster()
     assert some.closed == (NOT_READY, "n1 has not heard from another node of its ring yet")
@@ -365,14 +365,14 @@ def test_a_store_that_nobody_told_of_the_ring_does_not_serve():
     assert some.closed is None
 
 
-def test_whoever_founds_a_ring_alone_serves_at_once_and_after_a_restart():
+def test_single_initial_member_serves_immediately_and_after_a_restart():
     store = MemoryStore()
     assert cluster(founders=[ME], store=store).closed is None
     store.commit()
     assert cluster(founders=FOUNDERS, store=store).closed is None, "it was a ring before"
 
 
-def test_a_joiner_says_what_it_waits_for():
+def test_joiner_reports_why_it_is_not_serving():
     some = cluster(founders=(), me=ME._replace(name="n4"))
     assert some.closed is not None
     assert some.closed[0] == NOT_READY
@@ -385,8 +385,8 @@ def test_a_joiner_says_what_it_waits_for():
     assert some.closed is None
 
 
-def test_a_member_that_lacks_an_arc_is_still_learning():
-    """Not only the first arc is looked at; one of which nothing is known has no owner."""
+def test_member_is_not_ready_until_it_knows_the_owners_of_every_partition():
+    """Every partition is checked, not just the first."""
     some = cluster(founders=(), me=ME._replace(name="n4"))
     known = everything(cluster()) | {"w/n4": (1, it.IN, 1, 0)}
     last = known.pop("r/7")
@@ -398,10 +398,10 @@ def test_a_member_that_lacks_an_arc_is_still_learning():
 
 
 @pytest.mark.parametrize("known", ["w/n1", "r/5"])
-def test_half_a_ring_is_no_reason_to_found_one(known):
-    """A joiner heard of its removal, or of some arcs, before it was started with `members`.
+def test_partial_cluster_state_prevents_bootstrap(known):
+    """A joiner learned of its removal, or of some partitions, and was then started with `members`.
 
-    To found a ring over that would have brought it back, or put arcs where they are no more.
+    Bootstrapping would undo the removal, or assign partitions to their former owners.
     """
     store = MemoryStore()
     some = cluster(founders=(), store=store)
@@ -414,16 +414,16 @@ def test_half_a_ring_is_no_reason_to_found_one(known):
     assert again.closed is not None
 
 
-def test_founders_agree_but_for_their_own_records():
+def test_initial_members_agree_except_for_their_own_records():
     one, two = everything(cluster()), everything(cluster(me=FOUNDERS[1]))
     assert {key for key in one if one[key] != two[key]} == {"n/n1", "n/n2"}
     assert list(cluster().news) == ["n/n1"], "nobody needs to be told of the rest"
 
 
-# --- what follows ---------------------------------------------------------------------------------
+# --- derived state --------------------------------------------------------------------------------
 
 
-def test_the_table_and_whoever_watches_it_follow():
+def test_merged_items_update_the_table_and_change_trackers():
     some = cluster()
     changes, people = some.table.changes, some.people
     some.take_all([("n/n4", (1, "h", 1, 2, "z")), ("w/n4", (1, it.IN, 3, 0))])
@@ -438,7 +438,7 @@ def test_the_table_and_whoever_watches_it_follow():
     assert some.planned()["n4"] == ("z", 3)
 
 
-def test_buckets_are_those_of_this_ring():
+def test_gossip_buckets_match_the_partition_count():
     some = cluster(config=Config(partitions=64))
     tried = (-1, 0, 1, 2, it.OTHERS - 1, it.OTHERS, it.OTHERS + it.OTHER_BUCKETS)
     assert [bucket for bucket in tried if some.has_bucket(bucket)] == [0, 1, it.OTHERS]

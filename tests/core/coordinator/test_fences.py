@@ -1,7 +1,8 @@
-"""Requests while an arc moves: who is asked at which phase, who refuses, and what counts.
+"""Requests during a partition move: routing, fencing and quorums in each phase.
 
-Nothing moves here on its own: a test says which node is at which phase, and only requests, and what
-they teach, travel. Moves themselves are tested in `test_moves`, the rules in `test_fences_model`.
+Partitions do not move automatically here. Each test sets the phase of every node, and only requests
+and the ownership registers that they carry are delivered. `test_moves` tests the moves themselves,
+and `test_fences_model` tests the rules.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ REQUESTS = (
 
 
 class Still(Hand):
-    """A ring that stays as a test sets it up: arc "k" of a, b, c, with d about to take c's place.
+    """A ring with moves frozen: key "k" is on a, b and c, and d is about to replace c.
 
-    `r0` to `r3` are the registers of the move, by phase.
+    `r0` to `r3` are the ownership registers for the four phases of the move.
     """
 
     def __init__(self, nodes: int = 5, **config) -> None:
@@ -56,25 +57,26 @@ class Still(Hand):
             super()._send(src, dst, message)
 
     def at(self, phase: int, *names: str) -> None:
-        """Tell these nodes, or all, how far the move is; an owner to be has its copy at phase 2."""
+        """Set the phase on these nodes (default: all). The incoming replica is synced from phase
+        2."""
         for name in names or self.names:
             node = self.nodes[name]
             node.cluster.adopt(self.arc(), self.phases[phase])
-            node.step(self.now, [])  # drops what moves has to say about it
+            node.step(self.now, [])  # discard the messages that this triggers
             node.replica.identity.set_synced(self.arc(), phase >= SWITCHED or name != self.d)
 
     def register(self, name: str) -> Register:
         return self.nodes[name].table.registers[self.arc()]
 
     def asked(self, *kinds: type[m.Message], since: int = 0) -> list[str]:
-        """Who got messages of these kinds, sorted, as often as they did."""
+        """Return the sorted recipients of messages of these types, with repeats."""
         return sorted(dst for _, dst, msg in self.sent[since:] if type(msg) in kinds)
 
     def holders(self, value: str = "v") -> list[str]:
         return sorted(name for name in self.nodes if value in self.values(name))
 
     def ask(self, dst: str, message: m.Message, src: str = "") -> list[m.Message]:
-        """What a node answers to one message of another."""
+        """Deliver one peer message to `dst` and return its responses."""
         src = src or next(name for name in self.names if name != dst)
         self.now += 1
         answers = self.nodes[dst].step(self.now, [(src, message, self.now)])
@@ -91,11 +93,11 @@ def ok(answer: m.Message | None) -> bool:
     return isinstance(answer, (m.PutOk, m.GetOk))
 
 
-# --- who is asked at which phase ------------------------------------------------------------------
+# --- routing in each phase ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
-def test_a_put_goes_to_every_owner_that_is_or_is_to_be(phase):
+def test_put_goes_to_both_current_and_incoming_replicas(phase):
     hand = Still()
     hand.at(phase)
     answer = hand.put(hand.a, "v", w=m.ALL)
@@ -111,7 +113,7 @@ def test_a_put_goes_to_every_owner_that_is_or_is_to_be(phase):
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
-def test_a_get_asks_the_old_owners_until_the_copy_is_whole_and_then_the_new_ones(phase):
+def test_get_reads_old_replicas_before_the_switch_and_new_ones_after(phase):
     hand = Still()
     hand.at(phase)
     hand.put(hand.a, "v", w=m.ALL)
@@ -125,7 +127,7 @@ def test_a_get_asks_the_old_owners_until_the_copy_is_whole_and_then_the_new_ones
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
-def test_a_scan_counts_at_those_whom_reads_ask(phase):
+def test_scan_is_authoritative_only_on_read_replicas(phase):
     hand = Still()
     hand.at(phase)
     found = {}
@@ -138,7 +140,7 @@ def test_a_scan_counts_at_those_whom_reads_ask(phase):
     assert {name for name, synced in found.items() if synced} == set(readers)
 
 
-def test_an_owner_that_only_writes_are_for_coordinates_a_put_and_passes_a_get_on():
+def test_write_only_replica_coordinates_puts_and_forwards_gets():
     hand = Still()
     hand.put(hand.a, "v", w=m.ALL)
     hand.at(COPYING)
@@ -160,8 +162,8 @@ def test_an_owner_that_only_writes_are_for_coordinates_a_put_and_passes_a_get_on
 
 
 @pytest.mark.parametrize(("phase", "writer"), [(COPYING, "d"), (SWITCHED, "c")])
-def test_what_an_owner_holds_whom_reads_do_not_ask_is_shown_and_does_not_count(phase, writer):
-    """R4: it lacks what was written before, or does not get what is written after."""
+def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writer):
+    """R4: it lacks earlier writes, or will miss later ones."""
     hand = Still()
     hand.put(hand.a, "v")
     hand.at(phase)
@@ -173,7 +175,7 @@ def test_what_an_owner_holds_whom_reads_do_not_ask_is_shown_and_does_not_count(p
     assert answer.obj, "and yet whoever asks may merge it"
 
 
-def test_the_questions_of_a_retry_are_for_those_whom_reads_ask():
+def test_retry_looks_up_its_put_id_on_read_replicas():
     hand = Still()
     hand.put(hand.a, "v", w=m.ALL)
     hand.at(SWITCHED)
@@ -185,12 +187,12 @@ def test_the_questions_of_a_retry_are_for_those_whom_reads_ask():
     assert hand.asked(m.AskId) == sorted([hand.a, hand.b, hand.d])
 
 
-# --- the fence ------------------------------------------------------------------------------------
+# --- fencing --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("here", [STABLE, COPYING, SWITCHED, DONE])
 @pytest.mark.parametrize("there", [STABLE, COPYING, SWITCHED, DONE])
-def test_a_request_is_served_under_an_equal_register_only(here, there):
+def test_request_is_served_only_when_ownership_registers_match(here, there):
     """F1, in both directions."""
     hand = Still()
     hand.put(hand.a, "v")
@@ -220,7 +222,7 @@ def test_a_request_is_served_under_an_equal_register_only(here, there):
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
-def test_what_is_merely_merged_comes_in_at_any_phase(phase):
+def test_repairs_and_hint_deliveries_are_accepted_in_any_phase(phase):
     hand = Still()
     hand.put(hand.a, "v")
     hand.at(phase, hand.b)
@@ -234,7 +236,7 @@ def test_what_is_merely_merged_comes_in_at_any_phase(phase):
         assert hand.values(hand.b) == ["v"]
 
 
-def test_a_hint_that_comes_to_no_owner_is_refused_with_why_or_dropped():
+def test_hint_delivered_to_a_non_replica_is_refused_or_dropped():
     hand = Still()
     hand.put(hand.a, "v")
     hand.at(DONE)
@@ -247,7 +249,7 @@ def test_a_hint_that_comes_to_no_owner_is_refused_with_why_or_dropped():
     assert hand.values(hand.c) == []
 
 
-def test_whoever_is_behind_is_taught_by_the_first_request_in_either_direction():
+def test_request_updates_the_stale_register_on_either_side():
     hand = Still()
     hand.at(COPYING, hand.b)
     assert ok(hand.put(hand.a, "v", w=m.ALL))
@@ -257,7 +259,7 @@ def test_whoever_is_behind_is_taught_by_the_first_request_in_either_direction():
     assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
 
 
-def test_a_peer_that_was_never_told_of_the_arc_is_told():
+def test_replica_without_a_register_learns_it_from_a_put():
     hand = Still()
     arc = hand.arc()
     hand.nodes[hand.b].table.registers[arc] = Register(0, 0, 0, (), ())
@@ -269,8 +271,8 @@ def test_a_peer_that_was_never_told_of_the_arc_is_told():
     assert hand.register(hand.b) == hand.r0
 
 
-def test_a_node_that_cannot_be_taught_is_asked_so_often_and_no_more():
-    """F3: a peer that refuses whatever it is told counts as silent."""
+def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
+    """F3: a peer that keeps refusing is treated as unresponsive."""
     hand = Still()
     hand.at(COPYING, hand.a)
     hand.lose = lambda src, dst, message: isinstance(message, m.Register)
@@ -280,8 +282,8 @@ def test_a_node_that_cannot_be_taught_is_asked_so_often_and_no_more():
     assert hand.nodes[hand.a].stats["refusals_ignored"] > 0
 
 
-def test_registers_from_outside_are_checked_and_nothing_of_a_bad_one_is_taken():
-    """G3: the field of a register that was flipped on its way moves no arc."""
+def test_invalid_register_in_a_refusal_is_rejected():
+    """G3: a register corrupted in transit must not move a partition."""
     hand = Still()
     arc = hand.arc()
     far = ring.proposal(JUMP_MAX + 5, COPYING, hand.r1.cur, hand.r1.next).ver
@@ -308,7 +310,7 @@ def test_registers_from_outside_are_checked_and_nothing_of_a_bad_one_is_taken():
     assert hand.register(hand.a) == hand.r1, "nobody need have asked for it"
 
 
-def test_a_register_that_was_adopted_is_synced_before_anything_is_answered_under_it():
+def test_adopted_register_is_synced_to_disk_before_responding():
     hand = Still()
     store, synced = hand.stores[hand.a], []
     real = store.commit
@@ -319,10 +321,10 @@ def test_a_register_that_was_adopted_is_synced_before_anything_is_answered_under
     assert synced == [True, False]
 
 
-# --- puts under a register that holds no longer ---------------------------------------------------
+# --- puts under a stale register ------------------------------------------------------------------
 
 
-def test_a_put_of_phase_0_that_meets_phases_1_and_2_goes_on_under_phase_2():
+def test_put_started_in_phase_0_is_retargeted_to_phase_2():
     hand = Still()
     hand.at(COPYING, hand.b)
     hand.at(SWITCHED, hand.c, hand.d)
@@ -334,15 +336,15 @@ def test_a_put_of_phase_0_that_meets_phases_1_and_2_goes_on_under_phase_2():
 
 
 def two_phases_behind() -> tuple[Hand, m.Message | None]:
-    """a is at phase 0 and hears of nothing; the others have gone on to phase 2."""
+    """Put through a, which is stuck in phase 0 while the others are in phase 2."""
     hand = Still()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)
     hand.lose = lambda src, dst, message: isinstance(message, m.Refused)
     return hand, hand.put(hand.a, "v", flags=0, ms=400, timeout_ms=300)
 
 
-def test_a_coordinator_two_phases_behind_does_not_succeed(monkeypatch):
-    """I3: at phase 2 readers ask a, b, d, of whom its put would have reached only a."""
+def test_coordinator_two_phases_behind_cannot_reach_a_quorum(monkeypatch):
+    """I3: in phase 2, reads go to a, b and d, and the put might have reached only a."""
     hand, answer = two_phases_behind()
     assert (type(answer), answer.code) == (m.Failed, m.TIMED_OUT)
     assert (answer.received, answer.maybe_applied) == (1, 1)
@@ -358,7 +360,7 @@ def test_a_coordinator_two_phases_behind_does_not_succeed(monkeypatch):
 
 
 def held_up_put(w: int = 2, phase: int = COPYING) -> Still:
-    """a's put has b's acknowledgement, or not yet W of them, when c refuses it."""
+    """Start a put through a that b acknowledges, and hold back c's refusal."""
     hand = Still()
     hand.at(phase, hand.c)
     hand.hold = lambda src, dst, message: isinstance(message, m.Refused)
@@ -366,8 +368,8 @@ def held_up_put(w: int = 2, phase: int = COPYING) -> Still:
     return hand
 
 
-def test_a_retarget_in_mid_put_keeps_what_was_acknowledged_and_needs_the_new_list_as_well():
-    """F2: a and b have it; W=3 of a, b, c and of a, b, d lacks c and d, and only they are asked."""
+def test_retargeted_put_keeps_acknowledgements_and_needs_both_replica_lists():
+    """F2: a and b have it. W=3 of both (a, b, c) and (a, b, d) needs only c and d."""
     hand = held_up_put(w=3)
     assert hand.answer() is None
     seen = len(hand.sent)
@@ -382,7 +384,7 @@ def test_a_retarget_in_mid_put_keeps_what_was_acknowledged_and_needs_the_new_lis
     assert sorted(hand.answer().acked) == sorted([hand.a, hand.b, hand.c, hand.d])
 
 
-def test_what_was_acknowledged_before_the_refusal_may_be_enough_for_both_lists():
+def test_acknowledgements_before_a_refusal_can_satisfy_both_replica_lists():
     hand = Still()
     hand.at(COPYING, hand.c)
     hand.hold = lambda src, dst, message: (
@@ -397,7 +399,7 @@ def test_what_was_acknowledged_before_the_refusal_may_be_enough_for_both_lists()
     assert sorted(hand.answer().acked) == sorted([hand.a, hand.b])
 
 
-def test_a_put_that_was_answered_still_brings_its_value_to_the_owner_that_refused():
+def test_acknowledged_put_still_reaches_the_replica_that_refused_it():
     hand = held_up_put()
     assert ok(hand.answer())
     hand.release()
@@ -407,7 +409,7 @@ def test_a_put_that_was_answered_still_brings_its_value_to_the_owner_that_refuse
 
 
 def left_by_the_coordinator() -> tuple[Still, m.Message | None]:
-    """The arc goes from a, b, c to d, b, c; a coordinates at phase 0 what the others do at 3."""
+    """Move from (a, b, c) to (d, b, c); a coordinates in phase 0, the others are in phase 3."""
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(DONE, hand.b, hand.c, hand.d)
@@ -415,8 +417,8 @@ def left_by_the_coordinator() -> tuple[Still, m.Message | None]:
     return hand, hand.put(hand.a, "v", flags=0)
 
 
-def test_a_coordinator_that_owns_the_arc_no_longer_does_not_count_itself(monkeypatch):
-    """C4: it may drop its copy at any moment, and readers do not ask it."""
+def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
+    """C4: it may drop its data at any time, and reads no longer go to it."""
     hand, answer = left_by_the_coordinator()
     assert answer is None, "b alone has it"
     hand.heal()
@@ -442,7 +444,7 @@ def test_a_coordinator_that_owns_the_arc_no_longer_does_not_count_itself(monkeyp
     assert hand.a in answer.acked
 
 
-def test_a_coordinator_that_owns_the_arc_no_longer_succeeds_with_w_of_those_who_do():
+def test_coordinator_that_lost_the_partition_succeeds_with_w_current_replicas():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(DONE, hand.b, hand.c, hand.d)
@@ -454,8 +456,8 @@ def test_a_coordinator_that_owns_the_arc_no_longer_succeeds_with_w_of_those_who_
     assert {hand.b, hand.c, hand.d} <= set(hand.holders())
 
 
-def test_an_acknowledgement_as_a_stand_in_is_none_as_an_owner():
-    """d keeps a hint for c; then it is an owner itself, and its late answer speaks of the hint."""
+def test_fallback_acknowledgement_does_not_count_as_a_replicas():
+    """d stores a hint for c and then becomes a replica. Its late response covers only the hint."""
     hand = Still(nodes=4)
     hand.kill(hand.c)
     hand.hold = lambda src, dst, message: src == hand.d and isinstance(message, m.ReplicateOk)
@@ -480,8 +482,8 @@ def test_an_acknowledgement_as_a_stand_in_is_none_as_an_owner():
     assert hand.values(hand.d) == ["v"]
 
 
-def test_a_stand_in_that_comes_to_own_the_arc_has_a_row_of_its_own_and_counts_once():
-    """C2: d coordinates for a, b, c, none of whom answers; then the arc is d's as well."""
+def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_once():
+    """C2: d coordinates while a, b and c are down, and then becomes a replica itself."""
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
     for name in (hand.a, hand.b, hand.c):
@@ -501,8 +503,8 @@ def test_a_stand_in_that_comes_to_own_the_arc_has_a_row_of_its_own_and_counts_on
     assert hand.values(hand.d) == ["v"]
 
 
-def test_a_put_asks_everybody_under_its_own_register_until_it_is_refused():
-    """F2: the node has heard of phase 1 in another way, and a stand-in is asked under phase 0."""
+def test_put_keeps_its_original_register_until_refused():
+    """F2: the node learns of phase 1 separately, but still contacts a fallback under phase 0."""
     hand = Still()
     hand.lose = lambda src, dst, message: dst == hand.c
     hand.hold = lambda src, dst, message: dst == hand.b
@@ -520,7 +522,7 @@ def test_a_put_asks_everybody_under_its_own_register_until_it_is_refused():
     assert op.register == hand.r1
 
 
-def test_the_questions_of_a_retry_are_asked_anew_and_its_copy_is_one_of_the_new_phase():
+def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
     hand = Still()
     hand.at(COPYING, hand.b, hand.c, hand.d)
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
@@ -537,8 +539,8 @@ def test_the_questions_of_a_retry_are_asked_anew_and_its_copy_is_one_of_the_new_
     assert {(msg.ver, msg.phase) for msg in copies} == {hand.r1[:2]}
 
 
-def test_an_arc_that_moves_while_a_retry_asks_is_minted_under_what_holds_then():
-    """Nobody refused; the node was told in another way. What it stores then is of that phase."""
+def test_retry_uses_the_register_that_is_current_after_its_put_id_lookup():
+    """No replica refused; the node learned of the new phase separately."""
     hand = Still()
     hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
     hand.put(hand.a, "v", attempt=1, ms=4)
@@ -551,7 +553,7 @@ def test_an_arc_that_moves_while_a_retry_asks_is_minted_under_what_holds_then():
     assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
 
 
-def test_a_retry_that_asks_while_its_coordinator_loses_the_arc_is_kept_for_the_owners():
+def test_retry_becomes_a_hint_when_its_coordinator_loses_the_partition():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
@@ -565,7 +567,7 @@ def test_a_retry_that_asks_while_its_coordinator_loses_the_arc_is_kept_for_the_o
     assert {hand.b, hand.c, hand.d} <= set(hand.holders())
 
 
-def test_a_strict_retry_whose_coordinator_loses_the_arc_is_refused_with_nothing_done():
+def test_strict_retry_fails_unapplied_when_its_coordinator_loses_the_partition():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
@@ -578,7 +580,7 @@ def test_a_strict_retry_whose_coordinator_loses_the_arc_is_refused_with_nothing_
     assert hand.holders() == []
 
 
-# --- levels over two lists ------------------------------------------------------------------------
+# --- consistency levels over two replica lists ----------------------------------------------------
 
 
 def test_w_1_needs_one_of_each_list():
@@ -596,7 +598,7 @@ def test_w_1_needs_one_of_each_list():
     assert ok(hand.answer())
 
 
-def test_pw_needs_that_many_owners_of_each_list_themselves():
+def test_pw_must_be_met_by_real_replicas_in_each_list():
     hand = Still(nodes=6)
     hand.at(COPYING)
     hand.kill(hand.d)
@@ -607,7 +609,7 @@ def test_pw_needs_that_many_owners_of_each_list_themselves():
     assert ok(hand.put(hand.a, "v", pw=2, w=3)), "a and b are in both; a stand-in is W's third"
 
 
-def test_stand_ins_keep_the_write_for_any_owner_of_either_list():
+def test_fallbacks_store_hints_for_replicas_of_either_list():
     hand = Still(nodes=6)
     hand.at(COPYING)
     hand.kill(hand.c)
@@ -621,8 +623,8 @@ def test_stand_ins_keep_the_write_for_any_owner_of_either_list():
     assert (strict.code, strict.maybe_applied) == (m.UNAVAILABLE, 0)
 
 
-def test_a_scarce_stand_in_stands_for_an_owner_of_both_lists():
-    """Of a, b, c and d, b, c only c and, beside the owners, one node are left."""
+def test_only_fallback_covers_a_replica_that_is_in_both_lists():
+    """Moving from (a, b, c) to (d, b, c), with only c and one other node running."""
     hand = Still(nodes=5)
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(COPYING)
@@ -638,7 +640,7 @@ def test_a_scarce_stand_in_stands_for_an_owner_of_both_lists():
     assert (refused.code, refused.maybe_applied) == (m.UNAVAILABLE, 0), "nothing was begun"
 
 
-def test_a_put_for_which_no_owner_answers_is_kept_for_both_lists():
+def test_put_with_all_replicas_down_is_hinted_for_both_lists():
     hand = Still(nodes=7)
     hand.at(COPYING)
     for name in (hand.a, hand.b, hand.c, hand.d):
@@ -656,7 +658,7 @@ def test_a_put_for_which_no_owner_answers_is_kept_for_both_lists():
 
 @pytest.mark.parametrize("grows", [True, False])
 @pytest.mark.parametrize("level", [3, m.ALL])
-def test_levels_go_by_the_longer_list_and_ask_no_more_of_the_shorter_than_it_has(grows, level):
+def test_consistency_level_is_validated_by_the_longer_list_and_capped_by_the_shorter(grows, level):
     hand = Still(nodes=4)
     short, long = (hand.a, hand.b), hand.owners()
     lists = (short, long) if grows else (long, short)
@@ -670,7 +672,7 @@ def test_levels_go_by_the_longer_list_and_ask_no_more_of_the_shorter_than_it_has
     assert hand.get(hand.a, r=4).code == m.INVALID
 
 
-def test_a_level_that_was_within_reach_when_the_put_began_stays_so_when_the_list_gets_shorter():
+def test_put_succeeds_when_the_replica_list_shrinks_below_w():
     hand = Still(nodes=4)
     hand.plan(hand.owners(), (hand.a, hand.b))
     hand.at(DONE, hand.b, hand.c)
@@ -679,14 +681,14 @@ def test_a_level_that_was_within_reach_when_the_put_began_stays_so_when_the_list
     assert sorted(answer.acked) == sorted([hand.a, hand.b])
 
 
-# --- reads under a register that holds no longer --------------------------------------------------
+# --- reads under a stale register -----------------------------------------------------------------
 
 
-def test_a_read_begins_again_under_the_register_that_it_was_refused_with():
+def test_refused_read_restarts_under_the_new_register():
     hand = Still()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)
     assert ok(hand.put(hand.b, "v", w=m.ALL))
-    hand.nodes[hand.a].table.registers[hand.arc()] = hand.r0  # as if it had never heard
+    hand.nodes[hand.a].table.registers[hand.arc()] = hand.r0  # undo the update
     hand.nodes[hand.a].table._readers[hand.arc()] = hand.r0.readers
     hand.nodes[hand.a].table._writers[hand.arc()] = hand.r0.cur
     hand.sent.clear()
@@ -697,8 +699,8 @@ def test_a_read_begins_again_under_the_register_that_it_was_refused_with():
     assert hand.nodes[hand.a].stats["gets_restarted"] == 1
 
 
-def test_answers_of_two_phases_do_not_add_up_to_one_quorum():
-    """b answers at phase 0 and is slow about it; c refuses with phase 2. b's answer is not used."""
+def test_responses_from_different_phases_do_not_form_a_quorum():
+    """b responds late in phase 0, after c has refused with phase 2. b's response is ignored."""
     hand = Still()
     hand.put(hand.a, "v", w=m.ALL)
     hand.hold = lambda src, dst, message: isinstance(message, m.Fetched) and src == hand.b
@@ -718,7 +720,7 @@ def test_answers_of_two_phases_do_not_add_up_to_one_quorum():
     assert sorted(hand.answer().acked) == sorted([hand.a, hand.b, hand.d])
 
 
-def test_a_node_that_reads_do_not_ask_any_more_does_not_count_itself():
+def test_former_read_replica_does_not_count_itself():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.put(hand.a, "v", w=m.ALL)
@@ -729,8 +731,8 @@ def test_a_node_that_reads_do_not_ask_any_more_does_not_count_itself():
     assert len(answer.acked) == 2
 
 
-def test_a_repair_that_is_refused_is_sent_again_or_given_up_and_the_read_answered():
-    """The quorum of the read stands; only whom there is to repair has changed."""
+def test_read_completes_when_its_read_repair_is_refused():
+    """The read quorum is still valid; the repair is resent or dropped, depending on ownership."""
     for loser in ("b", "c"):
         hand = Still()
         old = {"b": hand.b, "c": hand.c}[loser]
@@ -751,8 +753,8 @@ def test_a_repair_that_is_refused_is_sent_again_or_given_up_and_the_read_answere
         assert (hand.values(old) == ["1", "2"]) == (loser == "b")
 
 
-def test_what_was_acknowledged_at_one_phase_is_read_at_the_next_by_somebody_else():
-    """Two clients, each with a coordinator of its own, at phases that follow on each other."""
+def test_write_acknowledged_in_one_phase_is_visible_in_the_next():
+    """Two clients use different coordinators, which are in consecutive phases."""
     for before, after in ((STABLE, COPYING), (COPYING, SWITCHED), (SWITCHED, DONE)):
         hand = Still()
         hand.at(before)
@@ -768,10 +770,10 @@ def test_what_was_acknowledged_at_one_phase_is_read_at_the_next_by_somebody_else
         assert hand.register(hand.a) == hand.phases[after]
 
 
-# --- requests that are passed on ------------------------------------------------------------------
+# --- forwarded requests ---------------------------------------------------------------------------
 
 
-def test_a_request_passed_on_to_a_node_that_lost_the_arc_goes_to_those_who_have_it():
+def test_request_forwarded_to_a_former_replica_is_redirected():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(DONE, hand.a, hand.b, hand.c, hand.d)
@@ -786,7 +788,7 @@ def test_a_request_passed_on_to_a_node_that_lost_the_arc_goes_to_those_who_have_
     assert hand.read(via) == ["v"]
 
 
-def test_a_request_passed_on_to_an_owner_that_does_not_know_it_yet_is_served_once_it_was_told():
+def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     via = hand.rest[0]
@@ -799,7 +801,7 @@ def test_a_request_passed_on_to_an_owner_that_does_not_know_it_yet_is_served_onc
     assert hand.read(via) == ["v"]
 
 
-def test_a_put_passed_on_again_after_a_refusal_is_minted_once_and_a_second_refusal_is_ignored():
+def test_reforwarded_put_gets_one_dot_and_ignores_a_duplicate_refusal():
     hand = Still()
     hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
     hand.at(COPYING, hand.a, hand.b, hand.c, hand.d)
@@ -820,15 +822,15 @@ def test_a_put_passed_on_again_after_a_refusal_is_minted_once_and_a_second_refus
     assert clock[0][1] == 1
 
 
-def test_an_owner_that_refused_twice_may_be_at_work_and_its_failure_is_no_proof_that_it_is_not():
-    """The second refusal was a copy of the first (I2)."""
+def test_forwarded_put_is_maybe_applied_after_a_duplicate_refusal():
+    """I2: the replica may still apply one attempt, although it rejected another."""
     hand = Still()
     via = hand.rest[0]
     hand.at(COPYING, hand.a)
     hand.hold = lambda src, dst, message: (
         dst == via and isinstance(message, (m.Refused, m.Forwarded))
     )
-    hand.put(via, "v", ms=200, timeout_ms=1_000)  # the next owner has it when a's refusal arrives
+    hand.put(via, "v", ms=200, timeout_ms=1_000)  # moves on to b before a's refusal arrives
     refusal = next(
         entry for entry in hand.sent if isinstance(entry[2], m.Refused) and entry[1] == via
     )
@@ -846,7 +848,7 @@ def test_an_owner_that_refused_twice_may_be_at_work_and_its_failure_is_no_proof_
     assert hand.holders()
 
 
-def test_a_refusal_does_not_use_up_the_patience_of_the_next_owner():
+def test_refusal_restarts_the_forwarding_timeout():
     hand = Still()
     via = hand.rest[0]
     hand.at(COPYING, hand.a)
@@ -854,17 +856,17 @@ def test_a_refusal_does_not_use_up_the_patience_of_the_next_owner():
     hand.hold = lambda src, dst, message: isinstance(message, m.Refused) and dst == via
     hand.put(via, "v", ms=100, timeout_ms=1_000)
     hand.release()
-    hand.run(100)  # 200 ms after the first: the owner asked last has had 100 of its 150
+    hand.run(100)  # 200 ms in total, but only 100 of 150 ms since the last forward
     assert len([1 for src, _, msg in hand.sent if src == via and isinstance(msg, m.Forward)]) == 2
     hand.run(60)
     assert len([1 for src, _, msg in hand.sent if src == via and isinstance(msg, m.Forward)]) == 3
 
 
-# --- nodes that do not serve ----------------------------------------------------------------------
+# --- nodes that are not serving -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("code", [m.NOT_READY, m.NOT_A_MEMBER])
-def test_a_node_that_is_closed_refuses_clients_with_its_reason_and_does_nothing(code):
+def test_non_serving_node_rejects_clients_with_its_reason(code):
     hand = Still()
     hand.nodes[hand.a].cluster.closed = (code, "ask another node")
     for answer in (hand.put(hand.a, "v"), hand.get(hand.a)):
@@ -878,14 +880,14 @@ def test_a_node_that_is_closed_refuses_clients_with_its_reason_and_does_nothing(
     assert not hand.asked(m.Replicate, m.Fetch, m.Forward)
 
 
-def test_a_node_that_is_closed_still_stores_and_answers_for_others():
+def test_non_serving_node_still_acts_as_a_replica():
     hand = Still()
     hand.nodes[hand.b].cluster.closed = (m.NOT_READY, "wait")
     assert ok(hand.put(hand.a, "v", w=m.ALL))
     assert hand.read(hand.a, r=m.ALL) == ["v"]
 
 
-def test_a_request_passed_on_to_a_closed_owner_goes_to_the_next_one():
+def test_request_forwarded_to_a_non_serving_replica_goes_to_the_next():
     hand = Still()
     via = hand.rest[0]
     hand.nodes[hand.a].cluster.closed = (m.NOT_READY, "wait")
@@ -894,8 +896,8 @@ def test_a_request_passed_on_to_a_closed_owner_goes_to_the_next_one():
     assert hand.nodes[via].stats["forwarded_to_a_closed_node"] == 2
 
 
-def test_where_all_owners_are_closed_the_node_that_was_asked_acts_itself():
-    """After a restart of all: owners that have not heard of the ring store and answer, too."""
+def test_node_coordinates_itself_when_no_replica_is_serving():
+    """After a full restart, replicas handle peer requests before they serve clients."""
     hand = Still()
     via = hand.rest[0]
     hand.put(hand.a, "v", w=m.ALL)
@@ -905,7 +907,7 @@ def test_where_all_owners_are_closed_the_node_that_was_asked_acts_itself():
     assert ok(hand.put(via, "w", mode=m.BLIND, ms=100))
 
 
-def test_a_removed_node_refuses_whatever_it_believes_to_own():
+def test_removed_node_rejects_requests_for_its_own_partitions():
     hand = Still()
     assert hand.nodes[hand.a].cluster.take("w/" + hand.a, (2, REMOVED, 1, 0))
     answer = hand.put(hand.a, "v")
@@ -918,7 +920,7 @@ def test_a_removed_node_refuses_whatever_it_believes_to_own():
     assert hand.holders("p") == []
 
 
-def test_a_removed_node_takes_no_hint_toward_w():
+def test_removed_node_does_not_accept_hints():
     hand = Still(6)
     hand.put(hand.a, "v")
     (member, removed) = hand.rest

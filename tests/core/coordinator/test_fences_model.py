@@ -1,15 +1,14 @@
-"""A small model of one key while one of its replicas moves: no reader misses what was acknowledged.
+"""A model of one key while a replica moves: no read may miss an acknowledged write.
 
-Replicas hold a register and the number of the last write that reached them; coordinators hold a
-register, which is as old as it happens to be. Each step of a run is one message of one operation,
-of the driver of the move, or of gossip; every fourth message finds nobody. Who is read, who is
-written and how many that takes, and how many must know a phase before the next one begins, is asked
-of the real functions. Quorums are strict: stand-ins promise less.
+Replicas hold an ownership register and the number of the last write that reached them. Coordinators
+hold a register that may be stale. Each step delivers one message of a request, of the move's driver
+or of gossip, and a quarter of the messages are lost. Read and write sets, quorum sizes and the
+confirmations needed for the next phase come from the real functions. Quorums are strict, because
+sloppy quorums guarantee less.
 
-The rules are worth what they catch: without any one of them some read is stale.
-
-Of 80,000 runs of such a model 2,968 had stale reads without fences, 856 without joint writes, 318
-with a flip in one step, and none with all of them.
+Every rule is necessary: without any one of them, some read is stale. In 80,000 runs of such a
+model, 2,968 had stale reads without fences, 856 without joint writes, 318 with a one-step switch,
+and none with all the rules.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ LEVELS = [(3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 3, 3)]  # N, R, W
 
 
 class Write:
-    """A put under way: who has it, of those who have to."""
+    """A put in flight, with the replicas that have acknowledged it."""
 
     def __init__(self, model: Model, number: int, register: Register) -> None:
         self.model = model
@@ -51,7 +50,7 @@ class Write:
         self.homes = {name: name for name in self.homes if name in self.owners}
 
     def take(self, name: str) -> bool:
-        """One more has it; whether that is enough."""
+        """Store the write on one replica. Return whether the quorum is met."""
         replica = self.model.replicas[name]
         replica.number = max(replica.number, self.number)
         if name in self.owners:
@@ -60,7 +59,7 @@ class Write:
 
 
 class Read:
-    """A get under way: `least` is what had been acknowledged when it began."""
+    """A get in flight. `least` is the last write acknowledged before it began."""
 
     def __init__(self, model: Model, least: int, register: Register) -> None:
         self.model = model
@@ -81,7 +80,7 @@ class Read:
 
 
 class Model:
-    """One run: a ring of n owners, of which one is replaced, and what its clients see."""
+    """One run: clients read and write while one of n replicas is replaced."""
 
     def __init__(self, seed: int, levels: tuple[int, int, int], variant: str) -> None:
         n, r, w = levels
@@ -92,7 +91,7 @@ class Model:
         loser = self.rng.randrange(n)
         coming = tuple("new" if i == loser else name for i, name in enumerate(cur))
         stable = Register(FIRST_VER, STABLE, tie_of(cur, ()), cur, ())
-        self.move = ring.proposal(1, COPYING, cur, coming)  # as the driver has brought it
+        self.move = ring.proposal(1, COPYING, cur, coming)  # the driver's current register
         self.replicas = {name: SimpleNamespace(register=stable, number=0) for name in (*cur, "new")}
         self.replicas["new"].register = self.move
         self.known = [stable] * COORDINATORS
@@ -132,7 +131,7 @@ class Model:
             self.under_way.append(Read(self, self.acked, register))
 
     def ask(self, op: Write | Read) -> None:
-        """One message of an operation to one of its owners, and the answer (F1, F2)."""
+        """Send one message of an operation to a replica, and handle the response (F1, F2)."""
         name = self.rng.choice(op.owners)
         if self.rng.random() < 0.25:
             return
@@ -149,14 +148,14 @@ class Model:
                 self.acked = max(self.acked, op.number)
 
     def learn(self, register: Register) -> None:
-        """One of the coordinators hears of a register."""
+        """Give a register to a random coordinator."""
         at = self.rng.randrange(COORDINATORS)
         self.known[at] = max(self.known[at], register)
 
     # --- the move ---------------------------------------------------------------------------------
 
     def tell(self, name: str, register: Register) -> None:
-        """A replica adopts a register; who owns the arc no longer may have dropped it at once."""
+        """Give a register to a replica. A former replica drops its data immediately."""
         replica = self.replicas[name]
         replica.register = max(replica.register, register)
         if replica.register.phase == DONE and name not in replica.register.cur:
@@ -169,7 +168,7 @@ class Model:
             self.tell(self.rng.choice(list(self.replicas)), register)
 
     def drive(self) -> None:
-        """The gaining node takes one step of its move, if whoever it asks is there."""
+        """Let the incoming replica take one step of its move, unless the message is lost."""
         move, config = self.move, self.config
         cur = self.move.cur
         if move.phase == DONE or self.rng.random() < 0.25:
@@ -219,5 +218,5 @@ def test_no_read_misses_an_acknowledged_write_while_a_replica_moves(levels):
 @pytest.mark.parametrize(
     "variant", ["no fence", "one list", "one step", "no wait", "one source", "copied at once"]
 )
-def test_without_one_of_the_rules_some_read_does(variant):
+def test_omitting_any_rule_causes_a_stale_read(variant):
     assert sum(stale_reads(variant, levels, 600) for levels in LEVELS) > 0

@@ -30,7 +30,7 @@ def outcomes(hand: Hand) -> Counter[object]:
 
 def test_other_keys_overtake_a_burst_and_every_update_is_applied_once():
     hand, node = burst(20)
-    hand.update(node, cv.MAP, COUNT, put_id="p19", attempt=1, ms=0)  # a retry of a queued one
+    hand.update(node, cv.MAP, COUNT, put_id="p19", attempt=1, ms=0)  # a retry of a queued update
     small = hand.update(node, cv.MAP, COUNT, put_id="s", key="small", ms=4)
     assert isinstance(small, m.PutOk)
     assert len(hand.replies) <= 3

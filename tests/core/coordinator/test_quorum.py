@@ -1,4 +1,4 @@
-"""Puts and gets through a ring in the hand: who is asked, who counts, what the client hears."""
+"""Quorum reads and writes: which replicas are contacted, which count, and the response."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dynamo.core.base import messages as m
 from tests.support.hand import Hand
 
 
-def test_a_put_is_answered_at_w_and_reaches_every_owner():
+def test_put_is_acknowledged_at_w_and_reaches_every_replica():
     hand = Hand()
     a, b, c = hand.owners()
     answer = hand.put(a, "v")
@@ -21,7 +21,7 @@ def test_a_put_is_answered_at_w_and_reaches_every_owner():
     assert hand.record(a) == hand.record(b) == hand.record(c)
 
 
-def test_a_get_asks_one_other_owner_with_the_digest_and_hears_same():
+def test_get_sends_a_digest_to_one_other_replica():
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v")
@@ -61,7 +61,7 @@ def test_a_blind_delete_removes_nothing():
     assert hand.read(a) == ["v1"]
 
 
-def test_an_expired_value_is_hidden_and_still_in_the_clock():
+def test_expired_value_is_hidden_but_still_stored():
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1", ttl_ms=50)
@@ -72,7 +72,7 @@ def test_an_expired_value_is_hidden_and_still_in_the_clock():
 
 
 @pytest.mark.parametrize(("r", "counted"), [(1, 1), (m.QUORUM, 2), (m.ALL, 3), (m.DEFAULT, 2)])
-def test_levels_of_a_read(r, counted):
+def test_read_waits_for_r_replicas(r, counted):
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "v")
@@ -81,7 +81,7 @@ def test_levels_of_a_read(r, counted):
 
 
 @pytest.mark.parametrize("levels", [{"w": 4}, {"pw": 4}, {"w": -7}])
-def test_a_level_that_no_ring_like_this_can_meet_is_refused_with_nothing_done(levels):
+def test_impossible_consistency_level_is_rejected_without_writing(levels):
     hand = Hand()
     a = hand.owners()[0]
     answer = hand.put(a, "v", **levels)
@@ -90,7 +90,7 @@ def test_a_level_that_no_ring_like_this_can_meet_is_refused_with_nothing_done(le
     assert hand.get(a, r=4).code == m.INVALID
 
 
-def test_a_slow_owner_is_hedged_and_its_late_answer_repairs_it():
+def test_slow_replica_is_hedged_and_repaired_after_its_late_response():
     hand = Hand()
     a = hand.owners()[0]
     b, c = hand.nodes[a].table.others(hand.arc(), a)
@@ -108,7 +108,7 @@ def test_a_slow_owner_is_hedged_and_its_late_answer_repairs_it():
     assert hand.values(b) == ["v2"], "a straggler is repaired"
 
 
-def test_read_repair_before_the_answer():
+def test_repair_first_read_waits_for_read_repair():
     hand = Hand(exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
@@ -122,7 +122,7 @@ def test_read_repair_before_the_answer():
     assert isinstance(hand.answer(), m.GetOk)
 
 
-def test_with_two_of_three_owners_down_a_sloppy_put_uses_stand_ins_and_a_strict_one_is_refused():
+def test_with_two_replicas_down_sloppy_put_succeeds_and_strict_put_fails():
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
     hand.kill(b)
@@ -139,7 +139,7 @@ def test_with_two_of_three_owners_down_a_sloppy_put_uses_stand_ins_and_a_strict_
     assert hand.read(a) == ["v1"], "a refusal did nothing"
 
 
-def test_a_sloppy_read_finds_the_hint_that_a_stand_in_holds():
+def test_sloppy_read_counts_a_hint_on_a_fallback_node():
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
     hand.kill(b)
@@ -151,7 +151,7 @@ def test_a_sloppy_read_finds_the_hint_that_a_stand_in_holds():
     assert any(name not in (a, b, c) for name in answer.acked)
 
 
-def test_a_node_that_is_no_owner_forwards_once():
+def test_non_replica_forwards_each_request_once():
     hand = Hand(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -161,7 +161,7 @@ def test_a_node_that_is_no_owner_forwards_once():
     assert len([1 for src, _, msg in hand.sent if isinstance(msg, m.Forward)]) == 2
 
 
-def test_a_forward_that_meets_a_silent_owner_goes_to_the_next_as_a_further_attempt():
+def test_forward_to_an_unresponsive_replica_is_retried_on_the_next():
     hand = Hand(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -172,8 +172,8 @@ def test_a_forward_that_meets_a_silent_owner_goes_to_the_next_as_a_further_attem
     assert any(isinstance(msg, m.AskId) for _, _, msg in hand.sent)
 
 
-def test_the_other_owner_is_asked_before_a_hurried_read_is_over():
-    """I13: a hedge was due after the deadline, as it may be as late as p99."""
+def test_read_is_hedged_before_a_short_deadline():
+    """I13 regression: the hedge delay, which follows p99, ran past the deadline."""
     hand = Hand(hedge_ms_max=200)
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -182,8 +182,8 @@ def test_the_other_owner_is_asked_before_a_hurried_read_is_over():
         assert isinstance(hand.get(a, timeout_ms=100, ms=100), m.GetOk)
 
 
-def test_an_owner_that_hears_nothing_leaves_time_for_the_next_when_the_client_is_in_a_hurry():
-    """I13: it still spoke, so it was UP, asked first, and waited for to the end."""
+def test_forwarding_leaves_time_for_a_second_replica_under_a_short_deadline():
+    """I13 regression: a replica that could send but not receive stayed UP and used up the time."""
     hand = Hand(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -193,7 +193,7 @@ def test_an_owner_that_hears_nothing_leaves_time_for_the_next_when_the_client_is
     assert isinstance(hand.put(spare, "v2", timeout_ms=140, ms=140), m.PutOk)
 
 
-def test_a_silent_owner_gets_a_stand_in_after_the_replica_timeout():
+def test_unresponsive_replica_gets_a_fallback_after_the_replica_timeout():
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst == b
@@ -204,7 +204,7 @@ def test_a_silent_owner_gets_a_stand_in_after_the_replica_timeout():
     assert not hand.nodes[a].operations.pending, "the operation is over once everybody is covered"
 
 
-def test_a_value_over_the_limit_and_a_key_over_the_limit_are_refused_with_the_numbers():
+def test_oversized_value_or_key_is_rejected_with_size_and_limit():
     hand = Hand(value_bytes_max=100, key_bytes_max=10)
     a = hand.owners()[0]
     answer = hand.put(a, "x" * 101, put_id="x")
@@ -226,13 +226,13 @@ def test_a_full_disk_refuses_puts_and_keeps_reads_and_deletes():
     assert isinstance(hand.put(a, "v3"), m.PutOk)
 
 
-def test_a_synced_write_asked_of_a_node_without_a_disk_is_refused():
+def test_durable_write_to_an_in_memory_node_is_rejected():
     hand = Hand()
     answer = hand.put(hand.owners()[0], "v", flags=m.SLOPPY | m.DURABLE)
     assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
 
 
-def test_a_request_number_of_an_earlier_life_counts_nowhere():
+def test_acknowledgement_from_before_a_restart_is_ignored():
     """C1: late acknowledgements after a restart do not count toward another operation."""
     hand = Hand()
     a, b, c = hand.owners()
@@ -250,7 +250,7 @@ def test_a_request_number_of_an_earlier_life_counts_nowhere():
     assert hand.answer() is None
 
 
-def test_a_message_of_the_wrong_side_is_counted_and_dropped():
+def test_client_message_from_a_peer_and_vice_versa_are_dropped():
     hand = Hand()
     node = hand.nodes["n1"]
     hand.flying.append(("client", "n1", m.Ping(1)))
@@ -274,8 +274,8 @@ def test_a_malformed_object_from_a_peer_changes_nothing():
     assert hand.read(a) == ["v1"]
 
 
-def test_an_acknowledgement_from_before_a_disk_was_lost_counts_nowhere():
-    """C1: start counters begin anew with the disk, numbers must not."""
+def test_acknowledgement_from_before_a_disk_wipe_is_ignored():
+    """C1: the boot counter resets with the disk, but request ids must not repeat."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk) and dst == a
@@ -293,8 +293,8 @@ def test_an_acknowledgement_from_before_a_disk_was_lost_counts_nowhere():
     assert hand.answer() is None
 
 
-def test_a_refusal_of_the_second_owner_does_not_speak_for_the_silent_first():
-    """C1: "nothing was done" was passed on of a put that was applied."""
+def test_second_replicas_rejection_is_not_returned_while_the_first_is_pending():
+    """C1 regression: a put that had been applied was reported as not applied."""
     hand = Hand(nodes=5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -312,7 +312,7 @@ def test_a_refusal_of_the_second_owner_does_not_speak_for_the_silent_first():
     assert isinstance(hand.answer(), m.PutOk)
 
 
-def test_an_owner_that_is_not_synced_does_not_count_toward_pr_either():
+def test_unsynced_replica_does_not_count_toward_pr():
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -325,7 +325,7 @@ def test_an_owner_that_is_not_synced_does_not_count_toward_pr_either():
     assert hand.read(a, pr=2) == ["v1"]
 
 
-def test_an_owner_whose_answer_did_not_count_is_asked_last_for_a_second():
+def test_unsynced_replica_is_read_last_for_one_second():
     hand = Hand()
     a = hand.owners()[0]
     b, c = hand.nodes[a].table.others(hand.arc(), a)
@@ -347,8 +347,8 @@ def test_an_owner_whose_answer_did_not_count_is_asked_last_for_a_second():
     assert asked() == [b, c]
 
 
-def test_repairs_are_awaited_for_their_own_time_not_for_the_hedge_that_was_due():
-    """The hedge's wake gave repairs up a millisecond after they left."""
+def test_hedge_timer_does_not_cut_read_repair_short():
+    """Regression: the hedge timer abandoned repairs a millisecond after they were sent."""
     hand = Hand(exchange_ms=1_000_000, hedge_ms_max=6)
     a = hand.owners()[0]
     b, c = hand.nodes[a].table.others(hand.arc(), a)
@@ -363,8 +363,8 @@ def test_repairs_are_awaited_for_their_own_time_not_for_the_hedge_that_was_due()
     assert [payload for _, payload in hand.answer().values] == [b"2", b"1"]
 
 
-def test_a_read_of_all_owners_asks_again_where_a_frame_was_lost():
-    """One lost answer, and a read at r=3 waited for it to its deadline."""
+def test_read_of_all_replicas_retries_after_a_lost_response():
+    """Regression: after one lost response, a read at r=3 waited until its deadline."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "v1")
@@ -377,8 +377,8 @@ def test_a_read_of_all_owners_asks_again_where_a_frame_was_lost():
 
 
 @pytest.mark.parametrize("via", [0, 1])
-def test_a_read_of_all_owners_asks_again_whose_answer_did_not_count_yet(via):
-    """An owner was synced 20 ms after it was asked, and nobody asked it again."""
+def test_read_of_all_replicas_retries_an_unsynced_replica(via):
+    """Regression: a replica became synced 20 ms after it was asked, and was not asked again."""
     hand = Hand()
     owners = hand.owners()
     back = owners[1]
@@ -396,22 +396,22 @@ def test_a_read_of_all_owners_asks_again_whose_answer_did_not_count_yet(via):
     assert [payload for _, payload in hand.answer().values] == [b"v1"]
 
 
-def test_a_read_that_the_owners_in_reach_cannot_answer_is_refused_before_its_deadline():
-    """The client heard nothing, though the owner and every stand-in had answered at once."""
+def test_read_fails_fast_when_too_few_replicas_are_reachable():
+    """Regression: the client kept waiting although every reachable node had responded."""
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
     hand.put(a, "v1")
     spare = next(name for name in hand.names if name not in (a, b, c))
     hand.isolate(a, spare)
-    hand.run(600)  # until they are DOWN to each other
+    hand.run(600)  # until the two sides see each other as DOWN
     answer = hand.get(a, ms=20)
     assert answer is not None, "nobody is left who could answer, and the client still waits"
     assert (type(answer), answer.code, answer.received) == (m.Failed, m.UNAVAILABLE, 1)
     assert hand.read(b) == ["v1"], "the side with two owners reads"
 
 
-def test_a_hint_alone_does_not_answer_a_strict_read():
-    """PR counts owners: the only one was cut off, and not DOWN yet."""
+def test_hint_does_not_count_toward_pr():
+    """PR counts only real replicas. The single replica is unreachable, but not yet DOWN."""
     hand = Hand(nodes=3, n=1)
     (owner,) = hand.owners()
     spare = next(name for name in hand.names if name != owner)
@@ -424,10 +424,10 @@ def test_a_hint_alone_does_not_answer_a_strict_read():
     assert not [reply for reply in hand.replies if isinstance(reply, m.GetOk) and reply.req == 77]
 
 
-# --- reads that their clients coordinate ----------------------------------------------------------
+# --- client-coordinated reads ---------------------------------------------------------------------
 
 
-def test_an_owner_answers_with_its_own_copy_and_says_how_many_are_needed():
+def test_direct_read_returns_the_local_row_and_the_required_quorum():
     hand = Hand(4)
     a, b, c = hand.owners()
     (spare,) = {*hand.names} - {a, b, c}
@@ -447,7 +447,7 @@ def test_an_owner_answers_with_its_own_copy_and_says_how_many_are_needed():
     assert (passed_on.part, len(passed_on.acked)) == (0, 2), "no owner: one coordinates"
 
 
-def test_an_owner_whose_copy_is_no_evidence_coordinates_the_read():
+def test_unsynced_replica_coordinates_a_direct_read():
     hand = Hand()
     a, *_ = hand.owners()
     hand.put(a, "v")

@@ -1,4 +1,4 @@
-"""Updates of convergent values in a ring in the hand: merged at the mint, applied once (T4)."""
+"""CRDT updates: merged on the coordinator and applied at most once (T4)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BY_ONE = [[], INCREMENT, 1]
 
 
 def at_work(nodes: int = 3, **config: Any) -> Hand:
-    """A ring whose nodes have been up for longer than any request lasts."""
+    """Return a ring that has been up for longer than the maximum request timeout."""
     hand = Hand(nodes, timeout_ms_max=1000, **config)
     hand.run(1000)
     return hand
@@ -31,7 +31,7 @@ def lose_answers(src: str, dst: str, message: m.Message) -> bool:
     return isinstance(message, m.ReplicateOk)
 
 
-def test_increments_at_any_owner_add_up_and_leave_one_value():
+def test_increments_on_any_replica_add_up_without_siblings():
     hand = at_work()
     a, b, c = hand.owners()
     for i, via in enumerate((a, b, c, a, b)):
@@ -41,7 +41,7 @@ def test_increments_at_any_owner_add_up_and_leave_one_value():
     assert len(dvv.values_of(hand.row(a))) == 1
 
 
-def test_increments_on_both_sides_of_a_split_are_merged_by_readers_and_by_the_next_one():
+def test_increments_across_a_network_partition_are_merged_on_read_and_update():
     hand = at_work()
     a, b, c = hand.owners()
     count(hand, a, "p0")
@@ -56,7 +56,7 @@ def test_increments_on_both_sides_of_a_split_are_merged_by_readers_and_by_the_ne
     assert hand.merged(a) == 4
 
 
-def test_a_retry_at_the_same_node_is_applied_once_also_after_later_updates():
+def test_retry_on_the_same_node_is_applied_once_even_after_later_updates():
     hand = at_work()
     a = hand.owners()[0]
     hand.lose = lose_answers
@@ -77,8 +77,8 @@ def test_a_first_attempt_that_comes_after_the_retry_is_not_applied_again():
     assert hand.merged(a) == 2
 
 
-def test_a_retry_elsewhere_would_count_twice_which_is_why_clients_do_not():
-    """What (T4) rests on: the first attempt is on one disk, and nobody else has heard of it."""
+def test_increment_retried_on_another_node_counts_twice():
+    """Why clients never do this (T4): only the first node knows about the first attempt."""
     hand = at_work()
     a, b, _ = hand.owners()
     hand.lose = lambda src, dst, message: src == a
@@ -88,7 +88,7 @@ def test_a_retry_elsewhere_would_count_twice_which_is_why_clients_do_not():
     assert hand.merged(b) == 2
 
 
-def test_a_node_that_lost_its_disk_cannot_tell_and_says_so():
+def test_retry_on_a_wiped_node_reports_an_unknown_outcome():
     hand = at_work()
     a, b, _ = hand.owners()
     hand.lose = lose_answers
@@ -96,19 +96,19 @@ def test_a_node_that_lost_its_disk_cannot_tell_and_says_so():
     hand.heal()
     hand.kill(a)
     hand.wipe(a)
-    count(hand, b, "p2")  # and p1 is in no row any more
+    count(hand, b, "p2")  # p1 is no longer in any row
     hand.start(a)
     hand.run(300)
-    hand.nodes[a].replica.ids.revive(b"p1".ljust(16, b"."))  # as if nobody had told it
+    hand.nodes[a].replica.ids.revive(b"p1".ljust(16, b"."))  # as if it never learned the id
     answer = count(hand, a, "p1", attempt=1, timeout_ms=500)
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.TIMED_OUT, 1)
     assert hand.merged(b) == 2
-    hand.run(500)  # no update of before can come any more
+    hand.run(500)  # longer than any earlier update can be in flight
     assert isinstance(count(hand, a, "p3", attempt=1, timeout_ms=500), m.PutOk)
     assert hand.merged(b) == 3
 
 
-def test_a_node_that_was_killed_knows_what_it_had_applied():
+def test_applied_update_ids_survive_a_crash():
     hand = at_work()
     a, b, _ = hand.owners()
     hand.lose = lambda src, dst, message: src == a
@@ -122,14 +122,14 @@ def test_a_node_that_was_killed_knows_what_it_had_applied():
     assert hand.merged(b) == 2
 
 
-def test_that_ids_were_forgotten_is_known_after_a_restart_for_as_long_as_it_matters():
+def test_retry_after_id_eviction_and_restart_reports_an_unknown_outcome():
     hand = at_work(ids_max=1)
     a, b, _ = hand.owners()
     hand.lose = lose_answers
     count(hand, a, "p1", timeout_ms=1000)
     hand.heal()
     count(hand, a, "p2")
-    count(hand, a, "p3")  # the ids of p1 and p2 are superseded, and one fits
+    count(hand, a, "p3")  # supersedes p1 and p2, but only one id fits
     hand.run(10)
     hand.kill(a)
     hand.start(a)
@@ -144,8 +144,8 @@ def test_that_ids_were_forgotten_is_known_after_a_restart_for_as_long_as_it_matt
     assert isinstance(count(hand, a, "p4", attempt=1, timeout_ms=500), m.PutOk)
 
 
-def test_a_second_mint_after_amnesia_counts_once():
-    """The row holds the first mint, with the increment in it, under a dot that was used twice."""
+def test_increment_reissued_after_amnesia_counts_once():
+    """The row already includes the increment, under a dot that was used twice."""
     hand = at_work()
     a, b, c = hand.owners()
     count(hand, a, "p1")
@@ -160,7 +160,7 @@ def test_a_second_mint_after_amnesia_counts_once():
     assert hand.merged(a, r=3) == 4
 
 
-def test_two_updates_under_way_at_the_amnesia_are_both_counted_once():
+def test_two_in_flight_increments_each_count_once_after_amnesia():
     hand = at_work()
     a = hand.owners()[0]
     count(hand, a, "p1")
@@ -176,7 +176,7 @@ def test_two_updates_under_way_at_the_amnesia_are_both_counted_once():
     assert hand.merged(a, r=3) == 6
 
 
-def test_a_stand_in_applies_an_update_and_cannot_judge_a_retry():
+def test_fallback_applies_an_update_but_cannot_deduplicate_its_retry():
     hand = at_work(5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -190,7 +190,7 @@ def test_a_stand_in_applies_an_update_and_cannot_judge_a_retry():
     assert hand.merged(owners[0]) == 2
 
 
-def test_no_second_owner_gets_an_update_from_a_node_that_is_none():
+def test_non_replica_forwards_an_increment_to_only_one_replica():
     hand = at_work(5)
     owners = hand.owners()
     spare = next(name for name in hand.names if name not in owners)
@@ -206,7 +206,7 @@ def add(hand: Hand, via: str, element: bytes, **options: Any) -> m.Message | Non
     return hand.update(via, SET, [[], ADD, element], **options)
 
 
-def test_an_add_whose_node_is_cut_off_with_it_is_made_by_the_next_and_is_one_element():
+def test_set_add_retried_on_another_replica_yields_one_element():
     hand = at_work()
     a, b, _ = hand.owners()
     hand.lose = lambda src, dst, message: src == a
@@ -216,7 +216,7 @@ def test_an_add_whose_node_is_cut_off_with_it_is_made_by_the_next_and_is_one_ele
     assert hand.merged(a) == hand.merged(b) == {"tea"}
 
 
-def test_an_add_that_others_know_is_not_made_again_by_the_next_node():
+def test_retried_set_add_does_not_restore_a_removed_element():
     hand = at_work()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: dst in ("client", a)
@@ -229,7 +229,7 @@ def test_an_add_that_others_know_is_not_made_again_by_the_next_node():
     assert hand.merged(b) == set(), "it was taken out, and comes back"
 
 
-def test_types_do_not_mix():
+def test_write_of_a_different_type_is_rejected():
     hand = at_work()
     a, b, _ = hand.owners()
     count(hand, a, "p1")
@@ -252,7 +252,7 @@ def test_types_do_not_mix():
     assert answer.text == "the key holds a plain value, and not a counter"
 
 
-def test_a_deleted_counter_begins_anew():
+def test_deleted_counter_restarts_from_zero():
     hand = at_work()
     a, b, _ = hand.owners()
     for i in range(3):
@@ -265,14 +265,14 @@ def test_a_deleted_counter_begins_anew():
 
 
 def seen_of(hand: Hand, via: str, element: bytes) -> list[Any]:
-    """What a remove says of an element: the dots that its client has read."""
+    """Return the dots that a client has read for an element, as a remove sends them."""
     state = convergent.decode(hand.get(via, ms=100).values[0][1])
     leaf = state.store.get(element, {}) if state.kind == SET else state.store
     return [part for dot in leaf for part in dot]
 
 
-def test_a_remove_at_a_node_that_has_not_seen_the_add():
-    """Of two adds under one row dot one is taken out, and the other one is still to come."""
+def test_remove_succeeds_on_a_replica_that_has_not_seen_the_add():
+    """Two adds share one row dot. One is removed before the other has arrived."""
     hand = at_work()
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: (
@@ -286,7 +286,7 @@ def test_a_remove_at_a_node_that_has_not_seen_the_add():
     assert hand.merged(c, r=3) == {"y"}
 
 
-def test_an_add_at_the_same_time_wins_over_a_remove():
+def test_concurrent_add_wins_over_remove():
     hand = at_work()
     a, b, c = hand.owners()
     hand.update(a, SET, [[], ADD, b"x"], put_id="p1")
@@ -296,7 +296,7 @@ def test_an_add_at_the_same_time_wins_over_a_remove():
     assert hand.merged(c) == {"x"}
 
 
-def test_a_remove_of_what_nobody_has_seen_is_refused():
+def test_remove_of_an_unknown_dot_is_rejected():
     hand = at_work()
     a = hand.owners()[0]
     hand.update(a, FLAG, [[], ENABLE], put_id="p1")
@@ -305,8 +305,8 @@ def test_a_remove_of_what_nobody_has_seen_is_refused():
     assert answer.code == m.BAD_CONTEXT
 
 
-def test_values_that_merge_are_not_let_go_with_their_put():
-    """D5 is not for them. An owner hears that a put is superseded, and not yet what by."""
+def test_crdt_value_is_kept_when_its_put_id_is_marked_superseded():
+    """D5 does not apply to CRDTs. A replica learns the id before it has the newer value."""
     hand = at_work()
     a, b, c = hand.owners()
     count(hand, a, "p1")
@@ -329,8 +329,8 @@ NONE = [
 
 @pytest.mark.parametrize("flags", [m.SLOPPY, m.SLOPPY | m.UPDATE])
 @pytest.mark.parametrize("payload", NONE, ids=range(len(NONE)))
-def test_what_is_no_update_and_no_convergent_value_is_refused(payload, flags):
-    """A type that cannot be looked up, or a list in lists without end, must not end the node."""
+def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
+    """An unhashable type or deeply nested lists must not crash the node."""
     hand = Hand()
     a = hand.owners()[0]
     if not flags & m.UPDATE:
@@ -343,7 +343,7 @@ def test_what_is_no_update_and_no_convergent_value_is_refused(payload, flags):
     assert hand.row(a) == []
 
 
-def test_a_value_that_would_grow_too_large_is_refused_and_the_old_one_stays():
+def test_update_that_would_exceed_the_value_limit_is_rejected():
     hand = at_work(value_bytes_max=300)
     a = hand.owners()[0]
     answers = [
@@ -354,8 +354,8 @@ def test_a_value_that_would_grow_too_large_is_refused_and_the_old_one_stays():
     assert len(hand.merged(a)) == 4
 
 
-def test_many_ids_are_forgotten_some_at_a_time_and_not_step_after_step():
-    """Whoever has heard of 40,000 ids at once has them due at once, and clients wait."""
+def test_put_ids_expire_in_bounded_batches():
+    """Ids learned together also expire together; dropping 40,000 at once would stall clients."""
     hand = at_work()
     node, term_ms = hand.nodes["n1"], hand.config.id_memory_ms
     for number in range(1_000):
@@ -371,8 +371,8 @@ def test_many_ids_are_forgotten_some_at_a_time_and_not_step_after_step():
     assert len(left) < 4 * term_ms // FORGET_EVERY_MS, "and not for ever"
 
 
-def test_an_update_that_waits_on_its_way_to_a_young_ring_is_applied():
-    """A ring that has just started knows no older ids, and before a first try there are none."""
+def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
+    """A newly started ring has no earlier ids, but a first attempt needs none."""
     hand = Hand()
     hand.run(1000)
     a = hand.owners()[0]

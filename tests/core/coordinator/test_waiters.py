@@ -10,7 +10,7 @@ from dynamo.core.coordinator import waiters
 
 
 class Table(waiters.Waiters):
-    """Records its responses."""
+    """A waiter table that records its responses."""
 
     def __init__(self, first_id: int = 0) -> None:
         self.sent: list[m.WaitOk] = []
@@ -41,7 +41,7 @@ def test_a_position_from_before_a_restart_is_reset():
     assert restarted.sent[0].reset
 
 
-def test_a_full_table_rejects_requests_and_empties_by_itself():
+def test_full_table_rejects_requests_until_they_expire():
     table = Table()
     for number in range(waiters.WAITERS_MAX):
         assert table.resume(b"%d" % number, table.subscribe(b"%d" % number), hold_ms=1 << 60)

@@ -6,8 +6,8 @@ from dynamo.core.base import messages as m
 from tests.support.hand import Hand
 
 
-def test_hints_on_their_way_to_one_home_are_bounded_in_bytes():
-    """A window of hints of any size: on a slow link all came too late, and were sent again."""
+def test_in_flight_hints_per_target_are_bounded_in_bytes():
+    """Regression: on a slow link, a window of large hints timed out and was resent."""
     hand = Hand(hint_batch_bytes=100_000)
     a, b, c = hand.owners()
     hand.kill(c)
@@ -20,13 +20,13 @@ def test_hints_on_their_way_to_one_home_are_bounded_in_bytes():
     hand.run(300)
     for src in (a, b):
         sent = [x for s, d, x in hand.sent if (s, d, type(x)) == (src, c, m.Replicate)]
-        flying = [len(x.obj) for x in sent if x.req]  # the others are pushed by comparisons
+        flying = [len(x.obj) for x in sent if x.req]  # the rest are anti-entropy pushes
         assert sum(flying) <= 100_000 + 60_100
     hand.settle()
     assert [len(hand.values(c, f"k{i}")) for i in range(12)] == [1] * 12
 
 
-def test_a_hint_that_cannot_be_delivered_holds_up_no_others():
+def test_undeliverable_hint_does_not_block_others():
     hand = Hand(hint_batch_bytes=50_000, background_timeout_ms=300)
     a, b, c = hand.owners()
     hand.kill(c)

@@ -1,4 +1,4 @@
-"""Hints: kept for the owner that was away, delivered when it is back, erased on proof."""
+"""Hinted handoff: hints are stored, delivered to their target, and deleted once acknowledged."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def spare_of(hand: Hand) -> str:
 
 
 def away(nodes: int = 4, **config) -> tuple[Hand, str, str]:
-    """A ring whose last owner of "k" is down and known to be; that owner, and the stand-in."""
+    """Return a ring with the last replica of "k" marked down, that replica and its fallback."""
     hand = Hand(nodes=nodes, exchange_ms=1_000_000, **config)
     home = hand.owners()[2]
     hand.kill(home)
@@ -28,7 +28,7 @@ def away(nodes: int = 4, **config) -> tuple[Hand, str, str]:
     return hand, home, spare_of(hand)
 
 
-def test_a_hint_returns_home_when_the_owner_is_back():
+def test_hint_is_delivered_when_its_target_returns():
     """Dynamo §4.6."""
     hand, home, spare = away()
     hand.put(hand.owners()[0], "v1")
@@ -41,7 +41,7 @@ def test_a_hint_returns_home_when_the_owner_is_back():
     assert hand.nodes[spare].hints.counts() == {}
 
 
-def test_one_row_per_key_however_many_writes():
+def test_repeated_writes_to_a_key_share_one_hint():
     hand, home, spare = away()
     for value in ("v1", "v2", "v3"):
         hand.put(hand.owners()[0], value)
@@ -49,8 +49,8 @@ def test_one_row_per_key_however_many_writes():
     assert hand.nodes[spare].stats["hints_created"] == 1
 
 
-def test_refused_hints_make_one_round_when_their_home_is_back_and_none_before():
-    """Past the window each write refuses a hint, and leaves the home to a comparison."""
+def test_refused_hints_trigger_anti_entropy_only_when_the_target_returns():
+    """Over the limit, every write's hint is refused and the target is left to anti-entropy."""
     hand = Hand(nodes=3, exchange_ms=1_000_000, hint_bytes_max=1)
     home = hand.owners()[2]
     hand.kill(home)
@@ -72,8 +72,9 @@ def test_refused_hints_make_one_round_when_their_home_is_back_and_none_before():
     assert rounds().count((coordinator, home)) <= 4
 
 
-def test_a_home_that_is_away_for_long_is_owed_no_more():
-    """H2: with both other owners up no write needs a hint; W was not met yet when it was sent."""
+def test_no_hints_are_stored_after_the_hint_window():
+    """H2: the other two replicas are up, so no hint is needed, although it is sent before W is
+    met."""
     hand, home, spare = away(hint_window_ms=100)
     a, b = hand.owners()[:2]
     keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, home}][:4]
@@ -90,8 +91,8 @@ def test_a_home_that_is_away_for_long_is_owed_no_more():
     assert [hand.values(home, key) for key in keys[1:]] == [[f"late {key}"] for key in keys[1:]]
 
 
-def test_a_hint_that_was_refused_is_asked_for_again_if_the_write_needs_it():
-    """H2: the second owner falls silent, and there is one stand-in: it has to keep it now."""
+def test_refused_hint_is_requested_again_if_needed_for_w():
+    """H2: the second replica stops responding, so the only fallback must now store the hint."""
     hand, home, spare = away(hint_window_ms=100)
     a, b = hand.owners()[:2]
     keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, home}][:2]
@@ -112,8 +113,8 @@ def lost_acknowledgement() -> tuple[Hand, str]:
     return hand, spare
 
 
-def test_a_hint_is_erased_only_after_its_home_acknowledged(monkeypatch):
-    """H1: erased on send, a lost message is a lost write."""
+def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
+    """H1: if hints were deleted when sent, a lost message would lose a write."""
     hand, spare = lost_acknowledgement()
     assert hand.hints(spare) == 1
 
@@ -129,8 +130,8 @@ def test_a_hint_is_erased_only_after_its_home_acknowledged(monkeypatch):
     assert hand.hints(spare) == 0, "gone, and nobody has it"
 
 
-def test_a_hint_that_changed_while_it_was_under_way_is_sent_again():
-    """H1: the acknowledgement is for what was sent, not for what is held now."""
+def test_hint_updated_during_delivery_is_sent_again():
+    """H1: the acknowledgement covers the version that was sent, not the current one."""
     hand, home, spare = away()
     a = hand.owners()[0]
     hand.put(a, "v1")
@@ -151,7 +152,7 @@ def test_a_hint_that_changed_while_it_was_under_way_is_sent_again():
     assert hand.values(home) == ["v2"]
 
 
-def test_hints_are_found_on_disk_after_the_stand_in_restarts():
+def test_hints_are_delivered_after_the_fallback_restarts():
     """H4: riak_core#154, fallback data that nobody handed off after a restart."""
     hand, home, spare = away()
     hand.put(hand.owners()[0], "v1")
@@ -164,7 +165,7 @@ def test_hints_are_found_on_disk_after_the_stand_in_restarts():
     assert hand.hints(spare) == 0
 
 
-def test_without_a_node_beyond_the_owners_an_owner_keeps_the_mark():
+def test_coordinator_keeps_a_hint_marker_when_there_is_no_fallback():
     hand = Hand(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
@@ -180,7 +181,7 @@ def test_without_a_node_beyond_the_owners_an_owner_keeps_the_mark():
     assert hand.hints(a) == 0
 
 
-def test_the_cap_refuses_hints_that_are_not_needed_and_keeps_those_that_are():
+def test_hint_limit_does_not_apply_to_hints_needed_for_w():
     """H2: a write that met its quorum never fails because a hint could not be kept."""
     hand, home, spare = away(hint_bytes_max=1)
     a, b = hand.owners()[:2]
@@ -201,8 +202,8 @@ def test_the_cap_refuses_hints_that_are_not_needed_and_keeps_those_that_are():
     assert isinstance(hand.put(a, "w2", key=other), m.PutOk), "needed for W: kept past the cap"
 
 
-def test_a_stand_in_keeps_a_value_whose_successor_it_has_handed_over():
-    """Else a node that asks it drops the value, with nothing in its place."""
+def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():
+    """Otherwise a node that reads from it would drop the value without getting the successor."""
     hand, home, spare = away()
     a, b = hand.owners()[:2]
     hand.put(a, "old", ms=30)
@@ -232,8 +233,8 @@ def test_the_window_counts_from_the_oldest_undelivered_hint():
     assert hints.take(skeys[2], home, obj, True, 9999), "needed: kept at any age"
 
 
-def test_a_corrupt_hint_row_is_set_aside_and_the_others_go_home():
-    """Trap 15: one bad record must not stop the dispatcher."""
+def test_corrupt_hint_is_dropped_and_the_others_are_delivered():
+    """One bad record must not stop delivery."""
     hand, home, spare = away()
     keys = [key for key in ("k", *map(str, range(99))) if home in hand.owners(key)]
     keys = [key for key in keys if spare not in hand.owners(key)][:5]
@@ -250,8 +251,8 @@ def test_a_corrupt_hint_row_is_set_aside_and_the_others_go_home():
     assert [hand.values(home, key) for key in keys] == [["v1"]] * len(keys), "by exchange"
 
 
-def test_a_corrupt_hint_does_not_take_the_only_turn_there_is():
-    """Nothing was on its way then, and the others never went."""
+def test_corrupt_hint_does_not_occupy_the_only_delivery_slot():
+    """Regression: with nothing in flight, the remaining hints were never sent."""
     hand, home, spare = away(hint_batch=1)
     keys = [key for key in ("k", *map(str, range(99))) if home in hand.owners(key)]
     keys = [key for key in keys if spare not in hand.owners(key)][:5]
@@ -269,8 +270,8 @@ def test_a_corrupt_hint_does_not_take_the_only_turn_there_is():
     assert sum(hand.values(home, key) == ["v1"] for key in keys) == len(keys) - 1
 
 
-def test_a_home_with_a_full_disk_is_asked_now_and_then_and_gets_its_hint_when_it_has_room():
-    """A hint that was refused was sent again at once, and refused: two nodes did nothing else."""
+def test_delivery_to_a_full_disk_backs_off_and_resumes():
+    """Regression: a refused hint was resent immediately, keeping both nodes busy."""
     hand, home, spare = away(background_timeout_ms=400)
     hand.put(hand.owners()[0], "large " * 100, put_id="v1")
     hand.start(home)
@@ -291,7 +292,7 @@ def test_a_home_with_a_full_disk_is_asked_now_and_then_and_gets_its_hint_when_it
 
 
 @pytest.mark.parametrize(("slowed", "at_once"), [(1.0, 4), (2.0, 2), (16.0, 1)])
-def test_delivery_keeps_to_its_window_and_to_less_while_clients_wait(monkeypatch, slowed, at_once):
+def test_delivery_window_shrinks_under_client_load(monkeypatch, slowed, at_once):
     monkeypatch.setattr(Pace, "slowed", slowed)
     hand, home, spare = away(hint_batch=4)
     keys = [str(i) for i in range(300)]
@@ -313,7 +314,7 @@ def test_delivery_keeps_to_its_window_and_to_less_while_clients_wait(monkeypatch
 
 
 @pytest.mark.parametrize("owners_back", [1, 3])
-def test_what_a_stand_in_minted_goes_to_every_owner(owners_back):
+def test_write_coordinated_by_a_fallback_is_handed_off_to_every_replica(owners_back):
     hand = Hand(nodes=4, exchange_ms=1_000_000)
     owners = hand.owners()
     spare = spare_of(hand)
@@ -332,7 +333,7 @@ def test_what_a_stand_in_minted_goes_to_every_owner(owners_back):
     assert hand.hints(spare) == (0 if owners_back == 3 else 1)
 
 
-def test_the_store_itself_counts_its_starts():
+def test_boot_counter_is_stored_and_incremented():
     hand = Hand()
     assert hand.nodes["n1"].inspection.status()["boot"] == 1
     hand.kill("n1")
@@ -340,11 +341,11 @@ def test_the_store_itself_counts_its_starts():
     assert hand.stores["n1"].get(META, b"boot") == (2).to_bytes(8, "big")
 
 
-# --- Homes that own nothing of it any more (H5) ---------------------------------------------------
+# --- Targets that no longer own the partition (H5) ------------------------------------------------
 
 
 def give(hand: Hand, owners: tuple[str, ...], key: str = "k") -> None:
-    """Every node learns that these own the arc of the key."""
+    """Tell every node that `owners` own the key's partition."""
     arc = hand.arc(key)
     for node in hand.nodes.values():
         held = node.table.registers[arc]
@@ -358,7 +359,7 @@ def remove(hand: Hand, name: str) -> None:
 
 
 def balanced(hand: Hand, name: str) -> bool:
-    """Whether every hint that was ever owed was delivered, re-routed, or is owed still."""
+    """Return whether every hint created has been delivered or rerouted, or is still pending."""
     node = hand.nodes[name]
     stats, pending = node.stats, sum(node.hints.counts().values())
     done = stats["hints_delivered"] + stats["hints_rerouted"]
@@ -367,7 +368,7 @@ def balanced(hand: Hand, name: str) -> bool:
 
 @pytest.fixture
 def astray(monkeypatch):
-    """Five nodes; "k" was written while its last owner was down; the hint, and a node beyond."""
+    """Five nodes; "k" was written with one replica down. Return (ring, target, fallback, other)."""
     hand, home, _ = away(nodes=5)
     monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
     hand.put(hand.owners()[0], "v1")
@@ -376,8 +377,8 @@ def astray(monkeypatch):
     return hand, home, spare, other
 
 
-def test_a_hint_whose_home_was_replaced_goes_to_all_owners(astray):
-    """riak_core#154: d kept it for c, who was not coming back, and e never heard of the write."""
+def test_hint_for_a_replaced_target_goes_to_all_current_replicas(astray):
+    """riak_core#154: the target never returned, and its replacement never got the write."""
     hand, home, spare, other = astray
     a, b, _ = hand.owners()
     give(hand, (a, b, other))
@@ -390,7 +391,7 @@ def test_a_hint_whose_home_was_replaced_goes_to_all_owners(astray):
     hand.nodes[spare].check_rows()
 
 
-def test_the_home_is_not_waited_for_and_gets_nothing_when_it_comes_back(astray):
+def test_rerouted_hint_is_not_sent_to_its_former_target(astray):
     hand, home, spare, other = astray
     a, b, _ = hand.owners()
     give(hand, (a, b, other))
@@ -404,9 +405,9 @@ def test_the_home_is_not_waited_for_and_gets_nothing_when_it_comes_back(astray):
     assert balanced(hand, spare)
 
 
-def test_a_hint_for_a_removed_node_waits_for_the_owner_that_comes_in_its_place(astray):
-    """H5: given to the owners that remain, which had the write already, a write acknowledged by
-    three was on two disks."""
+def test_hint_for_a_removed_node_waits_for_its_replacement(astray):
+    """H5 regression: it went to the remaining replicas, which already had it, leaving a write
+    acknowledged by three nodes on two disks."""
     hand, home, spare, other = astray
     a, b, _ = hand.owners()
     remove(hand, home)
@@ -419,7 +420,7 @@ def test_a_hint_for_a_removed_node_waits_for_the_owner_that_comes_in_its_place(a
     assert balanced(hand, spare)
 
 
-def test_a_hint_for_a_home_that_is_merely_down_stays(astray):
+def test_hint_is_not_rerouted_while_its_target_is_still_a_replica(astray):
     hand, home, spare, other = astray
     a, b, _ = hand.owners()
     give(hand, (home, b, other))
@@ -428,7 +429,7 @@ def test_a_hint_for_a_home_that_is_merely_down_stays(astray):
     assert hand.nodes[spare].stats["hints_rerouted"] == 0
 
 
-def test_a_hint_is_owed_to_those_who_own_the_arc_while_it_moves(astray):
+def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(astray):
     hand, home, spare, other = astray
     a, b, _ = hand.owners()
     moving = ring.proposal(1, ring.COPYING, (a, b), (a, other))
@@ -440,8 +441,8 @@ def test_a_hint_is_owed_to_those_who_own_the_arc_while_it_moves(astray):
     assert sorted(sent) == sorted((a, b, other))
 
 
-def test_an_own_row_that_is_owed_goes_to_all_owners(monkeypatch):
-    """`keep_own`: the mark has no object, what is owed is the row beside it."""
+def test_rerouted_hint_marker_sends_the_local_row_to_all_replicas(monkeypatch):
+    """A marker from `keep_own` holds no object; it refers to the node's own row."""
     hand = Hand(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
@@ -458,8 +459,8 @@ def test_an_own_row_that_is_owed_goes_to_all_owners(monkeypatch):
     assert balanced(hand, a)
 
 
-def test_an_own_row_that_is_owed_and_found_corrupt_is_left_to_the_exchange():
-    """Were "nothing" sent, its home would acknowledge that, and the mark be erased."""
+def test_hint_marker_for_a_corrupt_row_is_left_to_anti_entropy():
+    """If an empty object were sent, the target would acknowledge it and the marker be deleted."""
     hand = Hand(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
@@ -478,7 +479,7 @@ def test_an_own_row_that_is_owed_and_found_corrupt_is_left_to_the_exchange():
     assert hand.values(c) == ["v1"], "from the other owner"
 
 
-def test_an_own_row_that_was_lost_and_came_back_takes_no_ids_along_that_it_did_not_supersede():
+def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
     hand = Hand(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     seen = hand.put(a, "v1").context
@@ -496,10 +497,10 @@ def test_an_own_row_that_was_lost_and_came_back_takes_no_ids_along_that_it_did_n
     assert told == [[]]
 
 
-def test_a_mark_beside_an_older_hint_takes_the_own_row_along():
-    """A stand-in became an owner, put over what it held a hint of, and marked its row as owed. The
-    old hint went home alone, with the id of what the row had superseded, and a strict read showed
-    neither that value nor the new one."""
+def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():
+    """Regression: a fallback became a replica, overwrote the hinted value and added a marker. The
+    old hint was delivered alone, with its own id marked superseded, so a strict read returned
+    neither the old value nor the new one."""
     hand, home, spare = away()
     a = hand.owners()[0]
     hand.put(a, "v1")
@@ -517,8 +518,8 @@ def test_a_mark_beside_an_older_hint_takes_the_own_row_along():
     assert hand.values(home) == ["v2"]
 
 
-def test_a_hint_beside_a_mark_takes_the_own_row_along():
-    """The other order: an owner whose row is owed becomes a stand-in."""
+def test_hint_added_to_a_marker_includes_the_local_row():
+    """The reverse order: a replica that holds a marker becomes a fallback."""
     hand = Hand(nodes=3, exchange_ms=1_000_000)
     a, b, c = hand.owners()
     hand.kill(c)
@@ -533,7 +534,7 @@ def test_a_hint_beside_a_mark_takes_the_own_row_along():
     assert sorted(v[4] for v in dvv.values_of(dvv.decode(hints.peek(skey)))) == [b"v1", b"v2"]
 
 
-def test_a_stand_in_that_owns_the_arc_by_now_takes_the_object_itself(astray):
+def test_fallback_that_becomes_a_replica_applies_its_hint_locally(astray):
     hand, home, spare, _ = astray
     a, b, _ = hand.owners()
     give(hand, (spare, a))
@@ -544,7 +545,7 @@ def test_a_stand_in_that_owns_the_arc_by_now_takes_the_object_itself(astray):
     hand.nodes[spare].check_rows()
 
 
-def test_the_only_owner_that_is_left_owes_it_to_nobody(astray):
+def test_fallback_that_becomes_the_only_replica_applies_and_deletes_its_hint(astray):
     hand, home, spare, _ = astray
     give(hand, (spare,))
     hand.run(2)
@@ -553,8 +554,8 @@ def test_the_only_owner_that_is_left_owes_it_to_nobody(astray):
     assert balanced(hand, spare)
 
 
-def test_where_every_owner_is_gone_the_hint_is_kept(astray):
-    """Nothing is owed to nobody: until the ring changes, and then it goes to those who own it."""
+def test_hint_is_kept_while_all_replicas_are_removed(astray):
+    """The hint waits until the partition has new owners, and then goes to them."""
     hand, home, spare, other = astray
     owners = hand.owners()
     for name in owners:
@@ -569,8 +570,8 @@ def test_where_every_owner_is_gone_the_hint_is_kept(astray):
     assert hand.hints(spare) == 0
 
 
-def test_hints_are_found_astray_after_a_restart(astray):
-    """H4 and H5: what is on the disk is looked at with what the ring is by then."""
+def test_hints_are_rerouted_after_a_restart(astray):
+    """H4, H5: stored hints are checked against the current ownership."""
     hand, home, spare, other = astray
     a, b, _ = hand.owners()
     hand.kill(spare)
@@ -581,7 +582,7 @@ def test_hints_are_found_astray_after_a_restart(astray):
     assert hand.values(other) == ["v1"]
 
 
-def test_a_step_re_routes_a_bounded_number(astray):
+def test_rerouting_is_bounded_per_step(astray):
     hand, home, spare, other = astray
     hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].hint_delivery
     obj = hints.peek(hand.skey())
@@ -606,7 +607,7 @@ def test_a_step_re_routes_a_bounded_number(astray):
     assert balanced(hand, spare)
 
 
-def test_a_corrupt_hint_does_not_keep_others_from_being_re_routed(astray):
+def test_corrupt_hint_does_not_block_rerouting(astray):
     hand, home, spare, other = astray
     hints, store = hand.nodes[spare].hints, hand.stores[spare]
     obj = hints.peek(hand.skey())
@@ -621,8 +622,8 @@ def test_a_corrupt_hint_does_not_keep_others_from_being_re_routed(astray):
     assert hand.nodes[spare].stats["hints_corrupt"] == 1
 
 
-def test_a_hint_of_nothing_but_superseded_ids_is_no_answer_to_a_read():
-    """I6: a read below a stand-in showed nothing of a key that had a value."""
+def test_hint_with_only_superseded_ids_does_not_count_toward_r():
+    """I6 regression: a read through a fallback returned nothing for a key that had a value."""
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
     spare = next(name for name in hand.names if name not in (a, b, c))

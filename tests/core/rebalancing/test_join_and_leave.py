@@ -9,8 +9,8 @@ from tests.support.hand import Hand
 from tests.support.moving_ring import Ring
 
 
-def test_a_node_that_is_told_its_ring_in_parts_takes_up_its_arcs(monkeypatch):
-    """G5: it looked at its arcs while it was told, and not when it had been told all."""
+def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(monkeypatch):
+    """G5 regression: it checked its partitions during the transfer, but not at the end."""
     monkeypatch.setattr("dynamo.core.cluster.gossip.MESSAGE_BYTES", 200)
     hand = Ring(partitions=64)
     new = hand.spare[0]
@@ -25,7 +25,7 @@ def test_a_node_that_is_told_its_ring_in_parts_takes_up_its_arcs(monkeypatch):
 
 
 class Wide(Ring):
-    """Five copies of everything, and nothing but moves brings rows about."""
+    """A ring with N=5 and no periodic anti-entropy, so that only moves transfer rows."""
 
     def __init__(self) -> None:
         Hand.__init__(self, 5, n=5, partitions=4, gossip_ms=50, exchange_ms=1_000_000)
@@ -33,8 +33,8 @@ class Wide(Ring):
         self.tasks = 0
 
 
-def test_a_list_that_shrinks_waits_until_those_that_stay_have_what_it_pushes():
-    """V8 without somebody new: a row that was sent is not stored yet."""
+def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
+    """V8 without an incoming replica: a row that was sent may not have been stored."""
     hand = Wide()
     a, b, c, d, e = hand.owners()
     hand.lose = lambda src, dst, message: (
@@ -53,8 +53,8 @@ def test_a_list_that_shrinks_waits_until_those_that_stay_have_what_it_pushes():
     assert [hand.values(name) for name in (c, d, e)] == [["acked"]] * 3
 
 
-def test_a_leaving_node_leaves_under_writes_to_one_key_in_every_turn():
-    """What was pushed once has to arrive; what is written meanwhile need not be waited for."""
+def test_leave_completes_under_continuous_writes_to_one_key():
+    """The move waits for rows already pushed, but not for later writes."""
     hand = Wide()
     a, b, c, d, e = hand.owners()
     hand.put(a, "v0")
@@ -67,7 +67,7 @@ def test_a_leaving_node_leaves_under_writes_to_one_key_in_every_turn():
 
 
 def test_a_node_with_a_full_disk_may_leave():
-    """Who stays pushed what the other one lacked, and waited until it had it."""
+    """Regression: the remaining node waited for the leaving node to store what it lacked."""
     hand = Ring(nodes=2, n=2)
     a, b = hand.owners()
     hand.stores[a].disk_full = True

@@ -1,4 +1,4 @@
-"""Arcs move from the owners they have to the owners they shall have, whatever happens meanwhile."""
+"""Partition moves reach their target replicas despite crashes, message loss and new goals."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def lost(*kinds: type[m.Message]) -> Callable[[str, str, m.Message], bool]:
     return lambda src, dst, msg: type(msg) in kinds
 
 
-# --- in calm weather ------------------------------------------------------------------------------
+# --- without failures -----------------------------------------------------------------------------
 
 
-def test_an_arc_moves_in_eight_delays_and_nobody_waits_for_a_timer():
+def test_move_switches_within_twelve_message_delays_without_timers():
     hand = Ring()
     goal = (hand.a, hand.spare[0], hand.c)
     hand.go(*goal, via=hand.spare[0])
@@ -43,7 +43,7 @@ def test_an_arc_moves_in_eight_delays_and_nobody_waits_for_a_timer():
     assert not hand.nodes[hand.b].replica.identity.synced(hand.arc())
 
 
-def test_an_empty_arc_moves_in_eight_delays():
+def test_empty_partition_switches_in_eight_message_delays():
     hand = Hand(nodes=5)
     hand.run(paxos.ABSTAIN_MS)
     a, b, c = hand.owners()
@@ -54,8 +54,8 @@ def test_an_empty_arc_moves_in_eight_delays():
     assert hand.nodes[new].table.registers[hand.arc()].phase == SWITCHED
 
 
-def test_a_newcomer_that_died_while_it_copied_counts_its_rows_before_it_compares(monkeypatch):
-    """M3: what it had was counted while the first answer was under way, and taken for all."""
+def test_incoming_replica_recounts_its_rows_before_comparing_after_a_crash(monkeypatch):
+    """M3 regression: the count finished during the first request, and the copy seemed complete."""
     hand = Ring(partitions=1, exchange_rows=2)
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c, via=new)
@@ -74,7 +74,7 @@ def test_a_newcomer_that_died_while_it_copied_counts_its_rows_before_it_compares
     assert len(list(hand.stores[new].scan(OBJECTS))) == 13
 
 
-def test_every_owner_is_replaced_one_after_the_other():
+def test_replicas_are_replaced_one_at_a_time():
     hand = Ring(nodes=6)
     seen = []
     node = hand.nodes[hand.a]
@@ -90,7 +90,7 @@ def test_every_owner_is_replaced_one_after_the_other():
     hand.check_data()
 
 
-def test_lists_grow_and_shrink():
+def test_replica_lists_can_shrink_and_grow():
     hand = Ring(nodes=4, n=3)
     hand.go(hand.a, hand.b)
     hand.until_done(hand.a, hand.b)
@@ -100,7 +100,7 @@ def test_lists_grow_and_shrink():
     hand.check_data()
 
 
-def test_writes_go_on_while_an_arc_moves_and_reads_see_them():
+def test_writes_during_a_move_succeed_and_are_readable():
     hand = Ring(nodes=6, transfer_bytes_per_s=4_000)
     payload = "x" * 3_000
     for i in range(8):
@@ -115,7 +115,7 @@ def test_writes_go_on_while_an_arc_moves_and_reads_see_them():
     hand.check_data()
 
 
-def test_a_goal_that_is_reached_and_an_arc_without_one_make_no_work():
+def test_satisfied_or_missing_goal_causes_no_moves():
     hand = Ring()
     hand.go(hand.a, hand.c, hand.b)  # the same replicas and the same primary
     hand.run(300)
@@ -124,7 +124,7 @@ def test_a_goal_that_is_reached_and_an_arc_without_one_make_no_work():
     assert all(not node.moves.view() for node in hand.nodes.values())
 
 
-def test_so_many_arcs_at_once_and_no_more():
+def test_concurrent_moves_are_limited_by_transfer_arcs():
     hand = Ring(nodes=4, partitions=32, transfer_arcs=3)
     new = "n4"
     node = hand.nodes[new]
@@ -141,7 +141,7 @@ def test_so_many_arcs_at_once_and_no_more():
     hand.settle()
 
 
-def test_a_change_of_many_arcs_takes_a_moment_and_one_message_per_peer_asks_for_roots():
+def test_moving_many_partitions_is_fast_and_batches_root_hash_requests():
     hand = Ring(nodes=5, partitions=256)
     members = dict.fromkeys(hand.names[:4], ("", 1))
     table = hand.nodes["n1"].table
@@ -158,13 +158,13 @@ def test_a_change_of_many_arcs_takes_a_moment_and_one_message_per_peer_asks_for_
     assert len(asked) < 2 * count
 
 
-# --- somebody dies --------------------------------------------------------------------------------
+# --- node failures --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("arrives", [True, False])
 @pytest.mark.parametrize("stage", STAGES)
-def test_the_gaining_node_dies_and_comes_back(stage, arrives):
-    """The phase lives in the register; how far the rest got is found out again."""
+def test_move_completes_after_the_incoming_replica_restarts(stage, arrives):
+    """Only the phase is stored, in the register; other progress is rediscovered."""
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -180,7 +180,7 @@ def test_the_gaining_node_dies_and_comes_back(stage, arrives):
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_the_gaining_node_loses_its_disk_in_the_middle(stage):
+def test_move_completes_after_the_incoming_replica_loses_its_disk(stage):
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -196,7 +196,7 @@ def test_the_gaining_node_loses_its_disk_in_the_middle(stage):
 @pytest.mark.thorough
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("role", ["loser", "owner"])
-def test_one_of_the_owners_dies_and_a_fence_is_left(role, stage):
+def test_move_completes_with_one_replica_down(role, stage):
     hand = Ring()
     new, victim = hand.spare[0], hand.a if role == "loser" else hand.b
     hand.go(new, hand.b, hand.c)
@@ -209,7 +209,7 @@ def test_one_of_the_owners_dies_and_a_fence_is_left(role, stage):
 
 
 @pytest.mark.parametrize("stage", ["propose", "confirm", "vote", "switch"])
-def test_without_a_fence_the_arc_waits_and_says_for_whom(stage):
+def test_move_without_a_quorum_waits_and_names_the_down_replicas(stage):
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -231,7 +231,7 @@ def test_without_a_fence_the_arc_waits_and_says_for_whom(stage):
     hand.check_data()
 
 
-def test_phase_2_is_ended_by_another_owner_when_its_driver_is_silent():
+def test_another_replica_finishes_phase_2_when_the_driver_dies():
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -246,8 +246,8 @@ def test_phase_2_is_ended_by_another_owner_when_its_driver_is_silent():
     hand.check_data()
 
 
-def test_a_driver_that_died_with_the_votes_in_its_hands_is_followed():
-    """V4: the goal changes, and still what was voted for comes first."""
+def test_voted_move_is_completed_after_its_driver_dies():
+    """V4: the goal changes, but the move that was voted for is completed first."""
     hand = Ring()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
@@ -263,7 +263,7 @@ def test_a_driver_that_died_with_the_votes_in_its_hands_is_followed():
     assert not hand.values(new)
 
 
-def test_a_copy_under_way_is_superseded_when_nobody_has_voted():
+def test_move_without_votes_is_superseded_by_a_new_goal():
     hand = Ring()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
@@ -280,7 +280,7 @@ def test_a_copy_under_way_is_superseded_when_nobody_has_voted():
 
 
 @pytest.mark.parametrize("stage", ["confirm", "copy", "vote", "switch", "done"])
-def test_another_goal_at_any_stage_is_reached_as_well(stage):
+def test_goal_changed_at_any_stage_is_reached(stage):
     hand = Ring()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
@@ -291,15 +291,16 @@ def test_another_goal_at_any_stage_is_reached_as_well(stage):
 
 
 @pytest.mark.parametrize("stage", ["confirm", "copy", "vote", "switch"])
-def test_a_change_that_is_taken_back_leaves_the_owners_that_were(stage):
-    """In phase 1 it is aborted; from phase 2 on it is finished, and moved back."""
+def test_aborted_change_restores_the_original_replicas(stage):
+    """In phase 1 the move is cancelled; from phase 2 on it is completed and then reversed."""
     hand = Ring()
     new = hand.spare[0]
     before = (hand.a, hand.b, hand.c)
     hand.go(new, hand.b, hand.c)
     hand.until_sent(stage)
     early = stage in ("confirm", "copy")
-    hand.lose = lambda src, dst, msg: early and isinstance(msg, m.Keys)  # or it is whole before
+    # Keep the copy from finishing.
+    hand.lose = lambda src, dst, msg: early and isinstance(msg, m.Keys)
     hand.go(*before, via=hand.b)
     hand.until(lambda: all(sorted(hand.register(n).cur) == sorted(before)
                            and not hand.register(n).next for n in hand.names))  # fmt: skip
@@ -309,9 +310,9 @@ def test_a_change_that_is_taken_back_leaves_the_owners_that_were(stage):
     assert not hand.values(new), "and what was copied is dropped"
 
 
-def test_who_is_out_again_belongs_to_the_ring_until_it_owns_nothing():
-    """A join was taken back when an arc had switched. The node was refused everywhere, and its arc
-    could neither be read nor moved back."""
+def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
+    """Regression: a join was aborted after a partition had switched. Every peer refused the node,
+    so the partition could be neither read nor moved back."""
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -334,9 +335,9 @@ def test_who_is_out_again_belongs_to_the_ring_until_it_owns_nothing():
         cluster.check()
 
 
-def test_a_promise_that_nobody_carries_on_does_not_stop_a_move():
-    """V6: of a fence one owner is gone, and the other may not vote for this version any more. The
-    driver asks for promises again."""
+def test_abandoned_higher_promise_does_not_block_a_move():
+    """V6: one replica is down and another has promised a higher ballot, so the driver must request
+    promises again."""
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -354,9 +355,8 @@ def test_a_promise_that_nobody_carries_on_does_not_stop_a_move():
     hand.check_data()
 
 
-def test_owners_that_are_given_up_while_others_are_waited_for_are_waited_for_no_more():
-    """How many owners a stage needs was looked at when one of them answered, and there was nobody
-    left to answer."""
+def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
+    """Regression: the quorum size was rechecked only on a response, and none could arrive."""
     hand = Ring()
     new = hand.spare[0]
     hand.kill(hand.a)
@@ -377,8 +377,8 @@ def test_owners_that_are_given_up_while_others_are_waited_for_are_waited_for_no_
     assert hand.values(new) == ["v"]
 
 
-def test_an_arc_that_comes_back_does_not_look_like_a_loss():
-    """Each row of it knows more of this node's old entries than the node, which let them go."""
+def test_partition_moved_back_is_not_mistaken_for_amnesia():
+    """Its rows contain this node's old dots, which the node itself has dropped."""
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -393,14 +393,14 @@ def test_an_arc_that_comes_back_does_not_look_like_a_loss():
 
 
 def at_work() -> Ring:
-    """A ring whose nodes have been up for longer than any request lasts."""
+    """Return a ring that has been up for longer than the maximum request timeout."""
     hand = Ring(timeout_ms_max=1000)
     hand.run(1000)
     return hand
 
 
 def increment(hand: Hand, via: str, name: str, attempt: int = 0) -> m.Message | None:
-    """Count "hits" up; a further attempt has little of the time left that the first one had."""
+    """Increment "hits". A retry has only a little of the original timeout left."""
     return hand.update(
         via, COUNTER, [[], INCREMENT, 1], put_id=name, key="hits", attempt=attempt,
         timeout_ms=100 if attempt else 1000,
@@ -408,18 +408,18 @@ def increment(hand: Hand, via: str, name: str, attempt: int = 0) -> m.Message | 
 
 
 def copying(hand: Ring, name: str, *owners: str) -> None:
-    """Begin to move "hits" to these owners, and let `name` wait for its rows."""
+    """Start moving "hits" to `owners`, and leave `name` waiting for its rows."""
     arc = hand.arc("hits")
     hand.lose = lost(m.Keys)
     hand.go(*owners, arc=arc)
     hand.until(lambda: hand.nodes[name].table.registers[arc].phase == COPYING)
 
 
-def test_an_update_that_was_passed_on_is_not_applied_here_when_the_arc_has_come():
+def test_forwarded_increment_is_not_reapplied_after_the_partition_moves_here():
     hand = at_work()
     owners = hand.owners("hits")
     new = next(name for name in hand.names if name not in owners)
-    hand.lose = lost(m.Forwarded)  # it is applied, and nobody hears of it
+    hand.lose = lost(m.Forwarded)  # it is applied, but the response is lost
     increment(hand, new, "p1")
     copying(hand, new, new, *owners[1:])
     answer = increment(hand, new, "p1", attempt=1)
@@ -428,7 +428,7 @@ def test_an_update_that_was_passed_on_is_not_applied_here_when_the_arc_has_come(
     assert hand.merged(new, "hits") == 1
 
 
-def test_an_update_is_not_applied_again_when_the_arc_went_and_came_back():
+def test_increment_is_not_reapplied_after_the_partition_moves_away_and_back():
     hand = at_work()
     owners = hand.owners("hits")
     new = next(name for name in hand.names if name not in owners)
@@ -442,9 +442,9 @@ def test_an_update_is_not_applied_again_when_the_arc_went_and_came_back():
     assert hand.merged(owners[0], "hits") == 1
 
 
-def test_what_a_move_is_for_travels_with_it():
-    """Gossip may take seconds for a commit of many goals, and owners that had not heard of it undid
-    what the others began, again and again."""
+def test_move_messages_carry_their_goal():
+    """Regression: gossip can take seconds to spread a large commit, and replicas that did not have
+    the new goal repeatedly undid the move."""
     hand = Ring()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
@@ -457,8 +457,8 @@ def test_what_a_move_is_for_travels_with_it():
     assert hand.nodes[new].cluster.goals[hand.arc()].owners == (new, other, hand.c)
 
 
-def test_two_that_know_of_different_goals_do_not_undo_each_other_at_full_speed():
-    """Without gossip between them, and where frames take no time, nothing else ever happened."""
+def test_drivers_with_conflicting_goals_back_off():
+    """Regression: without gossip or latency, they undid each other's moves in a tight loop."""
     hand = Ring()
     new = hand.spare[0]
     hand.go(hand.a, hand.b, hand.c, via=hand.a)
@@ -473,8 +473,8 @@ def test_two_that_know_of_different_goals_do_not_undo_each_other_at_full_speed()
     hand.check_data()
 
 
-def test_two_that_bring_an_arc_to_different_goals_do_not_do_so_at_full_speed():
-    """The same where each gets through to the end."""
+def test_completed_moves_to_conflicting_goals_back_off():
+    """Unlike the previous test, each move completes before it is undone."""
     hand = Ring()
     new, other = hand.spare
     hand.lose = lost(m.Gossip, m.Buckets, m.Items, m.Goal)
@@ -489,14 +489,14 @@ def test_two_that_bring_an_arc_to_different_goals_do_not_do_so_at_full_speed():
     hand.check_data()
 
 
-# --- splits ---------------------------------------------------------------------------------------
+# --- network partitions ---------------------------------------------------------------------------
 
 
 def split(hand: Hand, *names: str) -> None:
     hand.isolate(*names)
 
 
-def test_a_minority_moves_nothing_and_the_majority_goes_on():
+def test_only_the_majority_side_can_move_a_partition():
     hand = Ring()
     new, other = hand.spare
     split(hand, hand.a, new)
@@ -512,7 +512,7 @@ def test_a_minority_moves_nothing_and_the_majority_goes_on():
     hand.check_data()
 
 
-def test_two_goals_from_both_sides_of_a_split_end_in_the_higher_one():
+def test_higher_goal_wins_after_a_network_partition_heals():
     hand = Ring(nodes=6)
     x, y, z = hand.spare
     split(hand, hand.a, hand.b, x)
@@ -528,16 +528,16 @@ def test_two_goals_from_both_sides_of_a_split_end_in_the_higher_one():
     hand.check_data()
 
 
-def test_the_split_brain_history_of_a_register_that_is_superseded(monkeypatch):
-    """V1: one side reaches phase 3 and a loser drops its rows; the other, which still
-    sees phase 1, wants the old owners back. Without promises it would bring back an empty one."""
+def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch):
+    """V1: one side reaches phase 3 and the outgoing replica drops its rows. The other side, still
+    in phase 1, wants the old owners back. Without promises, it would restore an empty replica."""
 
     def play(hand: Ring) -> tuple[str, Register]:
         new = hand.spare[0]
         before = (hand.a, hand.b, hand.c)
         hand.go(new, hand.b, hand.c)
         hand.until_sent("copy")
-        # `c` alone hears nothing any more, beyond phase 1; the others go through to the end.
+        # `c` stays in phase 1, while the other replicas complete the move.
         split(hand, hand.c, hand.spare[1])
         hand.until(lambda: hand.register(new).phase == DONE)
         hand.go(*before, via=hand.c)
@@ -555,7 +555,7 @@ def test_the_split_brain_history_of_a_register_that_is_superseded(monkeypatch):
                and not hand.register(new).next)  # fmt: skip
     hand.check_data()
 
-    # The same with proposers that ask nobody.
+    # Repeat with proposers that need no promises from other nodes.
     monkeypatch.setattr(paxos, "move_quorum", lambda config, cur, forced: 1)
     hand = Ring()
     new, there = play(hand)
@@ -566,11 +566,11 @@ def test_the_split_brain_history_of_a_register_that_is_superseded(monkeypatch):
     )
 
 
-# --- disks ----------------------------------------------------------------------------------------
+# --- disk loss and durability ---------------------------------------------------------------------
 
 
-def test_an_owner_that_lost_its_disk_abstains_until_it_has_learnt_what_was_promised():
-    """V7."""
+def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
+    """Invariant V7."""
     hand = Ring()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
@@ -592,8 +592,8 @@ def test_an_owner_that_lost_its_disk_abstains_until_it_has_learnt_what_was_promi
     assert mine.held(hand.arc()) == held[hand.b]
 
 
-def test_after_a_lost_disk_an_owner_has_no_say_for_as_long_as_promises_are_used():
-    """V7: it is synced at once, and still might have promised something that is under way."""
+def test_wiped_replica_abstains_until_earlier_promises_expire():
+    """V7: it syncs immediately, but a promise that it forgot may still be in use."""
     hand = Ring()
     hand.kill(hand.a)
     hand.wipe(hand.a)
@@ -606,8 +606,8 @@ def test_after_a_lost_disk_an_owner_has_no_say_for_as_long_as_promises_are_used(
     assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
 
 
-def test_promises_that_come_too_late_are_not_used():
-    """V7."""
+def test_late_promises_are_ignored():
+    """Invariant V7."""
     hand = Ring()
     new = hand.spare[0]
     hand.hold = lambda src, dst, msg: isinstance(msg, m.Promised)
@@ -623,8 +623,8 @@ def test_promises_that_come_too_late_are_not_used():
     hand.until_done(new, hand.b, hand.c)
 
 
-def test_answers_leave_after_a_synced_commit():
-    """V2."""
+def test_move_messages_are_sent_only_after_a_disk_sync():
+    """Invariant V2."""
     hand = Ring()
     synced: list[tuple[str, bool]] = []
     for name, store in hand.stores.items():
@@ -649,7 +649,7 @@ def test_answers_leave_after_a_synced_commit():
     assert hand.is_done(hand.spare[0], hand.b, hand.c)
 
 
-# --- people give up copies ------------------------------------------------------------------------
+# --- forced removal -------------------------------------------------------------------------------
 
 
 def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
@@ -666,7 +666,7 @@ def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
     assert hand.values(x) == hand.values(y) == ["v"]
 
 
-def test_where_all_owners_were_given_up_the_arc_begins_empty():
+def test_partition_starts_empty_when_all_replicas_are_force_removed():
     hand = Ring(nodes=6)
     x, y, z = hand.spare
     for name in (hand.a, hand.b, hand.c):
@@ -679,7 +679,7 @@ def test_where_all_owners_were_given_up_the_arc_begins_empty():
     assert hand.read(y) == ["new"]
 
 
-def test_a_node_that_is_no_member_any_more_drives_nothing():
+def test_removed_node_stops_driving_moves():
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -691,8 +691,8 @@ def test_a_node_that_is_no_member_any_more_drives_nothing():
     hand.until_done(hand.a, hand.b, hand.c)
 
 
-def test_a_goal_that_comes_before_its_owner_is_a_member_is_reached_once_it_is_one():
-    """News of the two travel apart, and nothing about the arc changes with the second."""
+def test_goal_naming_a_non_member_proceeds_once_it_joins():
+    """The two updates travel separately, and the second does not touch the partition."""
     hand = Ring(partitions=1)
     new = hand.spare[0]
     hand.nodes[hand.a].cluster.change(f"w/{new}", Wish(5, OUT, 1, 0))
@@ -704,7 +704,7 @@ def test_a_goal_that_comes_before_its_owner_is_a_member_is_reached_once_it_is_on
     hand.until_done(new, hand.b, hand.c)
 
 
-def test_a_move_that_waits_for_owners_looks_stalled_after_some_tries_and_not_before():
+def test_blocked_move_is_reported_stalled_only_after_several_attempts():
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -714,13 +714,13 @@ def test_a_move_that_waits_for_owners_looks_stalled_after_some_tries_and_not_bef
     hand.run(20)
     assert [line["stalled"] for line in hand.nodes[new].moves.view()] == [False]
     hand.until(lambda: hand.nodes[new].moves.view()[0]["stalled"], 60_000)
-    for _ in range(3_000):  # also in the first moment of each new try
+    for _ in range(3_000):  # including the start of each new attempt
         hand.run(1)
         assert hand.nodes[new].moves.view()[0]["stalled"]
 
 
-def test_a_move_that_copies_or_waits_for_its_turn_never_looks_stalled(monkeypatch):
-    monkeypatch.setattr(moves, "STALLED_TRY_MS", -1)  # any other stage would look so at once
+def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
+    monkeypatch.setattr(moves, "STALLED_TRY_MS", -1)  # any other stage now stalls immediately
     hand = Ring(exchange_rows=4, transfer_arcs=1, transfer_bytes_per_s=5_000)
     for i in range(40):
         hand.put(hand.a, "x" * 1_000, key=f"row{i}", put_id=f"row{i}", ms=3)
@@ -737,11 +737,11 @@ def test_a_move_that_copies_or_waits_for_its_turn_never_looks_stalled(monkeypatc
     assert {line["why"] for line in waiting} == {"queued behind 1 partition"}
     assert not any(line["stalled"] for line in (copying, *waiting))
     hand.isolate(new)
-    hand.run(200)  # its source is suspected, and not down yet
+    hand.run(200)  # its source is suspect, but not yet down
     assert hand.nodes[new].moves.view()[0]["stalled"]
 
 
-# --- copies ---------------------------------------------------------------------------------------
+# --- data transfer --------------------------------------------------------------------------------
 
 
 def loaded(rows: int, **config) -> Ring:
@@ -753,7 +753,7 @@ def loaded(rows: int, **config) -> Ring:
     return hand
 
 
-def test_a_copy_keeps_to_its_rate_and_a_repair_does_not():
+def test_transfer_rate_limit_applies_to_moves_but_not_to_repair():
     hand = loaded(40, transfer_bytes_per_s=20_000)
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -768,7 +768,7 @@ def test_a_copy_keeps_to_its_rate_and_a_repair_does_not():
     hand.check_data()
 
 
-def test_a_copy_that_was_broken_off_goes_on_where_it_was():
+def test_interrupted_transfer_resumes():
     hand = loaded(40, transfer_bytes_per_s=20_000)
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -781,7 +781,7 @@ def test_a_copy_that_was_broken_off_goes_on_where_it_was():
     hand.check_data()
 
 
-def test_the_source_of_a_copy_dies_and_another_one_is_copied_from():
+def test_transfer_switches_to_another_source_when_its_source_dies():
     hand = loaded(40, transfer_bytes_per_s=20_000)
     new = hand.spare[0]
     hand.go(hand.a, hand.b, new)
@@ -798,8 +798,8 @@ def test_the_source_of_a_copy_dies_and_another_one_is_copied_from():
 
 
 @pytest.mark.parametrize("absent", [0, 1, 2])
-def test_a_write_that_two_owners_hold_reaches_the_new_one_from_whichever_copies(absent):
-    """V8: of max(R, N - W + 1) owners one has it, of a single one that cannot be said."""
+def test_write_on_any_two_replicas_reaches_the_incoming_replica(absent):
+    """V8: one of any max(R, N - W + 1) replicas has the write; a single source might not."""
     hand = Ring(exchange_ms=1_000_000)
     cast = (hand.a, hand.b, hand.c)
     hand.lose = lambda src, dst, msg: dst == cast[absent] and isinstance(msg, m.Replicate)
@@ -814,8 +814,8 @@ def test_a_write_that_two_owners_hold_reaches_the_new_one_from_whichever_copies(
     assert hand.values(new) == ["v", "w"]
 
 
-def test_an_owner_that_did_not_confirm_is_not_compared_with():
-    """V8: it may go on to acknowledge writes under the old register."""
+def test_replica_that_has_not_confirmed_the_move_is_not_a_source():
+    """V8: it may still acknowledge writes under the old register."""
     hand = Ring()
     new = hand.spare[0]
     hand.lose = lambda src, dst, msg: src == hand.a and isinstance(msg, m.Registered)
@@ -829,8 +829,8 @@ def test_an_owner_that_did_not_confirm_is_not_compared_with():
     assert {hand.b, hand.c} <= {*first}
 
 
-def test_owners_that_are_all_new_know_which_puts_are_superseded():
-    """D5: a late retry asks them, and would be minted again beside what replaced it."""
+def test_superseded_put_ids_move_with_the_partition():
+    """D5: otherwise a late retry would reappear as a sibling of the value that replaced it."""
     hand = Ring(nodes=6)
     hand.put(hand.a, "w1")
     hand.put(hand.a, "w2")
@@ -841,7 +841,7 @@ def test_owners_that_are_all_new_know_which_puts_are_superseded():
     assert hand.read(hand.spare[1]) == ["w2"]
 
 
-def test_an_unsynced_owner_is_no_source():
+def test_unsynced_replica_is_not_a_source():
     hand = Ring()
     new = hand.spare[0]
     hand.kill(hand.b)
@@ -857,7 +857,7 @@ def test_an_unsynced_owner_is_no_source():
     hand.check_data()
 
 
-def test_a_gaining_node_makes_no_owner_look_unready():
+def test_all_nodes_stay_ready_during_a_transfer():
     hand = loaded(10, transfer_bytes_per_s=1_000)
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -868,7 +868,7 @@ def test_a_gaining_node_makes_no_owner_look_unready():
     assert not hand.nodes[new].replica.identity.synced(0)
 
 
-def test_a_gaining_node_that_had_been_an_owner_before_begins_unsynced():
+def test_former_replica_starts_unsynced_when_the_partition_returns():
     hand = Ring()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
@@ -884,13 +884,13 @@ def test_a_gaining_node_that_had_been_an_owner_before_begins_unsynced():
     hand.check_data()
 
 
-# --- messages go astray ---------------------------------------------------------------------------
+# --- lost, duplicated and invalid messages --------------------------------------------------------
 
 KINDS = (m.Promise, m.Promised, m.Register, m.Registered, m.Vote, m.Voted, m.RootsAre)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_message_may_be_lost_once(kind):
+def test_move_tolerates_lost_messages(kind):
     hand = Ring()
     count = itertools.count()
     hand.lose = lambda src, dst, msg: type(msg) is kind and next(count) < 3
@@ -900,7 +900,7 @@ def test_each_message_may_be_lost_once(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_message_may_come_twice_and_late(kind):
+def test_move_tolerates_duplicated_and_late_messages(kind):
     hand = Ring()
     hand.hold = lambda src, dst, msg: False
     hand.go(hand.spare[0], hand.b, hand.c)
@@ -916,7 +916,7 @@ def test_each_message_may_come_twice_and_late(kind):
     hand.check_data()
 
 
-def test_strange_messages_are_counted_and_change_nothing():
+def test_invalid_move_messages_are_counted_and_ignored():
     hand = Ring()
     arc, cur = hand.arc(), list(hand.owners())
     register = hand.register(hand.a)
@@ -947,8 +947,8 @@ def test_strange_messages_are_counted_and_change_nothing():
     assert hand.nodes[hand.a].elector.ballots.held(arc) == paxos.NOTHING
 
 
-def test_a_fresh_node_with_an_empty_store_has_no_ring_to_move():
-    """A joiner that knows nothing drives nothing, and answers that it has no say."""
+def test_wiped_node_starts_with_no_moves():
+    """A node with an empty store has no goals to drive."""
     hand = Ring(nodes=4)
     hand.stores["n4"] = MemoryStore()
     hand.kill("n4")

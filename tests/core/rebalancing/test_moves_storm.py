@@ -1,9 +1,9 @@
-"""Whole nodes, arcs that move all the time, and weather: no acknowledged write is ever unseen.
+"""Randomized test: no read misses an acknowledged write while partitions move under faults.
 
-Messages take their time, get lost and arrive twice; nodes are killed and come back; the ring is
-cut in two; people change their minds about who shall own what. Clients write values that nothing
-supersedes, with strict quorums. Whatever was acknowledged before a read began must be in what the
-read shows, at R = W = 2 and at the uneven levels.
+Messages are delayed, lost and duplicated. Nodes crash and restart, the network is partitioned, and
+ownership goals keep changing. Clients use strict quorums to write values that are never superseded.
+Every read must return all writes acknowledged before it began, both at R = W = 2 and at asymmetric
+consistency levels.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ class Storm(Ring):
         self.later: list[tuple[int, int, tuple]] = []
         self.ordinal = 0
         self.loss = 0.0
-        self.deaf: list[str] = []  # who hears nothing of the ring, but for what refusals say
+        self.deaf: list[str] = []  # nodes that learn of ownership only from refusals
         self.wipes = wipes
         self.acked: dict[str, set[str]] = {key: set() for key in KEYS}
         self.asked: dict[int, tuple[str, object]] = {}
         self.heard = 0
         self.reads = self.writes = self.unknown = 0
-        self.dead: dict[str, int] = {}  # name -> when it comes back
+        self.dead: dict[str, int] = {}  # name -> restart time
         self.healed_ms = 0
         self.wiped_ms = 0
         self.number = 0
-        # Pages and rates so small that a copy takes a while.
+        # Small pages and a low rate make transfers slow.
         tuning = {"partitions": 2, "exchange_rows": 2, "transfer_bytes_per_s": 60_000}
-        # Nor does anything but a move, a read or a hint bring replicas together.
+        # No periodic anti-entropy: only moves, read repair and hints synchronize replicas.
         tuning |= {"exchange_ms": 1_000_000}
         super().__init__(6, **tuning | config)
-        for _ in range(100):  # what was put so far is everywhere
+        for _ in range(100):  # let the initial writes reach every replica
             self.tick()
         for key in KEYS:
             self.acked[key] = set(self.values(self.owners(key)[0], key))
@@ -85,7 +85,7 @@ class Storm(Ring):
         else:
             self.unknown += 1
 
-    # --- what happens -------------------------------------------------------------------------
+    # --- random events ------------------------------------------------------------------------
 
     def client(self) -> None:
         key, via = self.rng.choice(KEYS), self.rng.choice(list(self.nodes))
@@ -145,7 +145,8 @@ class Storm(Ring):
                 self.start(name)
 
     def rest(self) -> None:
-        """All is well again, and every arc gets where people wanted it last."""
+        """End all faults, and check that every partition reaches its last goal with all its
+        data."""
         self.heal()
         self.loss = 0.0
         self.deaf = []
@@ -188,12 +189,12 @@ def play(seed: int, ms: int = 4_000, **config) -> Storm:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_every_acknowledged_write_is_read_while_arcs_move(seed):
+def test_acknowledged_writes_are_readable_while_partitions_move(seed):
     levels = ({}, {}, {"r": 1, "w": 3}, {"r": 3, "w": 1})[seed % 4]
     storm = play(seed, **levels)
     assert storm.reads > 60
 
 
 @pytest.mark.parametrize("seed", range(100, 106))
-def test_and_while_one_disk_after_the_other_is_lost(seed):
+def test_acknowledged_writes_are_readable_while_partitions_move_and_disks_are_wiped(seed):
     assert play(seed, wipes=True).reads > 60

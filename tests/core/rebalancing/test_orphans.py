@@ -1,4 +1,4 @@
-"""Rows left on a node that does not own them: brought to all owners, and only then dropped."""
+"""Orphaned rows: a node hands rows that it no longer owns to all replicas before dropping them."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ OLD, NEW = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 
 
 class Ring(Hand):
-    """Six nodes, one arc, all of it owned by n1, n2, n3. Only `RowHandover` brings rows about.
+    """Six nodes and one partition, owned by n1, n2 and n3. Only `RowHandover` transfers rows.
 
-    After every step whatever a node has dropped is looked for at every owner (O1).
+    Whenever a node drops rows, every replica is checked for them (O1).
     """
 
-    twice = False  # everything is delivered again
+    twice = False  # deliver every message twice
 
     def __init__(self, monkeypatch, nodes: int = 6, owners: tuple[str, ...] = OLD, **config):
         super().__init__(nodes, **{"partitions": 1, "exchange_ms": 1_000_000} | config)
@@ -51,7 +51,7 @@ class Ring(Hand):
                 self.nodes[name].replica.identity.set_synced(arc, True)
 
     def give(self, *owners: str, only: tuple[str, ...] = (), arcs: tuple[int, ...] = ()) -> None:
-        """Every node learns that these own the arc, or all arcs."""
+        """Tell the nodes that `owners` own the given partitions (default: all)."""
         self.register = ring.proposal(self.register.round + 1, ring.DONE, owners, ())
         self.teach(*(only or self.nodes), arcs=arcs)
 
@@ -95,7 +95,7 @@ class Ring(Hand):
         return names
 
     def holders(self, keys: list[str]) -> list[str]:
-        """Who holds all of these keys."""
+        """Return the nodes that hold all of these keys."""
         skeys = [self.skey(key) for key in keys]
         return [
             name for name in self.names
@@ -118,14 +118,14 @@ def hand(monkeypatch) -> Ring:
 
 
 def small(monkeypatch, **config) -> Ring:
-    """Pages of four rows."""
+    """Return a ring with pages of four rows."""
     return Ring(monkeypatch, **{"exchange_rows": 4} | config)
 
 
-# --- The way of a row -----------------------------------------------------------------------------
+# --- Handover -------------------------------------------------------------------------------------
 
 
-def test_rows_go_to_all_owners_and_are_then_dropped(hand):
+def test_rows_are_handed_to_all_replicas_and_then_dropped(hand):
     keys = hand.fill()
     assert hand.holders(keys) == list(OLD)
     hand.give(*NEW)
@@ -140,7 +140,7 @@ def test_rows_go_to_all_owners_and_are_then_dropped(hand):
     assert hand.read("n4", "v3") == ["v"]
 
 
-def test_who_stays_an_owner_drops_nothing(hand):
+def test_remaining_replicas_keep_their_rows(hand):
     keys = hand.fill()
     hand.give("n2", "n3", "n4")
     hand.run(60)
@@ -149,7 +149,7 @@ def test_who_stays_an_owner_drops_nothing(hand):
     assert hand.nodes["n2"].stats["orphans_taken"] == 0, "digests were enough"
 
 
-def test_while_the_arc_moves_nothing_is_offered(hand):
+def test_no_rows_are_offered_while_the_partition_is_moving(hand):
     keys = hand.fill()
     hand.register = ring.proposal(9, ring.COPYING, NEW, ("n4", "n5", "n2"))
     hand.teach(*hand.names)
@@ -161,8 +161,8 @@ def test_while_the_arc_moves_nothing_is_offered(hand):
 
 
 @pytest.mark.thorough
-def test_lost_and_repeated_messages_do_no_harm(monkeypatch):
-    """A third of all messages is lost, and what is left comes twice."""
+def test_handover_tolerates_lost_and_duplicated_messages(monkeypatch):
+    """A third of the messages are lost, and the rest arrive twice."""
     hand = small(monkeypatch)
     rng = random.Random(3)
     keys = hand.fill(30)
@@ -180,8 +180,8 @@ def test_lost_and_repeated_messages_do_no_harm(monkeypatch):
     assert sum(hand.nodes[name].stats["offers_unanswered"] for name in OLD) > 3
 
 
-def test_nothing_is_dropped_while_one_owner_is_away(hand):
-    """O1: the others have it by then, and that is not all of them."""
+def test_rows_are_kept_while_a_replica_is_down(hand):
+    """O1: every replica must confirm, not just the reachable ones."""
     keys = hand.fill()
     hand.kill("n6")
     hand.run(400)
@@ -197,8 +197,8 @@ def test_nothing_is_dropped_while_one_owner_is_away(hand):
     assert hand.holders(keys) == list(NEW)
 
 
-def test_drop_before_proof_loses_a_row(hand, monkeypatch):
-    """The check of this file can fail: O1, with the mistake planted."""
+def test_checker_detects_a_drop_before_confirmation(hand, monkeypatch):
+    """With an injected bug, this file's check of O1 must fail."""
 
     def believe(self, orphan, name, walk, now_ms, may_send):
         walk.done_ms = now_ms
@@ -210,7 +210,7 @@ def test_drop_before_proof_loses_a_row(hand, monkeypatch):
         hand.run(60)
 
 
-def test_the_holder_dies_in_the_middle_and_begins_anew(monkeypatch):
+def test_handover_restarts_after_the_holder_crashes(monkeypatch):
     hand = small(monkeypatch)
     keys = hand.fill(30)
     for name in ("n2", "n3"):
@@ -228,8 +228,8 @@ def test_the_holder_dies_in_the_middle_and_begins_anew(monkeypatch):
     assert hand.nodes["n1"].replica.keys == 0
 
 
-def test_a_holder_that_dies_before_the_commit_of_the_drop_still_holds_all(hand):
-    """Rows, roots and the count of keys go in one batch, or not at all."""
+def test_crash_before_the_drop_is_committed_keeps_all_rows(hand):
+    """Rows, root hashes and the key count change in one atomic batch."""
     keys = hand.fill()
     hand.kill("n2")
     hand.kill("n3")
@@ -253,18 +253,18 @@ def test_a_holder_that_dies_before_the_commit_of_the_drop_still_holds_all(hand):
         n1 = hand.nodes.pop("n1")
         hand.run(1)
         hand.nodes = {"n1": n1, **hand.nodes}
-    hand.kill("n1")  # what the step did was not committed
+    hand.kill("n1")  # before the step is committed
     assert len(hand.rows("n1")) == 10
     hand.start("n1").check_rows()
     hand.run(200)
     assert hand.holders(keys) == list(NEW)
 
 
-# --- What may happen meanwhile --------------------------------------------------------------------
+# --- Events during a handover ---------------------------------------------------------------------
 
 
 def alone(hand: Ring, keys: int = 30) -> list[str]:
-    """n1 is the only node that holds anything."""
+    """Write keys and leave n1 as the only node that holds them."""
     names = hand.fill(keys)
     for name in ("n2", "n3"):
         hand.kill(name)
@@ -273,8 +273,8 @@ def alone(hand: Ring, keys: int = 30) -> list[str]:
     return names
 
 
-def test_an_owner_that_lost_its_disk_between_two_pages_gets_all_of_them(monkeypatch):
-    """O4: it took the first pages, lost its disk, came back empty, and took the last."""
+def test_replica_wiped_between_pages_receives_all_pages_again(monkeypatch):
+    """O4: it takes the first pages, restarts with an empty disk, and takes the last ones."""
     hand = small(monkeypatch)
     keys = alone(hand)
     hand.give(*NEW)
@@ -289,8 +289,8 @@ def test_an_owner_that_lost_its_disk_between_two_pages_gets_all_of_them(monkeypa
     assert hand.holders(keys) == list(NEW)
 
 
-def test_an_owner_that_lost_its_disk_after_the_last_page_is_found_out(monkeypatch):
-    """O4: a confirmation that had to wait for another owner is asked for once more."""
+def test_replica_wiped_after_the_last_page_is_detected(monkeypatch):
+    """O4: a confirmation that grew old while waiting for another replica is requested again."""
     hand = small(monkeypatch)
     keys = alone(hand)
     hand.kill("n6")
@@ -309,8 +309,8 @@ def test_an_owner_that_lost_its_disk_after_the_last_page_is_found_out(monkeypatc
     assert hand.holders(keys) == list(NEW)
 
 
-def test_another_register_in_the_middle_begins_anew_with_its_owners(monkeypatch):
-    """O1: what n4, n5, n6 confirmed is worth nothing when n4, n5, n2 own the arc."""
+def test_ownership_change_restarts_the_handover_with_the_new_replicas(monkeypatch):
+    """O1: confirmations from (n4, n5, n6) are void once (n4, n5, n2) own the partition."""
     hand = small(monkeypatch)
     keys = alone(hand)
     hand.start("n2")
@@ -326,7 +326,7 @@ def test_another_register_in_the_middle_begins_anew_with_its_owners(monkeypatch)
     assert hand.nodes["n6"].replica.keys == 0, "n6 was left with some, and gave them away"
 
 
-def test_an_owner_that_knows_a_later_register_teaches_it(hand):
+def test_holder_learns_a_newer_register_from_a_refusal(hand):
     keys = alone(hand, 10)
     hand.give(*NEW)
     hand.give("n4", "n5", "n6", only=NEW)
@@ -339,7 +339,7 @@ def test_an_owner_that_knows_a_later_register_teaches_it(hand):
     assert hand.holders(keys) == list(NEW)
 
 
-def test_an_owner_that_knows_only_an_earlier_register_confirms_nothing(hand):
+def test_replica_with_an_older_register_does_not_confirm(hand):
     keys = alone(hand, 10)
     hand.lose = lambda src, dst, message: type(message) in TELLING
     hand.give(*NEW, only=("n1", "n4", "n5"))
@@ -350,8 +350,8 @@ def test_an_owner_that_knows_only_an_earlier_register_confirms_nothing(hand):
     assert hand.holders(keys) == list(NEW)
 
 
-def test_a_row_that_changes_meanwhile_is_offered_again(monkeypatch):
-    """O2: a first page was confirmed, and then one of its rows grew."""
+def test_row_changed_during_handover_is_offered_again(monkeypatch):
+    """O2: a row changes after its page was confirmed."""
     hand = small(monkeypatch)
     keys = alone(hand)
     hand.give(*NEW)
@@ -366,7 +366,7 @@ def test_a_row_that_changes_meanwhile_is_offered_again(monkeypatch):
     assert {b"late"} <= {v[4] for v in dvv.values_of(dvv.decode(hand.rows("n6")[first]))}
 
 
-def test_a_row_that_rots_here_is_set_aside_and_the_rest_is_handed_over(monkeypatch):
+def test_corrupt_row_is_skipped_and_the_rest_are_handed_over(monkeypatch):
     hand = small(monkeypatch)
     alone(hand)
     store, rotten = hand.stores["n1"], sorted(hand.rows("n1"))[17]
@@ -381,8 +381,8 @@ def test_a_row_that_rots_here_is_set_aside_and_the_rest_is_handed_over(monkeypat
     hand.nodes["n1"].check_rows()
 
 
-def test_an_owner_that_lost_a_row_gets_it_back(hand):
-    """It was set aside as corrupt there, and the last good copy is at one who owns nothing."""
+def test_handover_restores_a_row_that_is_corrupt_on_the_replicas(hand):
+    """The last intact version is on a node that no longer owns the partition."""
     keys = hand.fill(5)
     for name in ("n2", "n3"):
         store = hand.stores[name]
@@ -394,8 +394,8 @@ def test_an_owner_that_lost_a_row_gets_it_back(hand):
     assert hand.nodes["n2"].stats["records_corrupt"] == 1
 
 
-def test_nothing_is_dropped_under_a_put(hand):
-    """O3: its coordinator may have to mint it anew, over the row that it has here."""
+def test_rows_are_kept_while_a_put_is_in_flight(hand):
+    """O3: the coordinator may need its local row to issue the put again."""
     hand.fill(3)
     hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk) and dst == "n1"
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and src == "n1"
@@ -414,8 +414,8 @@ def test_nothing_is_dropped_under_a_put(hand):
     assert "late" in hand.values("n6", "v1")
 
 
-def test_nothing_is_dropped_before_the_hints_of_the_arc_are_delivered(hand):
-    """They carry ids of superseded puts, and may stand for the very rows (`keep_own`)."""
+def test_rows_are_kept_until_the_partitions_hints_are_delivered(hand):
+    """Hints carry superseded put ids, and may refer to these rows (`keep_own`)."""
     hand.fill(3)
     hand.kill("n6")
     hand.run(400)
@@ -434,11 +434,11 @@ def test_nothing_is_dropped_before_the_hints_of_the_arc_are_delivered(hand):
     assert hand.hints("n1") == 0
 
 
-# --- Who offers, and to whom ----------------------------------------------------------------------
+# --- Senders and recipients -----------------------------------------------------------------------
 
 
-def test_the_loser_of_a_split_brain_loses_no_acknowledged_write(hand):
-    """O1. Each side gave the arc away, and took writes under its register."""
+def test_losing_side_of_a_split_brain_keeps_its_acknowledged_writes(hand):
+    """O1: each side reassigned the partition and accepted writes under its own register."""
     hand.fill(3, value="before")
     hand.isolate("n1", "n2", "n3")
     hand.run(400)
@@ -448,14 +448,14 @@ def test_the_loser_of_a_split_brain_loses_no_acknowledged_write(hand):
     hand.sync(*NEW)
     theirs = hand.fill(3, via="n4", value="theirs")
     hand.heal()
-    hand.teach(*hand.names)  # as gossip will; the later one wins
+    hand.teach(*hand.names)  # as gossip would; the later register wins
     hand.run(600)
     assert set(hand.holders([*mine, *theirs])) == set(NEW)
     assert hand.holders([f"before{i}" for i in range(3)]) == list(NEW)
     assert [hand.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
 
 
-def test_a_removed_node_offers_what_it_holds(hand):
+def test_removed_node_hands_over_its_rows(hand):
     hand.fill(3)
     hand.isolate("n1")
     hand.run(400)
@@ -471,7 +471,7 @@ def test_a_removed_node_offers_what_it_holds(hand):
     assert hand.nodes["n1"].replica.keys == 0
 
 
-def test_a_removed_node_that_is_still_named_by_the_register_waits_for_its_successor(hand):
+def test_removed_node_keeps_its_rows_until_it_is_replaced_in_the_register(hand):
     hand.fill(3)
     hand.wish("n1", REMOVED, FORCED)
     hand.run(200)
@@ -481,7 +481,7 @@ def test_a_removed_node_that_is_still_named_by_the_register_waits_for_its_succes
     assert hand.nodes["n1"].replica.keys == 0
 
 
-def test_an_owner_that_is_out_of_the_ring_holds_up_the_drop(hand):
+def test_removed_replica_blocks_the_drop_until_replaced(hand):
     keys = hand.fill(3)
     hand.give("n4", "n5", "n6")
     hand.wish("n6", REMOVED)
@@ -493,8 +493,8 @@ def test_an_owner_that_is_out_of_the_ring_holds_up_the_drop(hand):
     assert hand.holders(keys) == ["n4", "n5"]
 
 
-def test_rows_that_people_discarded_are_neither_taken_nor_kept(hand):
-    """O5, and the node itself erases them once it knows."""
+def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
+    """O5: replicas refuse the rows, and the node purges them once it learns of the removal."""
     hand.fill(3)
     hand.nodes["n1"].hints.take(hand.skey("h"), "n6", hand.nodes["n1"].replica.obj(
         hand.skey("v1")), True, 0)  # fmt: skip
@@ -514,8 +514,8 @@ def test_rows_that_people_discarded_are_neither_taken_nor_kept(hand):
     hand.nodes["n1"].check_rows()
 
 
-def test_a_stranger_is_not_even_answered(hand):
-    """O5."""
+def test_offer_from_an_unknown_node_is_ignored(hand):
+    """Invariant O5."""
     hand.flying.append(
         (
             "somebody",
@@ -529,8 +529,8 @@ def test_a_stranger_is_not_even_answered(hand):
     assert hand.nodes["n1"].stats["offers_refused"] == 1
 
 
-def test_hints_of_a_removed_node_become_rows_that_it_offers(hand):
-    """Nobody listens to a hint of its: REPLICATE is no word of a stranger."""
+def test_removed_node_hands_over_its_hints_as_rows(hand):
+    """It cannot deliver them as hints, because REPLICATE is not accepted from non-members."""
     hand.run(100)
     value = (b"another put.....", 0, 0, 0, b"hinted")
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, value)[0])
@@ -545,7 +545,7 @@ def test_hints_of_a_removed_node_become_rows_that_it_offers(hand):
     hand.nodes["n6"].check_rows()
 
 
-def test_a_leaving_node_has_left_when_it_owns_holds_and_owes_nothing(hand):
+def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     keys = hand.fill(3)
     hand.kill("n3")
     hand.run(400)
@@ -567,12 +567,12 @@ def test_a_leaving_node_has_left_when_it_owns_holds_and_owes_nothing(hand):
     assert hand.nodes["n1"].cluster.wishes["n1"] == Wish(3, LEFT, 1, 0)
 
 
-def test_a_node_that_merely_owns_nothing_stays(hand):
+def test_member_without_partitions_stays_in_the_ring(hand):
     hand.run(500)
     assert hand.nodes["n6"].cluster.status("n6") == IN
 
 
-def test_people_are_told_once_of_all_that_was_dropped(monkeypatch):
+def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
     hand = Ring(monkeypatch, partitions=16)
     hand.fill(100)
     hand.give(*NEW, arcs=tuple(range(9)))
@@ -583,7 +583,7 @@ def test_people_are_told_once_of_all_that_was_dropped(monkeypatch):
     assert told == [("dropped", "16 partitions with 100 rows")]
 
 
-def test_who_takes_in_rows_is_named(monkeypatch):
+def test_transfer_view_names_the_receiving_node(monkeypatch):
     hand = Ring(monkeypatch)
     alone(hand, 5)
     hand.hold = lambda src, dst, message: isinstance(message, m.Offered) and src != "n5"
@@ -595,11 +595,11 @@ def test_who_takes_in_rows_is_named(monkeypatch):
     assert hand.nodes["n1"].row_handover.view()[0]["to"] == "n4"
 
 
-# --- Ids of superseded puts -----------------------------------------------------------------------
+# --- Superseded put ids ---------------------------------------------------------------------------
 
 
-def test_a_retry_of_what_a_row_had_superseded_is_known_to_those_who_took_the_row(hand):
-    """O6: the put is tried once more at an owner that never heard of it."""
+def test_superseded_put_ids_are_handed_over_with_the_rows(hand):
+    """O6: the put is retried on a replica that never saw it."""
     hand.put("n1", "old", mode=m.BLIND)
     context = hand.get("n1").context
     hand.put("n1", "new", mode=m.CAUSAL, context=context)
@@ -611,8 +611,8 @@ def test_a_retry_of_what_a_row_had_superseded_is_known_to_those_who_took_the_row
     assert hand.read("n4") == ["new"]
 
 
-def test_ids_do_not_count_in_a_store_that_lost_the_rows(hand):
-    """O6: it would hide what was superseded, and not have what did it."""
+def test_superseded_put_ids_are_ignored_by_a_replica_that_lost_the_rows(hand):
+    """O6: it would hide the superseded value without having its successor."""
     hand.put("n1", "old", mode=m.BLIND)
     hand.put("n1", "new", mode=m.CAUSAL, context=hand.get("n1").context)
     hand.hold = lambda src, dst, message: isinstance(message, m.Offer) and bool(message.dead)
@@ -635,7 +635,7 @@ def test_ids_do_not_count_in_a_store_that_lost_the_rows(hand):
 # --- Bounds ---------------------------------------------------------------------------------------
 
 
-def test_large_objects_go_a_bounded_number_of_bytes_at_a_time(monkeypatch):
+def test_offers_of_large_objects_are_bounded_in_bytes(monkeypatch):
     hand = Ring(monkeypatch)
     big = "x" * (300 << 10)
     for i in range(8):
@@ -652,7 +652,7 @@ def test_large_objects_go_a_bounded_number_of_bytes_at_a_time(monkeypatch):
     assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 8, 8, 8]
 
 
-def test_objects_keep_to_the_rate(monkeypatch):
+def test_handover_obeys_the_transfer_rate_limit(monkeypatch):
     hand = Ring(monkeypatch, transfer_bytes_per_s=1 << 20)
     big = "x" * (300 << 10)
     for i in range(8):
@@ -669,7 +669,7 @@ def test_objects_keep_to_the_rate(monkeypatch):
     assert hand.nodes["n1"].replica.keys == 0
 
 
-def test_a_few_arcs_at_a_time_and_one_page_each(monkeypatch):
+def test_handover_limits_concurrent_partitions_and_pages(monkeypatch):
     hand = Ring(monkeypatch, partitions=16, transfer_arcs=2)
     hand.fill(100)
     hand.give(*NEW)
@@ -686,8 +686,8 @@ def test_a_few_arcs_at_a_time_and_one_page_each(monkeypatch):
     assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 100, 100, 100]
 
 
-def test_an_owner_that_is_away_does_not_hold_up_arcs_that_are_not_its(monkeypatch):
-    """Else a few arcs that wait would keep all others from moving, for as long as it is away."""
+def test_down_replica_does_not_block_handover_of_other_partitions(monkeypatch):
+    """Otherwise a few waiting partitions would hold every slot for as long as it is down."""
     hand = Ring(monkeypatch, partitions=16, transfer_arcs=2)
     hand.fill(100)
     hand.kill("n6")
@@ -701,7 +701,7 @@ def test_an_owner_that_is_away_does_not_hold_up_arcs_that_are_not_its(monkeypatc
     assert left <= set(range(12))
 
 
-def test_an_owner_without_room_is_asked_again_later(hand):
+def test_handover_to_a_full_disk_is_retried(hand):
     keys = alone(hand, 5)
     hand.stores["n5"].disk_full = True
     hand.give(*NEW)
@@ -713,8 +713,8 @@ def test_an_owner_without_room_is_asked_again_later(hand):
     assert hand.holders(keys) == list(NEW)
 
 
-def test_an_offer_is_answered_only_after_a_synced_commit(hand, monkeypatch):
-    """O1: at durability "interval" the owner's power may go within the interval."""
+def test_offer_is_acknowledged_only_after_a_disk_sync(hand, monkeypatch):
+    """O1: with durability "interval", the replica could lose power before its next sync."""
     synced = []
     commit = hand.stores["n5"].commit
     monkeypatch.setattr(
@@ -744,7 +744,7 @@ def test_an_offer_is_answered_only_after_a_synced_commit(hand, monkeypatch):
         (0, 1, 3, [], [], 0, 0, [b"an id of any length"]),
     ],
 )
-def test_an_offer_out_of_shape_is_dropped(hand, fields):
+def test_malformed_offer_is_dropped(hand, fields):
     rest = () if len(fields) > 5 else (0, 0, [])
     hand.flying.append(("n4", "n1", m.Offer(7, 1000, *fields, *rest)))
     hand.run(3)
@@ -752,7 +752,7 @@ def test_an_offer_out_of_shape_is_dropped(hand, fields):
     assert hand.count(m.Offered) == 0
 
 
-def test_an_answer_that_wants_what_was_not_offered_is_dropped(hand):
+def test_response_requesting_unoffered_keys_is_dropped(hand):
     hand.fill(3)
     hand.lose = lambda src, dst, message: isinstance(message, m.Offered)
     hand.give(*NEW)

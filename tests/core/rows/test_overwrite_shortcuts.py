@@ -14,7 +14,7 @@ from tests.support.hand import Hand
 
 
 def history(seed: int) -> list[Any]:
-    """Every state of a key under changing coordinators, stale contexts and lost messages."""
+    """Return every state of a key under changing coordinators, stale contexts and lost messages."""
     hand, rng = Hand(3), random.Random(seed)
     replicas = [node.replica for node in hand.nodes.values()]
     arc, skey = hand.arc(), hand.skey()

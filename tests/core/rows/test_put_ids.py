@@ -7,8 +7,8 @@ from dynamo.core.base.spaces import OBJECTS
 from tests.support.hand import Hand
 
 
-def test_what_a_row_lost_elsewhere_had_superseded_is_believed_again():
-    """D5: an id that came with a write counts no longer than the row that it came for."""
+def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
+    """D5: an id marked superseded by a replicated write is valid only while that row exists."""
     hand = Hand()
     a, b, c = hand.owners()
     hand.put(a, "acked")
@@ -20,7 +20,7 @@ def test_what_a_row_lost_elsewhere_had_superseded_is_believed_again():
     assert hand.values(c) == ["newer", "other"]
     hand.kill(a)
     hand.kill(c)
-    hand.stores[a].put(OBJECTS, hand.skey(), old)  # a power cut took what had not been synced
+    hand.stores[a].put(OBJECTS, hand.skey(), old)  # as if a power failure lost unsynced writes
     hand.stores[a].commit()
     hand.stores[c].delete(OBJECTS, hand.skey())
     hand.stores[c].commit()
@@ -30,8 +30,8 @@ def test_what_a_row_lost_elsewhere_had_superseded_is_believed_again():
     assert hand.read(b) == ["acked", "other"]
 
 
-def test_a_second_dot_of_what_was_replaced_stays_hidden_after_a_restart():
-    """D5: who hides a value has to know that it does, for as long as the row has it."""
+def test_duplicate_of_a_superseded_put_stays_hidden_after_a_restart():
+    """D5: a node must remember a superseded id for as long as the row holds its value."""
     hand = Hand(timeout_ms_max=200)
     a, b, c = hand.owners()
     hand.isolate(a)
@@ -51,7 +51,7 @@ def test_a_second_dot_of_what_was_replaced_stays_hidden_after_a_restart():
     assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
 
 
-def test_an_id_that_comes_after_its_row_hides_what_the_row_still_holds():
+def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
     hand = Hand(timeout_ms_max=200)
     a, b, c = hand.owners()
     hand.isolate(a)
@@ -65,7 +65,7 @@ def test_an_id_that_comes_after_its_row_hides_what_the_row_still_holds():
     )
     for node in hand.nodes.values():
         node.exchange.hurry_all()
-    hand.run(400)  # rows come by comparison first, and hints later
+    hand.run(400)  # anti-entropy delivers the rows before the hints arrive
     hand.settle()
     hand.run(3_000)  # longer than ids are kept
     assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3

@@ -1,4 +1,4 @@
-"""Trees of a store: sums that forget in which order they came about, kept across its lives."""
+"""Merkle trees: independent of update order, saved at shutdown and rebuilt after a crash."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def summed(rows: dict[bytes, int]) -> Trees:
 
 
 def follow(trees: Trees, rows: dict[bytes, int], skey: bytes, check: int) -> None:
-    """Write, overwrite or erase (`check` 0) a row, in the store and in its tree."""
+    """Write, overwrite or delete (`check` 0) a row, in both the store and its tree."""
     old = rows.pop(skey, 0)
     if check:
         rows[skey] = check
@@ -44,8 +44,8 @@ CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), max_size
 
 
 @given(CHANGES)
-def test_equal_rows_give_equal_trees_whatever_happened_before(changes):
-    """M1, riak_core#828: an emptied leaf is a leaf that never was."""
+def test_equal_rows_give_equal_trees_regardless_of_history(changes):
+    """M1, riak_core#828: an emptied leaf must equal a leaf that was never used."""
     trees, rows = Trees(), {}
     for skey, check in changes:
         follow(trees, rows, skey, check)
@@ -60,8 +60,8 @@ def test_equal_rows_give_equal_trees_whatever_happened_before(changes):
 
 @given(CHANGES, CHANGES, st.integers(1, 5), st.booleans())
 @settings(max_examples=60)
-def test_a_tree_grows_while_its_rows_change(before, meanwhile, slice_rows, wrong):
-    """What lies below the place that the scan has reached follows each change."""
+def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_rows, wrong):
+    """Changes to rows that the scan has already passed are applied to the new tree."""
     trees, rows = Trees(), {}
     for skey, check in before:
         follow(trees, rows, skey, check)
@@ -81,7 +81,7 @@ def test_a_tree_grows_while_its_rows_change(before, meanwhile, slice_rows, wrong
     assert trees.pack() == summed(rows).pack()
 
 
-def test_a_root_is_the_sum_of_its_parents_and_a_parent_of_its_leaves():
+def test_each_tree_level_is_the_xor_of_the_level_below():
     rng = random.Random(1)
     trees = summed({skey: rng.getrandbits(64) for skey in KEYS})
     tree = trees.tree(2)
@@ -98,7 +98,7 @@ def test_a_root_is_the_sum_of_its_parents_and_a_parent_of_its_leaves():
     assert total == trees.root(2) != 0
 
 
-def test_parents_follow_what_changes_after_somebody_asked():
+def test_cached_parent_hashes_follow_later_changes():
     rng = random.Random(2)
     rows = {skey: rng.getrandbits(64) for skey in KEYS}
     asked, fresh = summed(rows), summed(rows)
@@ -109,7 +109,7 @@ def test_parents_follow_what_changes_after_somebody_asked():
     assert asked.tree(2).parents() == fresh.tree(2).parents()
 
 
-def test_a_wrong_tree_is_found_out_and_mended():
+def test_recount_detects_and_repairs_a_wrong_tree():
     rows = {skey: 7 + i for i, skey in enumerate(KEYS)}
     trees = summed(rows)
     trees.change(KEYS[0], 1, 0)
@@ -120,7 +120,7 @@ def test_a_wrong_tree_is_found_out_and_mended():
     assert trees.pack() == summed(rows).pack()
 
 
-def test_an_arc_takes_at_most_forty_kilobytes():
+def test_tree_takes_at_most_forty_kilobytes():
     tree = Tree()
     for leaf in range(FAN * FAN):
         tree.change(b"\0\0" + leaf.to_bytes(2, "big"), leaf + 1, 1)
@@ -135,7 +135,7 @@ def test_an_arc_takes_at_most_forty_kilobytes():
     assert len(sparse.pack()) < 2 * GROUP_BYTES
 
 
-# --- across the lives of a store ------------------------------------------------------------------
+# --- across restarts ------------------------------------------------------------------------------
 
 
 def filled(rows: int = 300) -> Hand:
@@ -151,7 +151,7 @@ def packed(node: Node) -> dict[int, bytes]:
 
 
 def again(hand: Hand) -> Node:
-    """Another life over the same store."""
+    """Start a new node on the same store."""
     return Node(
         hand.config, hand.members[0], hand.members, CLUSTER, hand.stores["n1"], random.Random(9),
         hand.now,
@@ -159,7 +159,7 @@ def again(hand: Hand) -> Node:
 
 
 def count_scans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Which spaces are scanned from now on."""
+    """Return a list that records which spaces are scanned from now on."""
     scanned: list[int] = []
     real = MemoryStore.scan
 
@@ -171,7 +171,7 @@ def count_scans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return scanned
 
 
-def test_a_clean_end_leaves_the_trees_and_they_are_used_once(monkeypatch):
+def test_trees_saved_at_clean_shutdown_are_loaded_only_once(monkeypatch):
     hand = filled()
     before = packed(hand.nodes["n1"])
     hand.nodes["n1"].close()
@@ -186,8 +186,8 @@ def test_a_clean_end_leaves_the_trees_and_they_are_used_once(monkeypatch):
     assert OBJECTS in scanned, "nobody wrote them down at the end of the second life"
 
 
-def test_a_tree_of_an_earlier_life_is_not_believed():
-    """M2, riak_kv#473: it would hide for ever what was written since."""
+def test_tree_saved_by_an_earlier_boot_is_ignored():
+    """M2, riak_kv#473: a stale tree would permanently hide later writes."""
     hand = filled(20)
     hand.nodes["n1"].close()
     store = hand.stores["n1"]
@@ -195,7 +195,7 @@ def test_a_tree_of_an_earlier_life_is_not_believed():
     hand.start("n1")
     hand.put("n1", "later", key="key3")
     for name, row in old:
-        store.put(TREES, name, row)  # as if the batch that erased them had been lost
+        store.put(TREES, name, row)  # as if the batch that deleted them had been lost
     store.commit()
     store.crash()
     third = again(hand)
@@ -203,7 +203,7 @@ def test_a_tree_of_an_earlier_life_is_not_believed():
     hand.nodes["n1"].recount.save()
 
 
-def test_a_tree_that_rotted_on_the_disk_is_not_believed():
+def test_corrupt_saved_tree_is_ignored():
     hand = filled(20)
     before = packed(hand.nodes["n1"])
     hand.nodes["n1"].close()
@@ -214,8 +214,8 @@ def test_a_tree_that_rotted_on_the_disk_is_not_believed():
     assert packed(again(hand)) == before
 
 
-def test_trees_grow_slice_by_slice_while_the_node_serves(monkeypatch):
-    """M3: until then an arc is neither equal nor different."""
+def test_trees_are_rebuilt_incrementally_while_the_node_serves(monkeypatch):
+    """M3: until its tree is rebuilt, a partition is reported as unknown."""
     hand = filled()
     before = packed(hand.nodes["n1"])
     hand.kill("n1")
@@ -233,8 +233,8 @@ def test_trees_grow_slice_by_slice_while_the_node_serves(monkeypatch):
     assert packed(node) == before
 
 
-def test_trees_grow_as_slowly_as_people_want_repair_to_be(monkeypatch):
-    """riak_kv#689: rebuilt trees took a third of what a ring could do, and nobody could stop it."""
+def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
+    """riak_kv#689: tree rebuilds took a third of a ring's capacity and could not be stopped."""
     hand = filled()
     hand.kill("n1")
     monkeypatch.setattr(recount, "SLICE_ROWS", 1)
@@ -254,11 +254,11 @@ def test_trees_grow_as_slowly_as_people_want_repair_to_be(monkeypatch):
     assert grown(500) <= 1
     set_rate(node.pace.rate * 100)
     assert usual >= 5
-    assert grown(100) >= usual - 1  # at once, and not when the long pause is over
+    assert grown(100) >= usual - 1  # without waiting out the long pause
 
 
-def test_trees_grow_quickly_where_no_owner_counts_in_reads_before(monkeypatch):
-    """All owners were in doubt, and slow because clients asked them."""
+def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch):
+    """Regression: all replicas were unsynced, and client load throttled their rebuilds."""
     grown = []
     for others_too in (False, True):
         hand = Hand(partitions=2)
@@ -267,7 +267,7 @@ def test_trees_grow_quickly_where_no_owner_counts_in_reads_before(monkeypatch):
         hand.kill("n1")
         monkeypatch.setattr(recount, "SLICE_ROWS", 1)
         node = hand.start("n1")
-        hand.isolate("n1")  # it cannot be compared
+        hand.isolate("n1")  # so that it cannot sync
         for arc in range(node.config.partitions):
             node.replica.identity.set_synced(arc, False)
             node.exchange.watch(arc)
@@ -282,8 +282,8 @@ def test_trees_grow_quickly_where_no_owner_counts_in_reads_before(monkeypatch):
     assert 3 * grown[0] <= grown[1] >= 15
 
 
-def test_equal_or_different_is_said_of_known_arcs_only(monkeypatch):
-    """M3: an owner whose tree is not known yet does not become synced by it, nor does its peer."""
+def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch):
+    """M3: an incomplete tree proves nothing, either to its own node or to a peer."""
     hand = Hand(partitions=1)
     for i in range(30):
         hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
@@ -305,8 +305,8 @@ def test_equal_or_different_is_said_of_known_arcs_only(monkeypatch):
     assert node.replica.identity.synced(0)
 
 
-def test_what_was_not_asked_about_is_not_found_equal(monkeypatch):
-    """M3: an arc whose tree came to be known while the answer about others was under way."""
+def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypatch):
+    """M3: the partition's tree is completed while a request without it is in flight."""
     hand = Hand(partitions=1)
     hand.put("n1", "here")
     hand.isolate("n1")
@@ -329,6 +329,6 @@ def test_what_was_not_asked_about_is_not_found_equal(monkeypatch):
     assert not node.replica.identity.synced(0)
 
 
-def test_a_record_adds_its_check():
+def test_record_contributes_its_checksum_to_the_tree():
     record = seal_record(KEYS[0], b"obj")
     assert counted(record) == int.from_bytes(record[:8], "big")

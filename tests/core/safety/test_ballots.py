@@ -1,8 +1,8 @@
-"""Which proposal follows a register, and whether it switches: the rules, and a search for holes.
+"""The Paxos rules for changing partition ownership: unit tests and a randomized search.
 
-The search plays the rules of `paxos` without nodes: owners, proposers and messages that are lost,
-doubled and reordered by a seeded generator. After each step V1 must hold. Each rule is also taken
-away once, and the search must find the history that it prevents.
+The search runs the rules of `paxos` without nodes. A seeded generator loses, duplicates and
+reorders messages between replicas and proposers, and V1 must hold after every step. Each rule is
+also removed in turn, and the search must then find a violation.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ def nobody(name: str) -> bool:
     return False
 
 
-# --- counting -------------------------------------------------------------------------------------
+# --- quorum sizes ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("n", "r", "w", "fence", "need"),
     [(3, 2, 2, 2, 2), (3, 1, 3, 3, 1), (3, 3, 1, 3, 3), (5, 3, 3, 3, 3), (5, 2, 4, 4, 2)],
 )
-def test_fences_and_copies_meet_every_read_and_every_write(n, r, w, fence, need):
-    """V1, V8, and the fences between phases."""
+def test_move_quorums_overlap_every_read_and_write_quorum(n, r, w, fence, need):
+    """Invariants V1 and V8, and the fences between phases."""
     config = Config(n=n, r=r, w=w)
     cur = tuple("abcde"[:n])
     assert paxos.move_quorum(config, cur, nobody) == fence
@@ -49,7 +49,7 @@ def test_fences_and_copies_meet_every_read_and_every_write(n, r, w, fence, need)
     assert paxos.need(config, cur, nobody, "a") == need - 1, "an owner is evidence itself"
 
 
-def test_owners_that_were_given_up_decide_nothing():
+def test_force_removed_replicas_are_excluded_from_quorums():
     config = Config()
     gone = ("b", "c").__contains__
     assert paxos.electors(CUR, gone) == ["a"]
@@ -79,10 +79,10 @@ def test_a_goal_is_reached_one_replica_at_a_time():
     assert way("a", "bcd") == ["a", "b", "bc", "bcd"]
 
 
-# --- what an owner answers ------------------------------------------------------------------------
+# --- acceptor rules -------------------------------------------------------------------------------
 
 
-def test_an_owner_promises_only_about_the_register_it_holds():
+def test_replica_promises_only_for_its_current_register():
     base = stable(ver=5)
     assert paxos.on_promise(NOTHING, base, 9, 4, STABLE)[0] == AHEAD
     assert paxos.on_promise(NOTHING, base, 9, 6, STABLE)[0] == BEHIND
@@ -90,8 +90,8 @@ def test_an_owner_promises_only_about_the_register_it_holds():
     assert paxos.on_promise(NOTHING, base, 9, 5, STABLE) == (YES, Held(promised=9))
 
 
-def test_a_promise_is_given_once_and_binds():
-    """V2: equal ballots of two proposers are one too many."""
+def test_ballot_is_promised_once_and_blocks_lower_votes():
+    """V2: two proposers with the same ballot must not both get a promise."""
     base = stable(ver=5)
     held = paxos.on_promise(NOTHING, base, 9, 5, STABLE)[1]
     assert paxos.on_promise(held, base, 9, 5, STABLE) == (NO, held)
@@ -104,15 +104,15 @@ def test_a_promise_is_given_once_and_binds():
     assert paxos.on_vote(held, moving, moving.ver, moving.ver + 1, 1)[0] == NO, "one per ballot"
 
 
-def test_what_has_switched_is_not_proposed_about_and_never_dead():
+def test_switched_register_cannot_be_superseded_or_cancelled():
     moving = ring.advanced(ring.proposal(1, COPYING, CUR, ("a", "b", "d")))
     assert paxos.on_promise(NOTHING, moving, moving.ver + 9, *moving[:2])[0] == NO
     assert paxos.on_vote(NOTHING, moving, moving.ver, moving.ver + 9, 1)[0] == AHEAD
     assert paxos.on_vote(NOTHING, moving, moving.ver, moving.ver, 0)[0] == YES
 
 
-def test_a_vote_that_was_found_binds_the_attempt():
-    """V4: the one with the highest ballot, whatever it says."""
+def test_proposer_adopts_the_vote_with_the_highest_ballot():
+    """V4: this holds whether the vote is to switch or to cancel."""
     base = ring.proposal(1, COPYING, CUR, ("a", "b", "d"))
     for votes, kill in (
         ([(0, 0), (0, 0)], 1),
@@ -137,7 +137,7 @@ class Broken(AssertionError):
 
 
 class Model:
-    """Owners, and whoever proposes and drives; one message or one act at a step."""
+    """Replicas, proposers and drivers. Each step is one message or one action."""
 
     def __init__(self, seed: int, without: str = "", n: int = 3) -> None:
         self.rng = random.Random(seed)
@@ -150,7 +150,7 @@ class Model:
         self.held = dict.fromkeys(self.names, NOTHING)
         self.bag: list[tuple] = []
         self.processes: list[dict] = []
-        self.epoch = {self.base.ver: 0}  # version -> how often the owners had changed before it
+        self.epoch = {self.base.ver: 0}  # version -> number of earlier ownership changes
         self.exists: set[Register] = {self.base}
         self.switched: dict[int, int] = {}  # epoch -> version
 
@@ -161,7 +161,7 @@ class Model:
     def create(self, name: str, base: Register, register: Register) -> None:
         if register not in self.exists:
             self.exists.add(register)
-            # What follows a register that is done is about new owners.
+            # The successor of a finished register belongs to the next epoch.
             epoch = self.epoch[base.ver] + (base.phase == DONE)
             if register.ver != base.ver:
                 self.epoch.setdefault(register.ver, epoch)
@@ -174,7 +174,7 @@ class Model:
                     raise Broken("V1: a higher version beside the one that has switched")
         self.adopt(name, register)
 
-    # A process is one attempt or one drive of one node; it dies with a chance.
+    # A process is one node's proposal or drive of a move. It may die at random.
 
     def begin(self) -> None:
         me = self.rng.choice(self.names)
@@ -204,7 +204,7 @@ class Model:
         chance = self.rng.random()
         if not self.bag or chance < 0.08:
             self.begin()
-        elif chance < 0.16:  # what gossip brings
+        elif chance < 0.16:  # gossip
             one, other = self.rng.sample(self.names, 2)
             self.adopt(one, self.registers[other])
         else:
@@ -232,7 +232,7 @@ class Model:
             self.bag.append((process["me"], process, ("promised", receiver, code, vote)))
         elif kind == "vote":
             mine = self.held[receiver]
-            if self.without == "V2":  # it has forgotten
+            if self.without == "V2":  # the replica forgets its promise
                 mine = NOTHING if self.rng.random() < 0.3 else mine
             code, self.held[receiver] = paxos.on_vote(mine, self.registers[receiver], *fields)
             self.bag.append((process["me"], process, ("voted", receiver, code)))
@@ -282,7 +282,7 @@ class Model:
 
 
 def search(seeds: range, without: str = "", steps: int = 700, n: int = 3) -> tuple[int, int]:
-    """(seeds played, versions switched); the first may be fewer where `Broken` was found."""
+    """Return (seeds passed, versions switched), stopping at the first seed that raises `Broken`."""
     switched = 0
     for count, seed in enumerate(seeds):
         model = Model(seed, without, n)
@@ -298,13 +298,13 @@ def search(seeds: range, without: str = "", steps: int = 700, n: int = 3) -> tup
 @pytest.mark.thorough
 @pytest.mark.parametrize(("n", "count"), [(3, 1500), (5, 400), (2, 300)])
 def test_no_schedule_switches_two_versions_of_one_register(n, count):
-    """V1, over schedules in which some thousand arcs move."""
+    """V1, over random schedules with thousands of moves."""
     played, switched = search(range(count), n=n)
     assert played == count, f"V1 is broken by seed {played}"
     assert switched > count // 3, "the search does nothing"
 
 
 @pytest.mark.parametrize("rule", ["V2", "V3", "V4", "V5", "V6"])
-def test_without_one_of_the_rules_the_search_finds_its_history(rule):
+def test_omitting_any_rule_lets_the_search_find_a_violation(rule):
     played, _ = search(range(3000), without=rule)
     assert played < 3000, f"nothing needs {rule}"

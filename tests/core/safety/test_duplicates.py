@@ -1,4 +1,4 @@
-"""Two processes with the name of one node: the one that the ring works with goes on."""
+"""Duplicate nodes: if two processes have the same name, the one that the ring uses survives."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.support.hand import CLUSTER, Hand
 
 
 class Twins(Hand):
-    """A `Hand` in which several processes may have one name, each at an address of its own.
+    """A `Hand` in which several processes can share a name, each at its own address.
 
-    `nodes` has them by handle; frames go where their sender believes that a node is.
+    `nodes` is keyed by handle. Frames go to the address that the sender has for a node.
     """
 
     def __init__(self, nodes: int = 3, **config) -> None:
@@ -37,15 +37,15 @@ class Twins(Hand):
         return self.nodes[handle]
 
     def clone(self, name: str, handle: str) -> None:
-        """Copy a disk as it is, for a process with another address."""
+        """Copy a node's disk for a new process at another address."""
         self.stores[handle] = store = MemoryStore()
         store.restore(self.stores[name].snapshot())
-        store.unclean = False  # as a volume's snapshot, which no store can tell
+        store.unclean = False  # like a volume snapshot, which the store cannot detect
         self.names_of[handle] = name
         self.places[handle] = max(self.places.values()) + 1
 
     def copy_alone(self) -> Node:
-        """A copy of n3 that reaches nobody, and has had time to begin to serve."""
+        """Start an isolated clone of n3 and wait until it is serving."""
         self.clone("n3", "copy")
         self.isolate("copy")
         copy = self.start("copy")
@@ -65,18 +65,19 @@ class Twins(Hand):
                     entries[-1] = (self.names_of[src], dst, entries[-1][2])
 
     def of_ghosts(self, src: str, dst: str, message: m.Message) -> bool:
-        """For `lose`: what a server drops, as the ring knows a later life of the sender."""
+        """A filter for `lose`: drop messages from an outdated boot of the sender, as a server
+        does."""
         if src not in self.nodes or dst not in self.nodes or type(message) in m.FROM_GHOST:
             return False
         return self.nodes[dst].cluster.outlived(self.names_of[src], self.nodes[src].boot)
 
     def serving(self, name: str) -> list[str]:
-        """The processes that serve as this node."""
+        """Return the processes that are serving as this node."""
         return [x for x, node in self.nodes.items()
                 if self.names_of[x] == name and node.cluster.closed is None]  # fmt: skip
 
 
-def test_a_copy_that_is_started_beside_its_original_changes_nothing():
+def test_clone_started_next_to_its_original_yields_without_effect():
     ring = Twins()
     ring.put("n1", "v")
     ring.clone("n3", "copy")
@@ -102,7 +103,7 @@ def test_a_copy_that_is_started_beside_its_original_changes_nothing():
     assert copy.inspection.status()["duplicate_of"] == "10.0.0.1:6003"
 
 
-def test_what_a_copy_is_asked_it_refuses_and_nothing_is_stored():
+def test_yielded_clone_rejects_writes():
     ring = Twins()
     ring.clone("n3", "copy")
     ring.start("copy")
@@ -113,7 +114,7 @@ def test_what_a_copy_is_asked_it_refuses_and_nothing_is_stored():
     assert ring.row("copy") == []
 
 
-def test_a_copy_takes_the_place_of_a_node_that_is_down_and_keeps_it():
+def test_clone_replaces_a_down_node_and_the_returning_original_yields():
     ring = Twins()
     ring.put("n1", "v")
     ring.clone("n3", "copy")
@@ -135,14 +136,14 @@ def test_a_copy_takes_the_place_of_a_node_that_is_down_and_keeps_it():
     assert ring.read("n3") == ["v"]
 
 
-def test_of_two_that_served_on_two_sides_of_a_cut_the_one_that_was_there_first_goes_on():
+def test_original_wins_after_both_served_during_a_network_partition():
     ring = Twins()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
     assert sorted(ring.serving("n3")) == ["copy", "n3"], "nobody can tell"
     assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
     ring.run(400)
-    # What it has taken alone would else be in the ring before it hears of the other one.
+    # Deliver the claims first, or the clone's writes would reach the ring before it yields.
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
     ring.run(200)
     ring.heal()
@@ -158,7 +159,7 @@ def test_of_two_that_served_on_two_sides_of_a_cut_the_one_that_was_there_first_g
     assert "v1" in ring.values("n3", "new")
 
 
-def test_what_a_copy_took_before_it_was_told_to_begin_anew_is_listed_as_well():
+def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
     ring = Twins()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
@@ -175,7 +176,7 @@ def test_what_a_copy_took_before_it_was_told_to_begin_anew_is_listed_as_well():
     assert bytes.fromhex(row["key"]) == ring.full("k1")
 
 
-def test_of_two_that_are_equally_old_one_serves():
+def test_exactly_one_of_two_identical_clones_serves():
     ring = Twins()
     for handle in ("one", "two"):
         ring.clone("n3", handle)
@@ -187,7 +188,7 @@ def test_of_two_that_are_equally_old_one_serves():
     assert len(ring.serving("n3")) == 1
 
 
-def test_a_node_that_has_moved_serves_when_nobody_answers_at_its_old_address():
+def test_moved_node_serves_once_its_old_address_does_not_respond():
     ring = Twins()
     ring.put("n1", "v")
     ring.kill("n3")
@@ -202,8 +203,8 @@ def test_a_node_that_has_moved_serves_when_nobody_answers_at_its_old_address():
     assert ring.nodes["n1"].inspection.status()["duplicates"] == {}
 
 
-def test_originals_that_hear_each_other_come_back_after_their_copies_have_ended():
-    """The ring knows later lives of both, elsewhere, so it answers neither where it is."""
+def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
+    """The ring knows later boots of both at other addresses, and responds to those."""
     ring = Twins(5)
     for name, handle in (("n4", "copy4"), ("n5", "copy5")):
         ring.clone(name, handle)
@@ -228,7 +229,7 @@ def test_originals_that_hear_each_other_come_back_after_their_copies_have_ended(
     assert set(ring.nodes["n4"].detector.states().values()) == {"up"}
 
 
-def test_a_node_that_has_moved_is_not_taken_back_by_one_that_was_away():
+def test_returning_peer_does_not_revert_a_moved_nodes_address():
     ring = Twins(5)
     ring.kill("n2")
     ring.kill("n3")
@@ -246,8 +247,8 @@ def claim(ring: Twins, rank: int, answers: int = 0, port: int = 7090) -> m.Messa
     return m.Claim("n3", rank, 5, answers, 1 << 20, 9, "10.0.0.1", port - 1000, port)
 
 
-def test_nobody_gives_up_for_a_process_that_may_be_gone():
-    """Its claim had been held up, and it has not answered since."""
+def test_node_yields_only_to_a_claim_that_responds_to_it():
+    """An unsolicited claim may be a delayed message from a process that has exited."""
     ring = Twins()
     node = ring.nodes["n3"]
     for _ in range(5):
@@ -259,7 +260,7 @@ def test_nobody_gives_up_for_a_process_that_may_be_gone():
     assert ring.serving("n3") == []
 
 
-def test_a_node_that_was_removed_makes_nobody_give_up():
+def test_claim_relayed_by_a_removed_node_is_ignored():
     ring = Twins(4)
     ring.nodes["n1"].cluster.change("w/n4", Wish(2, REMOVED, 1, 0))
     ring.run(60)
@@ -273,7 +274,7 @@ def test_a_node_that_was_removed_makes_nobody_give_up():
 
 
 @pytest.mark.parametrize(("number", "incarnation"), [(1 << 47, 2), (2, 1 << 47)])
-def test_a_counter_that_jumps_harms_nobody(number, incarnation):
+def test_claim_with_an_implausible_counter_is_rejected(number, incarnation):
     ring = Twins()
     yielded = m.Claim("n3", d.YIELDED, 5, 0, number, incarnation, "10.0.0.1", 6090, 7090)
     ring.flying.append(("n1", "n3", yielded))
@@ -283,7 +284,7 @@ def test_a_counter_that_jumps_harms_nobody(number, incarnation):
     assert ring.nodes["n1"].detector.state("n3") == "up"
 
 
-def test_a_node_that_starts_again_beside_one_that_gave_up_keeps_what_it_has_compared():
+def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
     ring = Twins()
     ring.copy_alone()
     ring.settle()
@@ -297,7 +298,7 @@ def test_a_node_that_starts_again_beside_one_that_gave_up_keeps_what_it_has_comp
     assert ring.stores["n3"].get(3, b"incarnation") == before
 
 
-def test_who_gave_up_may_start_over_when_the_other_one_is_silent_for_minutes():
+def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
     ring = Twins()
     ring.clone("n3", "copy")
     copy = ring.start("copy")
@@ -310,7 +311,7 @@ def test_who_gave_up_may_start_over_when_the_other_one_is_silent_for_minutes():
     assert copy.duplicates.is_over(heard_ms + d.GONE_MS + 1)
 
 
-def test_two_processes_do_not_keep_talking():
+def test_claim_traffic_between_duplicates_is_bounded():
     ring = Twins()
     ring.clone("n3", "copy")
     ring.start("copy")
@@ -332,7 +333,7 @@ def test_two_processes_do_not_keep_talking():
         m.Claim("n3", 1, 2, 0, 3, 4, "10.0.0.1", 6001, 1 << 20),
     ],
 )
-def test_a_claim_that_cannot_be_is_counted_and_dropped(wrong):
+def test_malformed_claim_is_counted_and_dropped(wrong):
     ring = Twins()
     ring.flying.append(("n2", "n1", wrong))
     ring.run(3)
@@ -340,7 +341,7 @@ def test_a_claim_that_cannot_be_is_counted_and_dropped(wrong):
     assert ring.nodes["n1"].inspection.status()["duplicates"] == {}
 
 
-def test_claims_of_many_names_are_forgotten_one_by_one():
+def test_remembered_claims_are_bounded():
     ring = Twins()
     for number in range(d.NAMES_MAX + 20):
         for port in range(7100, 7100 + d.PLACES_MAX + 3):
@@ -353,7 +354,7 @@ def test_claims_of_many_names_are_forgotten_one_by_one():
     assert {len(places) for places in heard.values()} == {d.PLACES_MAX}
 
 
-def test_an_empty_disk_under_a_known_name_is_noticed():
+def test_known_node_starting_with_an_empty_disk_is_reported():
     ring = Twins()
     ring.put("n1", "v")
     ring.kill("n3")

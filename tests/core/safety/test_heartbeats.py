@@ -6,8 +6,8 @@ from dynamo.core.safety.rollback import BEAT_ROUNDS
 from tests.support.hand import Hand
 
 
-def test_a_beat_is_counted_while_one_of_two_others_is_away():
-    """D6: an old disk that is put back then has to be known as one."""
+def test_rollback_is_detected_while_one_of_two_peers_is_down():
+    """D6: a disk restored to a state from that period must still be recognized as old."""
     hand = Hand(gossip_ms=20)
     a, b, c = hand.owners()
     hand.kill(c)

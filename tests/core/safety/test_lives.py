@@ -1,4 +1,4 @@
-"""A node that comes back with an old disk, of which nobody tells it, is told by the others."""
+"""Rollback detection: a node that restarts on an old disk learns of it from its peers."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from tests.support.hand import Hand
 
 
 def old_copy(starts: int = 1) -> tuple[Hand, str]:
-    """a's disk is copied, a acknowledges v1 and v2, starts so many times, and the copy is put back.
+    """Snapshot a's disk, write v1 and v2, restart a `starts` times, and restore the snapshot.
 
-    Peers hold (a,3), and the copy goes on from (a,1). With `starts` 0 only the beat tells.
+    Peers hold (a,3), and the restored disk continues from (a,1). With `starts` 0, only the
+    heartbeat reveals the rollback.
     """
     hand = Hand(gossip_ms=20)
     a, b, c = hand.owners()
@@ -36,7 +37,7 @@ def old_copy(starts: int = 1) -> tuple[Hand, str]:
 
 
 def written_after(hand: Hand, a: str) -> list[str]:
-    """What the others show when a blind write has gone through a; it may have covered nothing."""
+    """Write v3 blindly through a and read it from another replica. It should supersede nothing."""
     answer = hand.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
     for _ in range(5):
         if answer is not None and isinstance(answer, m.PutOk):
@@ -48,8 +49,8 @@ def written_after(hand: Hand, a: str) -> list[str]:
 
 
 @pytest.mark.parametrize("starts", [0, 1, 3])
-def test_an_old_copy_is_noticed_before_it_mints(starts):
-    """D3."""
+def test_rollback_is_detected_before_the_node_accepts_writes(starts):
+    """Invariant D3."""
     hand, a = old_copy(starts)
     before = hand.stores[a].get(3, b"incarnation")
     node = hand.start(a)
@@ -66,8 +67,8 @@ def test_an_old_copy_is_noticed_before_it_mints(starts):
     assert hand.nodes[a].rollback.remembered.number >= 2 + starts
 
 
-def test_without_the_counters_an_acknowledged_write_is_lost(monkeypatch):
-    """The hole that they close: the copy goes on from (a,1), and covers (a,2) and (a,3)."""
+def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
+    """The restored disk continues from (a,1), and its dots collide with (a,2) and (a,3)."""
     monkeypatch.setattr(Rollback, "run", lambda self, now_ms: self._begin_to_serve())
     monkeypatch.setattr(Replica, "seen", lambda self, mine, theirs, actor: 0)
     monkeypatch.setattr(Replica, "notice_amnesia", lambda self, arc, mine, theirs: False)
@@ -78,7 +79,7 @@ def test_without_the_counters_an_acknowledged_write_is_lost(monkeypatch):
     assert written_after(hand, a) != ["v2", "v3"]
 
 
-def test_a_plain_restart_keeps_its_actors_and_stays_evidence():
+def test_plain_restart_keeps_its_actors_and_stays_synced():
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "v1")
@@ -91,7 +92,7 @@ def test_a_plain_restart_keeps_its_actors_and_stays_evidence():
     assert (node.replica.identity.incarnation, node.stats["rolled_back"]) == (before, 0)
 
 
-def test_a_wiped_disk_counts_on_from_the_one_before():
+def test_wiped_node_continues_its_previous_boot_counter():
     hand = Hand()
     a = hand.owners()[0]
     for _ in range(3):
@@ -109,8 +110,8 @@ def test_a_wiped_disk_counts_on_from_the_one_before():
     assert node.stats["rolled_back"] == 0, "a new store has nothing to give up"
 
 
-def test_one_that_nobody_answers_serves_after_a_while_and_learns_it_later():
-    """Availability first; the heal tells it."""
+def test_isolated_node_serves_after_a_timeout_and_detects_rollback_later():
+    """Availability comes first; the rollback is detected when the network partition heals."""
     hand, a = old_copy()
     hand.isolate(a)
     node = hand.start(a)
@@ -125,8 +126,8 @@ def test_one_that_nobody_answers_serves_after_a_while_and_learns_it_later():
     assert node.ready
 
 
-def test_an_old_copy_that_serves_alone_shares_no_dot_with_what_it_forgot():
-    """D1: its v3 was (a,2), as v1 had been, and one of the two was missing."""
+def test_isolated_rolled_back_node_does_not_reuse_dots():
+    """D1 regression: v3 got the dot (a,2), like v1, and one of the two was lost."""
     hand, a = old_copy()
     hand.isolate(a)
     hand.start(a)
@@ -138,8 +139,8 @@ def test_an_old_copy_that_serves_alone_shares_no_dot_with_what_it_forgot():
     assert hand.read(a) == ["v2", "v3"]
 
 
-def test_lives_merge_in_any_order_and_two_of_one_number_are_a_third():
-    """G1; if the larger ident won, the owner of the other would never hear of it."""
+def test_boot_records_merge_in_any_order_and_equal_numbers_become_contested():
+    """G1: if the larger ident won, its process would never learn of the conflict."""
     lives = [Life(3, 7), Life(3, 9), Life(3, CONTESTED), Life(4, 1), Life(2, 8)]
     for x in lives:
         assert joined(x, x) == x
@@ -150,7 +151,7 @@ def test_lives_merge_in_any_order_and_two_of_one_number_are_a_third():
     assert joined(lives[0], lives[1]) == Life(3, CONTESTED)
 
 
-def test_a_peer_that_lost_its_disk_learns_of_lives_from_the_others():
+def test_wiped_node_learns_boot_records_from_its_peers():
     hand = Hand()
     hand.kill("n2")
     hand.wipe("n2")
@@ -160,8 +161,8 @@ def test_a_peer_that_lost_its_disk_learns_of_lives_from_the_others():
 
 
 @pytest.mark.parametrize("how", ["starts", "writes"])
-def test_an_old_copy_that_is_alone_does_not_outgrow_what_others_remember(how):
-    """It counted on by itself, and was above their memory when they met."""
+def test_rollback_is_detected_after_restarts_or_writes_in_isolation(how):
+    """Regression: its counter advanced in isolation, past the value that its peers remembered."""
     hand, a = old_copy()
     hand.isolate(a)
     hand.start(a)

@@ -1,4 +1,4 @@
-"""Rows that nobody asks for are read now and then, and what has rotted is healed or named."""
+"""Scrubbing: all rows are read periodically, and corrupt ones are repaired or reported."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ QUIET = frozenset((m.Roots, m.Keys))
 
 
 def rot(hand: Hand, name: str, key: str, space: int = OBJECTS) -> bytes:
-    """Flip a bit of a record in place, as a disk would; the good record."""
+    """Flip a bit of a stored record. Return the original record."""
     store, skey = hand.stores[name], hand.skey(key)
     good = store.get(space, skey)
     store.put(space, skey, good[:-1] + bytes([good[-1] ^ 1]))
@@ -27,7 +27,7 @@ def filled(count: int = 40, **config) -> tuple[Hand, list[str]]:
     return hand, keys
 
 
-def test_rot_that_nobody_reads_is_found_within_a_pass_and_healed():
+def test_scrub_finds_and_repairs_unread_corrupt_rows():
     hand, keys = filled(scrub_ms=400)
     good = {key: rot(hand, "n2", key) for key in keys[:3]}
     hand.run(900)
@@ -39,7 +39,7 @@ def test_rot_that_nobody_reads_is_found_within_a_pass_and_healed():
     assert hand.nodes["n2"].replica.missing == {}
 
 
-def test_a_pass_takes_as_long_as_it_is_meant_to():
+def test_scrub_pass_takes_the_configured_time():
     hand, keys = filled(3 * SLICE_ROWS, scrub_ms=3_000)
     scrub = hand.nodes["n1"].scrub
     began = scrub.stats["rows_scrubbed"]
@@ -51,7 +51,7 @@ def test_a_pass_takes_as_long_as_it_is_meant_to():
     assert scrub.report()["passes"] - passes in (1, 2)
 
 
-def test_hurry_reads_what_is_there_at_once_and_pause_reads_nothing():
+def test_scrub_can_be_hurried_and_paused():
     hand, keys = filled()
     scrub = hand.nodes["n3"].scrub
     rot(hand, "n3", keys[7])
@@ -62,13 +62,13 @@ def test_hurry_reads_what_is_there_at_once_and_pause_reads_nothing():
     hand.run(200)
     assert scrub.hurried
     scrub.paused = False
-    hand.nodes["n3"].exchange.stir()  # as the message does with which people ask for it
+    hand.nodes["n3"].exchange.stir()  # as an operator's request does
     hand.run(6 * SLICE_MS)
     assert not scrub.hurried
     assert scrub.stats["rot_scrubbed"] == 1
 
 
-def test_a_pass_goes_on_where_it_was_when_the_node_ended():
+def test_scrub_resumes_after_a_restart():
     hand, keys = filled(3 * SLICE_ROWS)
     scrub = hand.nodes["n1"].scrub
     scrub.hurry()
@@ -83,7 +83,7 @@ def test_a_pass_goes_on_where_it_was_when_the_node_ended():
     assert scrub.stats["rows_scrubbed"] <= len(keys) - read + SLICE_ROWS
 
 
-def test_rotten_hints_are_found_too():
+def test_scrub_finds_corrupt_hints():
     hand = Hand(nodes=4, scrub_ms=300)
     owners = hand.owners()
     (spare,) = [name for name in hand.names if name not in owners]
@@ -99,8 +99,8 @@ def test_rotten_hints_are_found_too():
     assert hand.values(owners[2]) == ["v"]
 
 
-def test_a_key_whose_copies_are_all_damaged_is_unknown_and_never_absent():
-    """I14: with nobody left who could heal it, a reader hears no "there is nothing"."""
+def test_key_corrupt_on_all_replicas_fails_reads_until_rewritten():
+    """I14: even when no replica can repair it, the key is never reported as absent."""
     hand, keys = filled(5)
     key = keys[0]
     for name in hand.owners(key):

@@ -1,6 +1,6 @@
-"""What nodes keep for people: counted, shown, offered to the ring or forgotten.
+"""Possibly deleted keys that a node has set aside: reporting, export, offering and purging.
 
-The commands run against real nodes in hand, which stand where `Admin` asks.
+The commands run against in-process nodes, through a replacement for `Admin`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
 class Desk:
-    """Asks the nodes of a hand, as `Admin` does over sockets."""
+    """An `Admin` that talks to the nodes of a `Hand` instead of using sockets."""
 
     def __init__(self, hand: Hand) -> None:
         self.hand = hand
@@ -85,7 +85,7 @@ def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
 
 @pytest.fixture
 def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
-    """n4 and n5 were removed, and are back with a put that was deleted on the other side."""
+    """n4 and n5 were removed, and return with puts that the other side has deleted."""
     hand = Named("n4", "n5", partitions=1)
     hand.part()
     for key in ("a", "b"):
@@ -100,10 +100,12 @@ def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
     return hand
 
 
-# --- what people see ------------------------------------------------------------------------------
+# --- operator commands ----------------------------------------------------------------------------
 
 
-def test_members_tell_of_removed_nodes_that_keep_something(hand: Named, capsys: Out) -> None:
+def test_status_health_and_doctor_report_keys_set_aside_on_removed_nodes(
+    hand: Named, capsys: Out
+) -> None:
     for name in ("n4", "n5"):
         what = f"{name} has set aside 2 keys that may have been deleted"
         assert what in said(capsys, "status")
@@ -113,7 +115,7 @@ def test_members_tell_of_removed_nodes_that_keep_something(hand: Named, capsys: 
         assert f"dynamo aside --node {name} --offer" in found
 
 
-def test_the_lines_are_those_of_an_export_and_each_key_has_one(hand: Named, capsys: Out) -> None:
+def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
     capsys.readouterr()
     assert main(["aside"]) == exits.OK
     out, err = capsys.readouterr()
@@ -123,7 +125,7 @@ def test_the_lines_are_those_of_an_export_and_each_key_has_one(hand: Named, caps
     assert "2 keys." in err
 
 
-def test_what_is_offered_is_in_the_ring_and_nobody_speaks_of_it_any_more(
+def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     hand: Named, capsys: Out
 ) -> None:
     assert "n4: 2 keys queued for handoff to the ring." in said(capsys, "aside", "--offer")
@@ -133,7 +135,7 @@ def test_what_is_offered_is_in_the_ring_and_nobody_speaks_of_it_any_more(
     said(capsys, "aside", code=exits.ABSENT)
 
 
-def test_what_is_forgotten_is_gone_and_stays_so(hand: Named, capsys: Out) -> None:
+def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
     assert "n5: 2 keys purged." in said(capsys, "aside", "--forget", "--node", "n5")
     assert "n4 has set aside 2 keys" in said(capsys, "status")
     assert "n4: 2 keys purged" in said(capsys, "aside", "--forget")
@@ -147,16 +149,14 @@ def test_what_is_forgotten_is_gone_and_stays_so(hand: Named, capsys: Out) -> Non
     said(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
 
 
-def test_a_removed_node_answers_for_itself_when_the_members_have_not_heard_of_it(
-    hand: Named, capsys: Out
-) -> None:
+def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
     for name in hand.rest:
         hand.nodes[name].deletions._kept.clear()
     found = said(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
     assert found.count('"siblings":[7]') == 2
 
 
-def test_a_second_process_tells_what_only_it_took_and_decides_nothing(
+def test_duplicate_process_can_only_export_its_keys(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     class Twins(Troubled):
@@ -179,7 +179,7 @@ def test_a_second_process_tells_what_only_it_took_and_decides_nothing(
 # --- old disks ------------------------------------------------------------------------------------
 
 
-def test_of_an_old_disk_only_what_the_ring_lacks_is_left_to_people() -> None:
+def test_restored_disk_sets_aside_only_keys_that_the_ring_lacks() -> None:
     hand = ring_in_hand(partitions=1)
     first, second, _ = hand.owners()
     for key in ("stays", "goes"):
@@ -201,7 +201,7 @@ def test_of_an_old_disk_only_what_the_ring_lacks_is_left_to_people() -> None:
     assert hand.read(second, "stays") == ["v"]
 
 
-def test_the_only_owner_keeps_its_copy_though_its_disk_has_lost_the_latest_mark() -> None:
+def test_only_replica_keeps_its_data_after_losing_the_collection_mark() -> None:
     hand = ring_in_hand(1, partitions=1)
     hand.put("n1", "v", key="stays")
     hand.put("n1", "v")
@@ -218,7 +218,7 @@ def test_the_only_owner_keeps_its_copy_though_its_disk_has_lost_the_latest_mark(
     assert hand.nodes["n1"].aside.page("")["rows"] == []
 
 
-def test_a_hint_that_a_store_of_before_has_set_aside_is_listed_too() -> None:
+def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     hand = ring_in_hand()
     store = hand.stores["n1"]
     hand.put(hand.owners()[0], "v")
@@ -235,7 +235,7 @@ def test_a_hint_that_a_store_of_before_has_set_aside_is_listed_too() -> None:
     assert not keep(store, skey, seal_record(skey, obj)), "one key, one row"
 
 
-def test_a_page_that_cannot_be_is_refused_and_many_keys_take_several_questions(
+def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dynamo.core.tombstones.aside.PAGE_ROWS", 5)

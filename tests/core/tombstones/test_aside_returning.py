@@ -1,7 +1,7 @@
-"""A removed node comes back: what only it has taken goes home, what was deleted stays deleted.
+"""A removed node returns: writes that only it has reach the ring, and deleted keys stay deleted.
 
-Each node that is cut off here goes on taking writes. It is removed, deleted keys are erased by the
-others meanwhile, and the network heals.
+In each test, an isolated node keeps accepting writes. It is removed, the other nodes collect the
+tombstones of deleted keys, and the network partition heals.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ def check_home(hand: Parted) -> None:
     assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], "acknowledged"
 
 
-# --- what comes home ------------------------------------------------------------------------------
+# --- writes are recovered -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("cut", "w"), [(("n5",), 1), (("n4", "n5"), 0)])
-def test_all_that_a_removed_node_has_taken_comes_home(cut: tuple[str, ...], w: int):
+def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], w: int):
     hand = away(cut, w)
     hand.reunite()
     check_home(hand)
@@ -37,7 +37,7 @@ def test_all_that_a_removed_node_has_taken_comes_home(cut: tuple[str, ...], w: i
         assert list(hand.stores[name].scan(OBJECTS)) == [], "the owners have it all"
 
 
-def test_owners_that_have_lost_what_was_erased_bring_nothing_back():
+def test_losing_the_deletion_log_does_not_resurrect_keys():
     hand = away(("n5",), 1)
     for name in hand.rest:
         hand.stores[name].damage(ERASED, b"", None)
@@ -50,7 +50,7 @@ def test_owners_that_have_lost_what_was_erased_bring_nothing_back():
     assert hand.listed("n5"), "nobody can tell any more"
 
 
-def test_both_sides_may_have_been_restarted_meanwhile():
+def test_writes_are_recovered_after_both_sides_restart():
     hand = away(("n5",), 1)
     for name in ("n5", "n1", "n3"):
         hand.kill(name)
@@ -60,7 +60,7 @@ def test_both_sides_may_have_been_restarted_meanwhile():
     check_home(hand)
 
 
-def test_a_restart_in_the_middle_begins_anew():
+def test_recovery_survives_restarts_of_the_returning_node():
     hand = away(("n5",), 1, exchange_rows=2)
     hand.heal()
     while not hand.nodes["n5"].marks.missed:
@@ -73,7 +73,7 @@ def test_a_restart_in_the_middle_begins_anew():
     check_home(hand)
 
 
-def test_answers_that_are_lost_or_come_twice_change_nothing():
+def test_recovery_tolerates_lost_and_duplicated_responses():
     hand = away(("n5",), 1, exchange_rows=4)
     rng = random.Random(1)
     hand.lose = lambda src, dst, message: isinstance(message, m.DeletedAre) and rng.random() < 0.3
@@ -84,7 +84,7 @@ def test_answers_that_are_lost_or_come_twice_change_nothing():
     check_home(hand)
 
 
-def test_a_key_that_was_written_anew_over_its_delete_comes_home():
+def test_key_rewritten_after_its_delete_is_recovered():
     hand = Parted("n5")
     key = hand.key_of("n5")
     hand.write(key, "first")
@@ -98,10 +98,10 @@ def test_a_key_that_was_written_anew_over_its_delete_comes_home():
     assert hand.read("n1", key) == ["again"]
 
 
-# --- what stays deleted ---------------------------------------------------------------------------
+# --- deletes are preserved ------------------------------------------------------------------------
 
 
-def test_a_delete_that_knew_the_write_holds_though_its_client_came_from_the_other_side():
+def test_delete_with_a_context_from_the_isolated_node_is_preserved():
     hand = Parted("n5")
     hand.part()
     hand.write("k", "v", via="n5", w=1)
@@ -115,7 +115,7 @@ def test_a_delete_that_knew_the_write_holds_though_its_client_came_from_the_othe
 
 
 @pytest.mark.parametrize("erased", [True, False])
-def test_a_put_that_was_sent_to_both_sides_and_deleted_on_one_is_for_people(erased: bool):
+def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(erased: bool):
     hand = Parted("n5")
     hand.part()
     hand.write("k", "v", via="n5", w=1)
@@ -131,7 +131,7 @@ def test_a_put_that_was_sent_to_both_sides_and_deleted_on_one_is_for_people(eras
     assert hand.listed("n5") == ["k"]
 
 
-def test_a_tombstone_that_is_erased_while_the_rows_are_on_their_way_has_deleted_them():
+def test_tombstone_collected_during_handover_still_deletes_its_key():
     hand = Parted("n5", partitions=1, exchange_rows=1)
     for key in OLD[:6]:
         hand.write(key, "old")
@@ -152,7 +152,7 @@ def test_a_tombstone_that_is_erased_while_the_rows_are_on_their_way_has_deleted_
     assert hand.read("n1") == ["new"]
 
 
-def test_a_page_that_was_looked_at_is_looked_at_again_if_more_was_collected(monkeypatch):
+def test_page_is_rechecked_after_another_collection(monkeypatch):
     hand = Parted("n5", partitions=1, exchange_rows=1)
     hand.part()
     for key in NEW[:6]:
@@ -176,8 +176,8 @@ def test_a_page_that_was_looked_at_is_looked_at_again_if_more_was_collected(monk
     assert [key for key in NEW[:6] if hand.read("n1", key)] == []
 
 
-def test_an_old_disk_of_a_removed_node_has_missed_more_than_its_removal():
-    """What was collected before it was removed, the others did not write down."""
+def test_restored_disk_of_a_removed_node_does_not_resurrect_keys():
+    """The deletion log does not cover tombstones collected before the removal."""
     hand = Parted("n5", partitions=1)
     hand.write("k", "v")
     hand.run(50)
@@ -196,7 +196,7 @@ def test_an_old_disk_of_a_removed_node_has_missed_more_than_its_removal():
     assert hand.read("n1") == []
 
 
-def test_where_no_owner_was_there_all_the_time_nothing_unknown_comes_back():
+def test_keys_are_set_aside_when_no_replica_has_a_complete_deletion_log():
     hand = away(("n5",), 1, partitions=1)
     for name in hand.rest:
         for arc in range(hand.config.partitions):
@@ -206,7 +206,7 @@ def test_where_no_owner_was_there_all_the_time_nothing_unknown_comes_back():
     assert {*hand.listed("n5")} >= {*NEW}
 
 
-def test_an_owner_that_would_have_to_remember_too_much_cannot_tell_any_more(monkeypatch):
+def test_keys_are_set_aside_when_the_deletion_log_overflows(monkeypatch):
     monkeypatch.setattr("dynamo.core.tombstones.deletions.KEYS_MAX", 0)
     monkeypatch.setattr("dynamo.core.tombstones.deletions.ARC_KEYS_MIN", len(OLD) - 1)
     hand = away(("n5",), 1, partitions=1)
@@ -217,7 +217,7 @@ def test_an_owner_that_would_have_to_remember_too_much_cannot_tell_any_more(monk
     assert {*hand.listed("n5")} >= {*NEW}
 
 
-def test_nothing_is_written_down_for_nodes_that_cannot_return():
+def test_no_deletion_log_is_kept_for_nodes_removed_with_discard():
     hand = Parted("n5")
     for key in OLD:
         hand.write(key, "old")
@@ -231,8 +231,8 @@ def test_nothing_is_written_down_for_nodes_that_cannot_return():
         assert not list(hand.stores[name].scan(ERASED, b"removed/", b"removed0"))
 
 
-def test_a_key_that_is_deleted_again_and_again_takes_one_row(monkeypatch):
-    """What its clocks knew is forgotten beyond a bound, and then nobody is sure of anything."""
+def test_repeatedly_deleted_key_takes_bounded_space_in_the_deletion_log(monkeypatch):
+    """Beyond a limit its clock is dropped, so a returning write is set aside."""
     monkeypatch.setattr("dynamo.core.tombstones.deletions.ACTORS_MAX", 2)
     hand = Parted("n5", partitions=1)
     hand.part()
@@ -249,11 +249,11 @@ def test_a_key_that_is_deleted_again_and_again_takes_one_row(monkeypatch):
     assert hand.listed("n5") == ["k"]
 
 
-# --- any order of things --------------------------------------------------------------------------
+# --- random histories -----------------------------------------------------------------------------
 
 
 class Model:
-    """What clients did to some keys, and which values were replaced or deleted by whom."""
+    """Tracks which values clients wrote, overwrote and deleted."""
 
     def __init__(self, hand: Parted, rng: random.Random) -> None:
         self.hand = hand
@@ -261,12 +261,12 @@ class Model:
         self.acked: dict[str, str] = {}  # value -> key
         self.deleted: set[str] = set()
         self.replaced: set[str] = set()
-        self.doubtful: set[str] = set()  # nobody has said whether what replaced it was stored
+        self.doubtful: set[str] = set()  # the write replacing it was not acknowledged
         self.contexts: dict[str, list[tuple[bytes, list[str]]]] = {}
         self.count = 0
 
     def act(self, via: str) -> None:
-        """Write or delete a key over what was read now, or by a client that was elsewhere."""
+        """Write or delete a key, with a fresh context or an older one from any node."""
         hand, rng = self.hand, self.rng
         key = f"k{rng.randrange(8)}"
         seen = self.contexts.setdefault(key, [(b"", [])])
@@ -299,7 +299,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_nothing_deleted_comes_back_and_nothing_else_is_lost(seed: int):
+def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
     rng = random.Random(seed)
     cut = rng.choice((("n5",), ("n4", "n5")))
     hand = Parted(*cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000)))

@@ -1,7 +1,7 @@
-"""Deleted keys go away, and only when nothing is left that could bring them back (Y1 to Y5).
+"""Tombstone collection: a tombstone is purged only when nothing can resurrect its key (Y1 to Y5).
 
-What others lost that way: riak_kv#1094 and #679 (the "doomstone": a tombstone that comes home late
-and takes a new value with it), scylladb#23712 (a hint that outlives a tombstone).
+Related bugs in other stores: riak_kv#1094 and #679 (the "doomstone", a late tombstone that deletes
+a newer value) and scylladb#23712 (a hint that outlives a tombstone).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ QUIET_MS = 310  # with the deadlines below
 
 
 def is_collected(hand: Hand, within_ms: int = 6 * QUIET_MS) -> bool:
-    """Whether nothing is left anywhere after a while."""
+    """Run for `within_ms`, and return whether no node has any rows left."""
     hand.run(within_ms)
     for node in hand.nodes.values():
         node.check_rows()
@@ -28,7 +28,7 @@ def is_collected(hand: Hand, within_ms: int = 6 * QUIET_MS) -> bool:
 
 
 def outsider(hand: Hand) -> str:
-    """The node that is no owner of "k"."""
+    """Return the node that is not a replica of "k"."""
     return next(name for name in hand.names if name not in hand.owners())
 
 
@@ -39,10 +39,10 @@ def kept_by(hand: Hand) -> dict[str, str]:
     return found
 
 
-# --- what goes, and comes back --------------------------------------------------------------------
+# --- collection -----------------------------------------------------------------------------------
 
 
-def test_a_deleted_key_goes_away_and_may_be_written_again():
+def test_deleted_key_is_collected_and_can_be_written_again():
     hand = ring_in_hand()
     hand.put(hand.owners()[0], "v")
     delete(hand)
@@ -56,8 +56,8 @@ def test_a_deleted_key_goes_away_and_may_be_written_again():
     assert [hand.values(name) for name in hand.owners()] == [["again"]] * 3
 
 
-def test_an_old_context_covers_nothing_of_a_key_that_was_collected_and_is_new():
-    """riak_kv#679: counting began anew, and whoever had seen the old count erased the new value."""
+def test_old_context_does_not_overwrite_a_key_recreated_after_collection():
+    """riak_kv#679: counters restarted, so an old context deleted the new value."""
     hand = ring_in_hand()
     first, second, third = hand.owners()
     for value in ("v1", "v2", "v3"):
@@ -69,12 +69,12 @@ def test_an_old_context_covers_nothing_of_a_key_that_was_collected_and_is_new():
     hand.put(third, "late", mode=m.CAUSAL, context=old)
     hand.settle()
     assert hand.read(second) == ["late", "new"]
-    for via in hand.owners() * 2:  # whoever continued an old count would lose one of these
+    for via in hand.owners() * 2:  # reusing an old counter would lose one of these
         hand.put(via, f"{via} {hand.now}", mode=m.BLIND)
     assert len(hand.read(second)) == 8
 
 
-def test_keys_written_again_with_old_contexts_do_not_cost_the_arc_its_actors():
+def test_old_contexts_after_collection_do_not_retire_actors():
     hand = ring_in_hand(partitions=1)
     hand.put("n1", "stays", key="other")
     for _ in range(3):
@@ -88,7 +88,7 @@ def test_keys_written_again_with_old_contexts_do_not_cost_the_arc_its_actors():
     assert all(node.stats["actors_retired"] == 0 for node in hand.nodes.values())
 
 
-def test_what_expires_goes_away_when_all_owners_say_that_it_has():
+def test_expired_value_is_hidden_and_then_collected():
     hand = ring_in_hand()
     hand.put(hand.owners()[0], "v", ttl_ms=500)
     hand.run(300)
@@ -99,7 +99,7 @@ def test_what_expires_goes_away_when_all_owners_say_that_it_has():
     assert is_collected(hand)
 
 
-def test_a_value_beside_a_tombstone_keeps_its_row():
+def test_tombstone_with_a_live_sibling_is_not_collected():
     hand = ring_in_hand()
     hand.put(hand.owners()[0], "v")
     hand.put(hand.owners()[1], "beside", mode=m.BLIND)
@@ -108,11 +108,11 @@ def test_a_value_beside_a_tombstone_keeps_its_row():
     assert hand.read(hand.owners()[0]) == ["beside", "v"]
 
 
-# --- who keeps it ---------------------------------------------------------------------------------
+# --- what blocks collection -----------------------------------------------------------------------
 
 
-def test_an_owner_that_is_away_keeps_all_tombstones_and_is_named():
-    """Grace seconds forget the delete, and the owner that was away brings the value back."""
+def test_unreachable_replica_blocks_collection_and_is_reported():
+    """With a fixed grace period, the returning replica would resurrect the value."""
     hand = ring_in_hand()
     first, away, _ = hand.owners()
     hand.put(first, "v")
@@ -126,7 +126,7 @@ def test_an_owner_that_is_away_keeps_all_tombstones_and_is_named():
     assert is_collected(hand)
 
 
-def test_a_member_that_owns_nothing_of_the_key_keeps_it_as_well():
+def test_unreachable_non_replica_also_blocks_collection():
     """scylladb#23712: a hint outlived the tombstone, and was replayed."""
     hand = ring_in_hand()
     first, away, _ = hand.owners()
@@ -136,7 +136,7 @@ def test_a_member_that_owns_nothing_of_the_key_keeps_it_as_well():
     hand.run(50)
     holder = outsider(hand)
     assert hand.hints(holder) == 1
-    hand.isolate(holder)  # with the value in its hand
+    hand.isolate(holder)  # while it holds the hint
     hand.run(400)
     delete(hand)
     hand.run(20 * QUIET_MS)
@@ -147,7 +147,7 @@ def test_a_member_that_owns_nothing_of_the_key_keeps_it_as_well():
     assert hand.read(away) == []
 
 
-def test_a_hint_keeps_a_tombstone():
+def test_pending_hint_blocks_collection():
     hand = ring_in_hand()
     first, away, _ = hand.owners()
     hand.put(first, "v")
@@ -156,7 +156,7 @@ def test_a_hint_keeps_a_tombstone():
     delete(hand)
     holder = outsider(hand)
     assert hand.hints(holder) == 1, "the tombstone itself, for the owner that is away"
-    # It is back, the hint is not.
+    # The replica is reachable again, but the hint cannot be delivered.
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.run(20 * QUIET_MS)
     assert kept_by(hand)[holder] == f"{holder} has pending hints for the partition"
@@ -165,9 +165,9 @@ def test_a_hint_keeps_a_tombstone():
     assert is_collected(hand)
 
 
-def test_the_doomstone():
-    """riak_kv#1094: the tombstone was on two owners and a stand-in, the owners forgot it, the key
-    was written anew, counting from one, and the stand-in brought its tombstone home."""
+def test_late_tombstone_does_not_delete_a_recreated_key():
+    """riak_kv#1094, the "doomstone": the replicas collected a tombstone, the key was recreated with
+    its counter at one, and a fallback then delivered its copy of the tombstone."""
     hand = ring_in_hand()
     first, away, _ = hand.owners()
     hand.put(first, "v")
@@ -184,13 +184,13 @@ def test_the_doomstone():
     src, _, message = late[-1]
     register = hand.nodes[first].table.registers[hand.arc()]
     home = replace(message, ver=register.ver, phase=register.phase, home="")
-    hand.flying.append((src, away, home))  # long after its time, and all the same
+    hand.flying.append((src, away, home))  # delivered long after its deadline
     hand.run(20)
     hand.settle()
     assert hand.read(away) == ["new"]
 
 
-def test_an_owner_that_lost_its_disk_keeps_it_until_it_has_compared():
+def test_collection_completes_after_a_replica_is_wiped():
     hand = ring_in_hand()
     first, _, third = hand.owners()
     hand.put(first, "v")
@@ -203,8 +203,8 @@ def test_an_owner_that_lost_its_disk_keeps_it_until_it_has_compared():
     assert is_collected(hand, 5 * QUIET_MS)
 
 
-def test_a_tombstone_that_is_written_while_the_owners_are_asked_stays():
-    """It was erased with the old one, by the owner that had asked."""
+def test_tombstone_written_during_a_collection_round_is_kept():
+    """Regression: the replica that ran the round purged it along with the old one."""
     hand = ring_in_hand()
     first, *others = hand.owners()
     hand.put(first, "v")
@@ -219,7 +219,7 @@ def test_a_tombstone_that_is_written_while_the_owners_are_asked_stays():
     assert is_collected(hand)
 
 
-def test_an_owner_that_misses_the_order_brings_the_tombstone_back_and_it_goes_the_next_time():
+def test_replica_that_misses_the_purge_is_collected_in_a_later_round():
     hand = ring_in_hand()
     first, _, third = hand.owners()
     hand.put(first, "v")
@@ -233,7 +233,7 @@ def test_an_owner_that_misses_the_order_brings_the_tombstone_back_and_it_goes_th
     assert is_collected(hand, 10 * QUIET_MS)
 
 
-# --- disks that went back in time -----------------------------------------------------------------
+# --- restored disks -------------------------------------------------------------------------------
 
 
 def old_copy(store: MemoryStore, snapshot, told: bool) -> None:
@@ -242,10 +242,10 @@ def old_copy(store: MemoryStore, snapshot, told: bool) -> None:
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_an_old_copy_of_a_disk_does_not_bring_back_what_was_collected(told: bool):
+def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
     hand = ring_in_hand()
     first, second, _ = hand.owners()
-    hand.put(first, "ends", key="old")  # so that every store has answered a sweep
+    hand.put(first, "ends", key="old")  # so that every store has taken part in a collection
     delete(hand, "old")
     assert is_collected(hand)
     hand.put(first, "v")
@@ -267,8 +267,8 @@ def test_an_old_copy_of_a_disk_does_not_bring_back_what_was_collected(told: bool
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
-def test_rows_that_are_back_after_a_repair_of_their_disk_stay_deleted(restarts: int):
-    """The marks of all sweeps are there, and the disk has rows of before them."""
+def test_rows_revived_by_storage_repair_stay_deleted(restarts: int):
+    """The disk has all collection marks, but also rows that predate them."""
     hand = ring_in_hand()
     first, second, _ = hand.owners()
     hand.put(first, "v")
@@ -295,7 +295,7 @@ def test_rows_that_are_back_after_a_repair_of_their_disk_stay_deleted(restarts: 
     assert hand.read(second, "k2") == ["kept"]
 
 
-def test_a_backup_from_before_all_sweeps_compares_nothing_before_it_is_told():
+def test_backup_older_than_all_collections_does_not_sync_before_learning_of_them():
     hand = ring_in_hand()
     first, second, _ = hand.owners()
     hand.put(first, "v")

@@ -11,13 +11,13 @@ from tests.support.tombstones import delete, ring_in_hand, rows
 
 
 @pytest.mark.parametrize("joined_late", [False, True])
-def test_a_removed_node_that_never_heard_of_a_collection_brings_nothing_back(joined_late):
-    """Y5: its mark counted as that of a sweep it had answered, and its old rows were taken."""
+def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_late):
+    """Y5 regression: its initial mark passed for a collection, so its old rows were accepted."""
     hand = ring_in_hand()
     a, b, c = hand.owners()
     d = next(name for name in hand.names if name not in hand.owners())
     if joined_late:
-        hand.nodes[c].marks._base += 5_000  # above all marks of its ring at the time
+        hand.nodes[c].marks._base += 5_000  # higher than any mark in the ring so far
     hand.put(a, "v")
     hand.isolate(c)
     hand.run(400)
@@ -39,12 +39,13 @@ def test_a_removed_node_that_never_heard_of_a_collection_brings_nothing_back(joi
     assert hand.nodes[c].cluster.gone(c)
 
 
-def test_a_joiner_that_heard_of_a_collection_and_missed_a_later_one_brings_nothing_back():
-    """Y5: a mark that it might not use itself passed for that of a sweep that it had answered."""
+def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
+    """Y5 regression: a mark that it had only heard of passed for a collection that it took part
+    in."""
     hand = ring_in_hand()
     a, b, c = hand.owners()
     for name in hand.names:
-        if name != c:  # which alone has a disk that began empty in this life
+        if name != c:  # only c is still in its first boot on an empty disk
             hand.kill(name)
             hand.start(name)
             hand.run(60)

@@ -1,7 +1,7 @@
-"""Convergent values by themselves: the laws of merging, and what merges mean, against a model.
+"""CRDTs in isolation: the merge laws, and their semantics compared with a model.
 
-The model knows no dots. It has the events of a history, each with what its client had seen, and
-says from that alone what must be there.
+The model has no dots. It derives the expected value from the events of a history and from what each
+event's client had seen.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Event:
 
 
 class History:
-    """Some sites, each with a state of one map, and the events that each of them knows."""
+    """Several sites, each with its state of one map and the events that it knows."""
 
     def __init__(self) -> None:
         self.states = [State(MAP) for _ in range(SITES)]
@@ -71,7 +71,7 @@ class History:
         self.all.append(self.states[site])
 
     def remove(self, site: int, client: int, path: Any, element: bytes) -> None:
-        """A client that has read at one site takes out at another what it saw."""
+        """Remove at `site` what a client has read at the site `client`."""
         store = self.states[client].store
         for kind, name in path:
             store = store.get((kind, name), {})
@@ -139,7 +139,7 @@ def play(steps: list[Any]) -> History:
             history.remove(site, *rest)
         elif verb == "disable":
             history.remove(site, rest[0], FLAG_PATH, b"")
-        else:  # two changes under one row dot, which removes have to tell apart
+        else:  # two adds under one row dot, which removes must distinguish
             ops = [[rest[0], ADD, element] for element in (b"x", b"y")]
             events = [Event(ADD, rest[0], element) for element in (b"x", b"y")]
             history.change(site, ops, events, {})
@@ -148,8 +148,8 @@ def play(steps: list[Any]) -> History:
 
 @settings(max_examples=150, deadline=None)
 @given(STEPS)
-def test_a_state_says_what_the_events_that_it_knows_make(steps):
-    """Also: an add wins over a remove that has not seen it, and a counter is its sum (T2, T3)."""
+def test_state_matches_the_event_model(steps):
+    """T2, T3: an add wins over a concurrent remove, and a counter is the sum of its increments."""
     history = play(steps)
     for site, state in enumerate(history.states):
         assert cv.value(state, bytes) == history.expected(site)
@@ -159,7 +159,7 @@ def test_a_state_says_what_the_events_that_it_knows_make(steps):
 @settings(max_examples=100, deadline=None)
 @given(STEPS, st.data())
 def test_merging_is_commutative_associative_and_idempotent(steps, data):
-    """T1, down to the bytes."""
+    """T1, comparing the encoded bytes."""
     states = play(steps).all
     a, b, c = (data.draw(st.sampled_from(states)) for _ in range(3))
     assert cv.encode(cv.merge([a, b])) == cv.encode(cv.merge([b, a]))
@@ -174,7 +174,7 @@ def change(state: State, site: int, *ops: Any, wall_ms: int = 1) -> State:
     return cv.apply(state, list(ops), actor(site), n, wall_ms, {})
 
 
-def test_a_register_written_later_wins_whatever_the_clocks_say():
+def test_causally_later_register_write_wins_despite_clock_skew():
     first = change(State(REGISTER), 0, [[], WRITE, b"first"], wall_ms=100)
     second = change(first, 1, [[], WRITE, b"second"], wall_ms=50)  # its clock is behind
     beside = change(State(REGISTER), 2, [[], WRITE, b"beside"], wall_ms=70)
@@ -191,7 +191,7 @@ def test_a_field_has_one_type():
         cv.merge([state, State(SET)])
 
 
-def test_what_is_out_of_bounds():
+def test_counter_and_nesting_limits_are_enforced():
     with pytest.raises(cv.OutOfBounds, match="cannot go beyond"):
         change(State(COUNTER), 0, [[], INCREMENT, 1 << 62])
     deep = [[[MAP, "m"]] * cv.DEPTH_MAX + [[FLAG, "f"]], ENABLE]
@@ -208,13 +208,13 @@ def test_what_is_out_of_bounds():
         [[], INCREMENT, 1, 2], [[], INCREMENT, True],
     ],
 )  # fmt: skip
-def test_what_is_no_operation_is_malformed(op):
+def test_invalid_operation_raises_malformed(op):
     with pytest.raises(Malformed):
         change(State(COUNTER), 0, op)
 
 
-def test_an_element_is_bytes_and_a_number_does_not_fill_the_memory():
-    """`bytes(n)` makes n zeros."""
+def test_set_element_must_be_a_byte_string():
+    """An integer must not reach `bytes(n)`, which would allocate n zeros."""
     payload = cv.encode(change(State(SET), 0, [[], ADD, b"x"]))
     for wrong in (b"\x05", b"\xce\xff\xff\xff\xff", b"\xa1x", b"\x91\x01"):
         broken = payload.replace(b"\xc4\x01x", wrong)
@@ -223,7 +223,7 @@ def test_an_element_is_bytes_and_a_number_does_not_fill_the_memory():
             cv.decode(broken)
 
 
-def test_no_bytes_do_more_than_be_refused():
+def test_corrupt_payload_decodes_or_raises_malformed():
     state = change(State(MAP), 0, [COUNTER_PATH, INCREMENT, 1], [SET_PATHS[1], ADD, b"x"])
     payload = cv.encode(state)
     for at in range(len(payload)):

@@ -1,4 +1,4 @@
-"""Version vector sets against the thing they stand for: sets of events (DAIS 2014)."""
+"""Dotted version vector sets, compared with the sets of events that they represent (DAIS 2014)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_worked_example_of_the_module():
     assert names(merged) == ["v2", "v3"]
 
 
-def test_equal_clocks_have_equal_bytes_and_survive_the_wire():
+def test_clock_encoding_is_canonical_and_round_trips():
     one, _ = dvv.put([], {}, B, value("v1"))
     two, _ = dvv.put(one, {}, A, value("v2"))
     assert dvv.decode(dvv.encode(two)) == two
@@ -53,13 +53,13 @@ def test_equal_clocks_have_equal_bytes_and_survive_the_wire():
     ],
 )
 def test_a_clock_that_is_not_canonical_is_refused(clock):
-    """riak_core#828: two forms of one clock repair each other for ever."""
+    """riak_core#828: two encodings of one clock repair each other forever."""
     with pytest.raises(Malformed):
         dvv.decode(dvv.encode(clock))
 
 
 @given(st.binary(max_size=60))
-def test_no_bytes_do_more_than_raise_malformed(raw):
+def test_arbitrary_bytes_decode_or_raise_malformed(raw):
     try:
         clock = dvv.decode(raw)
     except Malformed:
@@ -67,7 +67,7 @@ def test_no_bytes_do_more_than_raise_malformed(raw):
     dvv.check(clock)
 
 
-def test_a_reader_sees_no_tombstone_nothing_expired_and_no_put_twice():
+def test_live_values_exclude_tombstones_expired_values_and_duplicates():
     clock = [
         (A, 2, [value("old", stamp=1), value("twice", stamp=5)]),
         (B, 3, [value("twice", stamp=6), value("gone", expires=100), value("", dvv.TOMBSTONE)]),
@@ -85,7 +85,7 @@ def test_only_the_tail_of_a_list_can_be_shed():
 
 
 class Model:
-    """What a replica knows, as sets: events known, and values still standing."""
+    """A replica as two sets: known events and live values."""
 
     def __init__(self) -> None:
         self.known: set[tuple[bytes, int]] = set()
@@ -144,7 +144,7 @@ def test_random_histories_agree_with_sets_of_events(seed):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_merge_is_commutative_associative_and_idempotent(seed):
-    """D2, on clocks that one key can really have."""
+    """D2, on clocks that can occur for one key."""
     rng = random.Random(seed)
     clocks: list[dvv.Clock] = [[], [], []]
     for step in range(12):
