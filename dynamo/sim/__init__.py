@@ -40,7 +40,7 @@ from dynamo.sim.runs.story import tell
 if TYPE_CHECKING:
     from dynamo.testing import Ring, seeds
 
-# From the top to the bottom: each may import from those after it.
+# Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
     "campaigns", "zoo", "runs", "clients", "admin", "failures", "cluster", "promises", "hardware",
 )  # fmt: skip

@@ -39,12 +39,12 @@ from dynamo.sim.hardware.network import Network, Weather, across
 from dynamo.sim.promises.oracle import Oracle
 
 NODES_MAX = 20
-SETTLE_MS = 300  # every node hears every other, as in a ring that has just started
-WINDOW_MS = 500  # faults are drawn for so long at a time
-READY_MS = 3_000  # with a peer away some arcs may be unable to sync; as `dynamo.local` waits
+SETTLE_MS = 300  # time for all nodes to hear from each other after starting
+WINDOW_MS = 500  # faults are generated one window of this length at a time
+READY_MS = 3_000  # as in `dynamo.local`; with a peer down, some partitions may be unable to sync
 LOG_LINES_MAX = 40_000
 
-# As `dynamo.local` sets them, so that a node that fails is missed as quickly.
+# The same as in `dynamo.local`, so that a failed node is detected as quickly.
 KNOBS = {
     "partitions": 64,
     "probe_ms": 200,
@@ -66,7 +66,7 @@ class Plan(NamedTuple):
 
 
 CALM = Weather(delay_ms=1, jitter_ms=3)
-# A test's calls take milliseconds, so faults that come every few seconds would never be met.
+# A test's calls take milliseconds, so they would never meet faults that are seconds apart.
 PLANS = {
     "none": Plan((), 0, 0, CALM),
     "mild": Plan(
@@ -123,7 +123,7 @@ def _config(nodes: object, knobs: dict[str, Any]) -> Config:
 
 
 class _World(World):
-    """A world in which what the test has stopped stays stopped."""
+    """A world in which nodes that the test stopped stay stopped."""
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
@@ -194,7 +194,7 @@ class Line(Caller):
 
         self.submit(op, end)
         if op.kind == m.Put:
-            # Stories name a write by its client; the oracle wants to have heard of it.
+            # Timelines name a write after its client, and the oracle must know of it.
             self._written += 1
             uid = f"{self.name}.{self._written}"
             delete = bool(op.flags & m.DELETE)
@@ -244,14 +244,14 @@ class Stage:
         self.seed = seed
         self.faults = faults
         self.nodes = [f"n{number}" for number in range(1, nodes + 1)]
-        self.calls: list[tuple[int, str, Op, bool]] = []  # when, whose, what, whether it ended
+        self.calls: list[tuple[int, str, Op, bool]] = []  # time, client, operation, finished
         self._plan = plan(faults)
         self._rng = random.Random(f"{seed}/stage")
         self._cut: list[tuple[str, str]] = []
         self._raging = False
         network = Network(random.Random(f"{seed}/network"), CALM)
         self.world = _World(seed, self.nodes, config, network, Oracle(), check_rows_every=1 << 30)
-        self.world.judges = []  # they judge nodes; here it is the test's own code that is tried
+        self.world.judges = []  # judges check nodes, but here the application is under test
         self.world.logging = True
         copies = min(config.n, nodes)
         self._nemesis = Nemesis(self.world, False, w=min(config.w or quorum(copies), copies))
@@ -263,7 +263,7 @@ class Stage:
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the ring was made."""
+        """Virtual seconds since the ring was created."""
         return self.world.now_ms / 1000
 
     def advance(self, seconds: float) -> None:
@@ -363,7 +363,7 @@ class Stage:
             raise RuntimeError(f"{name} is not running: start it first")
 
     def _await_ready(self, name: str) -> None:
-        """Until it is synced and sees all it can reach; bounded, as a peer may be away."""
+        """Wait until a node is synced and sees all reachable peers, for at most READY_MS."""
         until_ms = self.world.now_ms + READY_MS
         while self.world.now_ms < until_ms and not self._is_ready(name):
             self.advance(0.02)

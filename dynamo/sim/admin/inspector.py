@@ -43,7 +43,7 @@ class Asker:
         raise AssertionError("subclasses must handle responses")
 
     def wake(self, now_ms: int) -> None:
-        """There is nothing to wake for."""
+        """Do nothing: this endpoint has no timers."""
 
     def next_due_ms(self) -> int:
         return NEVER_MS
@@ -53,22 +53,22 @@ class Asker:
         return outgoing
 
     def unsent(self, now_ms: int, node: str, messages: list[Message]) -> None:
-        """A node that is down says nothing."""
+        """Ignore requests to a node that is down."""
 
     def connection(self, now_ms: int, node: str, up: bool) -> None:
-        """It does not mind."""
+        """Ignore connection changes."""
 
 
 class Inspector(Asker):
-    """The one operator of a world."""
+    """The endpoint that queries status. A world has at most one."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world, NAME)
-        self.answers: dict[tuple[str, str], dict[str, Any]] = {}  # (node, question) -> the last
+        self.answers: dict[tuple[str, str], dict[str, Any]] = {}  # latest by (node, query)
         self._asked: dict[int, tuple[str, str]] = {}
 
     def ask(self, node: str, what: str) -> None:
-        """Ask one node; its answer comes when it comes, if it does."""
+        """Send a query to one node. The response arrives later, if at all."""
         self._req += 1
         self._asked[self._req] = (node, what)
         if len(self._asked) > ANSWERS_MAX:
@@ -76,13 +76,13 @@ class Inspector(Asker):
         self.send(node, [m.Status(self._req, TIMEOUT_MS, what)])
 
     def judge(self, keys: list[bytes]) -> None:
-        """What was said at rest is what is there (I5)."""
+        """Check that the responses at rest match the disks (I5)."""
         for (name, what), said in self.answers.items():
             disk = self._world.hosts[name].disk
             if what == "status":
                 rows = sum(1 for _ in disk.scan(OBJECTS))
                 self._compare(name, "keys", said.get("keys"), rows)
-                if self._world.census.status(name) < LEFT:  # who is gone is told nothing more
+                if self._world.census.status(name) < LEFT:  # departed nodes get no updates
                     self._compare(name, "ready", said.get("ready"), True)
                 self._compare(name, "pending", said.get("pending"), 0)
             elif what == "hints":
@@ -113,6 +113,6 @@ class Inspector(Asker):
 
 
 def inspector_of(world: World) -> Inspector:
-    """The operator of this world."""
+    """Return the world's inspector, creating it if necessary."""
     found = world.clients.get(NAME)
     return found if isinstance(found, Inspector) else Inspector(world)

@@ -29,7 +29,7 @@ VIEWS = (
     "repair", "bucket 03 0,1", "aside", "aside here", "nothing that there is",
 )  # fmt: skip
 FULL = full_key(b"sim", b"k0")
-COUNTERS = b"counters"  # a bucket of them
+COUNTERS = b"counters"  # a bucket of counters
 Wanted = tuple[str, dict[str, Any]]
 
 
@@ -47,7 +47,7 @@ def _update(kind: int, *operations: list[Any], bucket: bytes = b"sim") -> m.Put:
 
 
 CLEAR: Wanted = ("clear", {})
-# Refused by every ring at rest, whoever `{me}`, the node that is asked, may be.
+# Rejected by every converged ring, whichever node `{me}` receives them.
 MISTAKES: tuple[Wanted, ...] = (
     ("levitate", {}),
     ("stage", {"verb": "juggle", "node": "{me}"}),
@@ -86,7 +86,7 @@ MISTAKES: tuple[Wanted, ...] = (
     ("key", {"name": "app", "do": "new", "public": "{new}", "allow": [["everything", "", ""]]}),
     ("key", {"name": ADMIN_NAME, "do": "revoke"}),
 )
-# Done by every ring at rest, in this order; all that is left of it is a bucket of counters.
+# Accepted by every converged ring in this order. Their only lasting effect is a counter bucket.
 SENSE: tuple[Wanted, ...] = (
     ("stage", {"verb": "reweight", "node": "{me}", "weight": 7}),
     ("plan", {}),
@@ -105,7 +105,7 @@ SENSE: tuple[Wanted, ...] = (
     ("key", {"name": "app", "do": "revoke old"}),
     ("key", {"name": "app", "do": "revoke"}),
 )
-# Refused once there is a bucket of counters: nothing of it is written.
+# Rejected, with nothing written, once the counter bucket exists.
 WRONG_PUTS: tuple[m.Put, ...] = (
     _put(0, b"plain", full_key(COUNTERS, b"one")),
     _put(0, convergent.CONVERGENT + b"?"),
@@ -118,8 +118,8 @@ WRONG_PUTS: tuple[m.Put, ...] = (
     _update(convergent.MAP, [[[convergent.COUNTER]], convergent.INCREMENT, 1]),
 )
 
-# What each of the first keys of a ring is not good for, "" where it is.
-REQUESTS: tuple[tuple[Message, str, str], ...] = (  # request, what people lack, what a node lacks
+# The role that each of a ring's initial keys lacks for a request; "" if it is allowed.
+REQUESTS: tuple[tuple[Message, str, str], ...] = (  # request, admin key, node key
     (m.Get(1, 1, FULL, 1, 0, 0, 0, 0), "read", "read"),
     (_put(0), "write", "write"),
     (_put(m.DELETE), "delete", "delete"),
@@ -139,15 +139,16 @@ class People(Asker):
         super().__init__(world, ADMIN_NAME)
         self.node = node
         self._founder = world.census.founders[0].name
-        self._open: dict[int, tuple[str, int]] = {}  # request -> (what, whether it is to be done)
-        # What others staged and left could make sense of a mistake, so it is cleared first.
+        # Request -> (description, whether it must succeed).
+        self._open: dict[int, tuple[str, int]] = {}
+        # Leftover staged changes could make an invalid request valid, so clear them first.
         sense = [([wanted], 1) for wanted in SENSE]
         self._batches: Iterator[tuple[Sequence[Wanted | m.Put], int]] = iter(
             [([CLEAR], 1), (MISTAKES, 0), *sense, (WRONG_PUTS, 0)]
         )
 
     def ask(self) -> None:
-        """Ask for all views; the rest follows, each batch when the one before was answered."""
+        """Request all views. Each further batch is sent once the previous one has its responses."""
         self.send(
             self.node,
             [m.Status(self._expect(f"STATUS {what}", 1), TIMEOUT_MS, what) for what in VIEWS],
@@ -166,7 +167,7 @@ class People(Asker):
 
     @property
     def busy(self) -> bool:
-        """Whether an answer is still to come."""
+        """Whether any response is outstanding."""
         return bool(self._open)
 
     @property
@@ -179,7 +180,7 @@ class People(Asker):
         return self._req
 
     def judge(self) -> None:
-        """Every question was answered."""
+        """Check that every request got a response."""
         for what, _ in self._open.values():
             self._accuse(f"did not answer {what}")
 
@@ -209,7 +210,7 @@ class People(Asker):
             )
             if done != meant:
                 self._accuse(f"{'refused' if meant else 'did'} {what}: {message!r}")
-        # Messages of one frame may arrive in any order, and these build on each other.
+        # Messages in one frame may arrive in any order, and these depend on each other.
         batch, ok = ((), 0) if self._open else next(self._batches, ((), 0))
         if batch:
             self.send(self.node, [self._request(wanted, ok) for wanted in batch])

@@ -41,8 +41,9 @@ TIMEOUT_MS = 600
 RETRY_MS = 150
 GIVE_UP_MS = 8_000
 DOWN_MS = 300  # until a machine is replaced
-EXPELLED_MS = 7_000  # until one that was cut off is heard again
-LOOKS_MS = (50, 150, 500, 1_500)  # after a change was begun, people look how far it has come
+EXPELLED_MS = 7_000  # until an isolated node is reachable again
+# Delays after a change starts at which operators check its progress.
+LOOKS_MS = (50, 150, 500, 1_500)
 LOOKED_AT = ("members", "tasks", "table", "transfers")
 
 
@@ -52,7 +53,7 @@ class Step(NamedTuple):
     at_ms: int
     verb: str
     names: tuple[str, ...]
-    via: int = 0  # which of the hosts is asked first
+    via: int = 0  # index of the host that is asked first
     weight: int = 1
     force: bool = False
 
@@ -65,11 +66,11 @@ def needs_force(config: Config) -> bool:
 
 
 class Operator:
-    """One person at work on one step."""
+    """One operator, executing one step."""
 
     def __init__(self, world: World, step: Step, number: int) -> None:
         self.name = f"op{number}"
-        self.task = ""  # of the change that was committed, "" until then
+        self.task = ""  # id of the committed change; "" until then
         self._world = world
         self._step = step
         self._until_ms = world.now_ms + GIVE_UP_MS
@@ -82,11 +83,11 @@ class Operator:
 
     @property
     def busy(self) -> bool:
-        """Whether it has not given up, and is not done."""
+        """Whether it has neither finished nor given up."""
         return self._due_ms != NEVER_MS
 
     def begin(self, abort: str = "") -> None:
-        """Start working. `abort`: the task that is to be taken back."""
+        """Start working. `abort` is the task to abort, if any."""
         self._abort = abort
         self._again(self._world.now_ms)
 
@@ -106,8 +107,8 @@ class Operator:
         return [("stage", stage) for stage in stages] + [("plan", {}), ("commit", {})]
 
     def _again(self, now_ms: int) -> None:
-        """From the beginning, through the next node: what was staged may be on the other side."""
-        self._req += 1  # what is still under way counts no more
+        """Restart through the next node. Staged changes may be across a network partition."""
+        self._req += 1  # ignore responses that are still in flight
         if now_ms >= self._until_ms:
             self._world.mark("change given up")
             self._due_ms = NEVER_MS
@@ -142,7 +143,7 @@ class Operator:
         self._world.record("committed", self._step.verb, self._step.names, self.task)
         self._due_ms = NEVER_MS
 
-    # --- as the world sees it -------------------------------------------------------------------
+    # --- endpoint interface ---------------------------------------------------------------------
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         for message in frame.body:
@@ -168,11 +169,11 @@ class Operator:
         self._due_ms = now_ms + RETRY_MS
 
     def connection(self, now_ms: int, node: str, up: bool) -> None:
-        """It does not mind."""
+        """Ignore connection changes."""
 
 
 class Changes:
-    """Plays the steps of a draw."""
+    """Executes the steps of a scenario."""
 
     def __init__(self, world: World, limits: Limits, steps: tuple[Step, ...]) -> None:
         self._world = world
@@ -202,7 +203,7 @@ class Changes:
         if self._over or not self._acts[step.verb](step):
             return
         wait_ms = 0
-        # People believe that a node is lost when nobody hears it.
+        # Operators consider a node lost only once no peer hears from it.
         if step.verb in ("remove", "replace", "expel"):
             config = self._world.config
             wait_ms = 2 * config.suspicion_ms + 3 * config.probe_ms
@@ -224,7 +225,7 @@ class Changes:
             inspector_of(self._world).ask(names[(turn + i) % len(names)], what)
 
     def clear_up(self) -> None:
-        """Nothing goes wrong any more: what is lost, and still counted on, is removed."""
+        """After the faults end, remove the lost nodes that the ring still waits for."""
         world = self._world
         for name, host in world.hosts.items():
             if self._lost_and_counted(name, host.forsaken):
@@ -233,7 +234,7 @@ class Changes:
             world.run_until(world.now_ms + 100)
 
     def _lost_and_counted(self, name: str, forsaken: bool) -> bool:
-        """Whether a node holds the ring up: lost and still in it, or gone and still needed."""
+        """Whether a node blocks the ring: it is lost but a member, or removed but still needed."""
         census = self._world.census
         wish = census.wishes.get(name)
         if wish is None or wish.flags & FORCED:
@@ -243,9 +244,9 @@ class Changes:
         )
 
     def _is_needed(self, name: str) -> bool:
-        """Whether an arc of a node that was removed has too few other owners to move.
+        """Whether a removed node's partition has too few other replicas to move.
 
-        Nodes that are lost and not removed yet are not among those that are left.
+        Nodes that are lost but not yet removed do not count as remaining replicas.
         """
         census, config, hosts = self._world.census, self._world.config, self._world.hosts
         for register in census.table.registers:
@@ -304,7 +305,7 @@ class Changes:
             self._world.post(self._world.network.mend(self._world.now_ms, links, False))
 
     def _rehouse(self, step: Step) -> bool:
-        """Nothing that the ring is asked for: it finds out."""
+        """Replace the machine without any request. The ring must discover the new address."""
         name, world = step.names[0], self._world
         if self._stays(step) and self._limits.may_lose(name):
             world.wipe(name)

@@ -40,12 +40,12 @@ from dynamo.sim.zoo import ENTRIES
 
 LIMIT_S = 60.0
 COMMAND = ("-m", "dynamo.sim.campaigns.farm")
-PATIENCE = 10  # in real time
+PATIENCE = 10  # the real-time limit, as a multiple of the CPU time limit
 TICK_S = 0.2
 ENDING_S = 2.0
 TAIL_BYTES = 2_000
 GARBAGE_FROM = 200_000  # objects
-HASH_SEEDS = 4_294_967_295  # PYTHONHASHSEED goes up to here
+HASH_SEEDS = 4_294_967_295  # the maximum PYTHONHASHSEED
 
 
 def perform(job: Job) -> Outcome:
@@ -78,34 +78,34 @@ def perform(job: Job) -> Outcome:
         )
 
 
-# Which worker, in which of its processes, said what; b"" is its end.
+# A worker, its process, and one line of output; b"" means end of file.
 Answer = tuple["Worker", "subprocess.Popen[bytes]", bytes]
 
 
 class Worker:
-    """One process, as its parent sees it."""
+    """The parent's handle on one worker process."""
 
     def __init__(
         self, hash_seed: int, answers: queue.Queue[Answer], command: Sequence[str]
     ) -> None:
         self.hash_seed = hash_seed
         self.job: Job | None = None
-        self._began_s = self._cpu_s = 0.0  # when the job began, and what its process had used then
-        self._look_s = 0.0  # it cannot be overdue before
+        self._began_s = self._cpu_s = 0.0  # the job's start time, and the process's CPU time then
+        self._look_s = 0.0  # the job cannot be overdue before this time
         self._answers = answers
         self._command = command
         self._popen: subprocess.Popen[bytes] | None = None
-        self._said: IO[bytes] | None = None  # what the process prints
+        self._said: IO[bytes] | None = None  # the process's stderr output
         self._listener: threading.Thread | None = None
 
     def give(self, job: Job, limit_s: float) -> None:
-        """Let the process run a job; starts the process if there is none."""
+        """Send a job to the process, starting one if necessary."""
         popen = self._popen or self._start()
         self.job = job
         self._began_s, self._cpu_s = time.monotonic(), _cpu_s(popen.pid)
         self._look_s = self._began_s + limit_s
         assert popen.stdin is not None
-        with suppress(BrokenPipeError):  # it died: the end of its output tells
+        with suppress(BrokenPipeError):  # a crash is detected when its output ends
             popen.stdin.write(msgspec.json.encode(job) + b"\n")
             popen.stdin.flush()
 
@@ -129,7 +129,7 @@ class Worker:
             stdout=subprocess.PIPE,
             stderr=self._said,
             env=_environment(self.hash_seed),
-            process_group=0,  # Ctrl-C is for the parent, which says what becomes of the campaign
+            process_group=0,  # only the parent handles Ctrl-C
         )
         self._listener = threading.Thread(target=self._listen, args=(popen,), daemon=True)
         self._listener.start()
@@ -143,13 +143,13 @@ class Worker:
         self._answers.put((self, popen, b""))
 
     def is_current(self, popen: subprocess.Popen[bytes]) -> bool:
-        """Whether this process is the worker's; else it was stopped, and its answer is too late."""
+        """Whether this is the worker's current process. Results from a stopped one are ignored."""
         return popen is self._popen
 
     def stop(self, ended: bool = False) -> str:
-        """End the process, whatever it does; returns how it ended and what it last printed.
+        """Stop the process unconditionally, and return how it exited and its last output.
 
-        `ended`: it closed its output by itself, and is about to be gone.
+        `ended` means that it has closed its output and is about to exit.
         """
         popen, self._popen = self._popen, None
         self.job = None
@@ -173,7 +173,7 @@ class Worker:
 
 
 class Farm:
-    """At most `jobs` processes at work at once. Close it, or use it with `with`."""
+    """Runs at most `jobs` processes concurrently. Close it, or use it in a `with` block."""
 
     def __init__(
         self,
@@ -186,13 +186,13 @@ class Farm:
         self._jobs = jobs
         self.limit_s = limit_s
         self._answers: queue.Queue[Answer] = queue.Queue()
-        # One core is enough to run a seed twice, but one process is not.
+        # Running a seed twice needs two processes, even on one core.
         self.workers = [
             Worker(1 + (hash_seed + i) % HASH_SEEDS, self._answers, command)
             for i in range(max(2, jobs))
         ]
-        self._again: list[tuple[Job, Outcome, Worker]] = []  # to be run by another worker
-        self._first: dict[Worker, tuple[Outcome, Worker]] = {}  # what a second run compares with
+        self._again: list[tuple[Job, Outcome, Worker]] = []  # to repeat in another worker
+        self._first: dict[Worker, tuple[Outcome, Worker]] = {}  # first result of each rerun
 
     def __enter__(self) -> Self:
         return self
@@ -206,17 +206,17 @@ class Farm:
         self.close()
 
     def close(self) -> None:
-        """No worker is left; what they were doing is dropped."""
+        """Stop all workers and discard their jobs."""
         for worker in self.workers:
             worker.stop()
         self._again.clear()
         self._first.clear()
 
     def run(self, more: Callable[[], Job | None]) -> Iterator[Outcome | None]:
-        """Outcomes as they come in, until nothing is running and nothing more is to be done.
+        """Yield outcomes as they arrive, until all jobs are finished.
 
-        `more` is asked for a job whenever there is room for one, and says None if there is none
-        now. None among the outcomes is a moment's time for the caller.
+        `more` is called whenever a worker is free, and returns a job, or None if there is none now.
+        None is yielded periodically so that the caller can do other work.
         """
         while True:
             self._feed(more)
@@ -260,9 +260,9 @@ class Farm:
             worker.give(new, self.limit_s)
 
     def _ended(self, worker: Worker, line: bytes) -> Outcome | None:
-        """A worker answered, or died (no line). None: the seed runs once more elsewhere."""
+        """Handle a worker's result or crash (no line). None means the seed is rerun elsewhere."""
         job, worker.job = worker.job, None
-        if job is None:  # it died while it had nothing to do; a new one starts when needed
+        if job is None:  # it crashed while idle; a new one starts when needed
             worker.stop()
             return None
         first = self._first.pop(worker, None)
@@ -302,7 +302,7 @@ def _failed(job: Job, failure: str, story: str) -> Outcome:
 
 
 def _compared(first: Outcome, hash_seed: int, second: Outcome, other: int) -> Outcome:
-    """The first run, which fails if the second was another one."""
+    """Return the first run's outcome, marked as failed if the second run differed."""
     first.twice = True
     if (first.digest, first.events) != (second.digest, second.events):
         first.failure = DIFFERS
@@ -315,7 +315,7 @@ def _compared(first: Outcome, hash_seed: int, second: Outcome, other: int) -> Ou
 
 
 def _cpu_s(pid: int) -> float:
-    """What a process has used of processors; where the system does not tell, the time."""
+    """Return a process's CPU time or, if the system does not report it, the real time."""
     try:
         return time.clock_gettime((~pid << 3) | 2)  # as clock_getcpuclockid() has it on Linux
     except OSError:
@@ -323,7 +323,7 @@ def _cpu_s(pid: int) -> float:
 
 
 def _environment(hash_seed: int) -> dict[str, str]:
-    """The worker must run the code that this process runs, also from a checkout."""
+    """Return an environment in which the worker runs this process's code, even from a checkout."""
     root = str(Path(__file__).resolve().parent.parent.parent.parent)
     paths = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     return {
@@ -337,12 +337,12 @@ def _environment(hash_seed: int) -> dict[str, str]:
 
 
 def serve() -> None:
-    """Answer jobs until the input ends, and end with it even in the middle of a job."""
+    """Run jobs until the input closes, and then exit even in the middle of a job."""
     answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # whatever prints must not look like an answer
+    os.dup2(2, 1)  # keep stray output out of the results
     jobs: queue.Queue[bytes] = queue.Queue()
     threading.Thread(target=_read, args=(jobs,), daemon=True).start()
-    # A seed keeps most of what it makes until it ends: looking for garbage meanwhile finds none.
+    # A run keeps most of its objects until it ends, so collecting during it finds little.
     gc.freeze()
     gc.set_threshold(GARBAGE_FROM)
     decode = msgspec.json.Decoder(Job).decode
@@ -354,7 +354,7 @@ def serve() -> None:
             outcome = _failed(job, CRASHED, traceback.format_exc())
         answers.write(msgspec.json.encode(outcome) + b"\n")
         answers.flush()
-        gc.collect()  # a whole world: memory that is used again is still in the cache
+        gc.collect()  # free the whole world, so that the next run reuses cached memory
 
 
 def _read(jobs: queue.Queue[bytes]) -> None:

@@ -34,10 +34,10 @@ ROUNDS_MAX = 60
 
 
 class Figures(NamedTuple):
-    """What one change of the ring took. Bytes are what a node sends, on average."""
+    """The cost of spreading one ring change. Bytes are the average sent per node."""
 
     nodes: int
-    rounds: float  # until the change was known to all
+    rounds: float  # until all nodes knew of the change
     idle_bytes_per_s: float
     change_bytes_per_s: float  # while it spread
     change_bytes: float
@@ -61,7 +61,7 @@ class _Nowhere:
 
 
 class _AllUp:
-    """An opinion on peers: all are there."""
+    """A failure detector that reports every peer as up."""
 
     doubts = 0
 
@@ -74,7 +74,7 @@ def member(number: int) -> Member:
 
 
 def _twin(cluster: ClusterState, me: Member) -> ClusterState:
-    """A cluster state of another node that knows just the same."""
+    """Return an identical cluster state for another node."""
     twin = copy.copy(cluster)
     for slot in ClusterState.__slots__:
         value = getattr(twin, slot)
@@ -97,7 +97,7 @@ def _twin(cluster: ClusterState, me: Member) -> ClusterState:
 
 
 class Talker:
-    """One node of the crowd."""
+    """One gossiping node."""
 
     __slots__ = ("cluster", "gossip", "outbox", "timer_ms")
 
@@ -133,7 +133,7 @@ class Crowd:
         first = self._founded(founders)
         for founder in founders:
             self._add(founder, _twin(first, founder), [])
-        for talker in self.talkers.values():  # not all in the same moment
+        for talker in self.talkers.values():  # stagger their rounds
             talker.gossip._due_ms = self._rng.randrange(self.config.gossip_ms)
             self._attend(talker)
 
@@ -155,14 +155,14 @@ class Crowd:
         return talker
 
     def join(self, me: Member, seed: Member) -> Talker:
-        """A node that knows nothing but the address of one that does."""
+        """Add a node that knows only the address of one seed."""
         cluster = ClusterState(self.config, me, (), cast(Store, _Nowhere()), [], Counter())
         talker = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
         self._attend(talker)
         return talker
 
     def commit(self, name: str, newcomer: str) -> None:
-        """What a commit of a join writes: a wish, a task, and goals for some arcs."""
+        """Write the items of a committed join: a wish, a task, and goals for some partitions."""
         talker = self.talkers[name]
         cluster = talker.cluster
         cluster.change("w/" + newcomer, Wish(2, IN, 1, 0))
@@ -187,12 +187,12 @@ class Crowd:
             self._attend(self.talkers[name])
 
     def same(self) -> bool:
-        """Whether all know the same."""
+        """Whether all nodes have the same cluster state."""
         hashes = [talker.cluster.hash for talker in self.talkers.values()]
         return hashes.count(hashes[0]) == len(hashes)
 
     def knows(self, key: str) -> bool:
-        """Whether all know of an item."""
+        """Whether all nodes have an item."""
         return all(talker.cluster.item(key) is not None for talker in self.talkers.values())
 
     # --- time -------------------------------------------------------------------------------------
@@ -215,7 +215,7 @@ class Crowd:
         self.now_ms = until_ms
 
     def run_until_same(self) -> float:
-        """How many rounds it took until all knew the same."""
+        """Run until all nodes have the same state, and return the number of rounds."""
         began_ms, round_ms = self.now_ms, self.config.gossip_ms
         while not self.same():
             assert self.now_ms - began_ms < ROUNDS_MAX * round_ms, "gossip did not converge"
@@ -278,10 +278,10 @@ def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5)
 
 
 def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -> Figures:
-    """Registers that change all over a ring within a second, as while arcs move.
+    """Measure gossip when many registers change within a second, as during rebalancing.
 
-    `knowing` nodes learn of each at once, from those that move the arc. `rounds` counts from the
-    last change; bytes are those of the second, and of what followed.
+    `knowing` nodes learn of each change immediately, from the nodes that move the partition.
+    `rounds` counts from the last change. Bytes cover that second and the time after it.
     """
     crowd = Crowd(nodes, seed, partitions=512)
     rng = random.Random(f"{seed}/burst")

@@ -14,8 +14,8 @@ from typing import Any
 from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.zoo import ENTRIES, Entry
 
-# The promises that runs judge. Each must be the first to report some mistake: a check that never
-# spoke first may be one that cannot speak.
+# The invariants that runs check. Each must be the first to report some injected bug, because a
+# check that never does so may be unable to fail.
 JUDGED = (
     "I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I10", "I11", "I12", "I13", "I14", "I15",
     "I16", "I17", "I18", "I19", "D1", "D4", "L3",
@@ -37,7 +37,7 @@ class Quarry:
 
     @property
     def seeds(self) -> int:
-        """Seeds to the catch, the one that caught it included; 0 if it is at large."""
+        """The seeds run up to and including the one that caught the bug; 0 if uncaught."""
         return self.caught.seed + 1 if self.caught is not None else 0
 
     @property
@@ -120,7 +120,7 @@ class Hunt:
         )
 
     def plain(self) -> dict[str, Any]:
-        """Everything, for a script."""
+        """Return all results as JSON-serializable values."""
         return {
             "planted": len(self.quarries),
             "caught": len(self.caught),
@@ -153,6 +153,6 @@ def _text(quarry: Quarry) -> str | None:
 
 
 def _order(number: str) -> tuple[str, int]:
-    """I2 comes before I12."""
+    """A sort key that puts I2 before I12."""
     digits = number.lstrip("INX")
     return number[:1], int(digits) if digits.isdigit() else 0

@@ -20,16 +20,16 @@ MEANS = {
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run that is asked of a worker: a seed of a profile, or a draw."""
+    """One run for a worker: a seed of a profile, or an explicit scenario."""
 
     seed: int
     profile: str = "default"
-    plant: str = ""  # a fault of the zoo that is planted for this run
+    plant: str = ""  # the zoo bug to inject in this run
     draw: Draw | None = None
-    story: bool = True  # tell what happened if it fails; costs a second run
+    story: bool = True  # produce a timeline on failure, which costs a second run
     twice: bool = False  # run it in two processes, and compare
-    digest: bool = True  # of all that happened; a campaign only wants it of those it compares
-    brief: bool = False  # up to the first broken promise: a hunt wants to know no more
+    digest: bool = True  # hash all events; a campaign needs this only for the runs it compares
+    brief: bool = False  # stop at the first violation, which is enough for a hunt
 
     def drawn(self) -> Draw:
         return PROFILES[self.profile](self.seed) if self.draw is None else self.draw
@@ -41,7 +41,7 @@ class Outcome:
 
     seed: int
     failure: str = ""  # "" or why the seed counts as failed, see MEANS
-    violations: list[tuple[str, str, str]] = field(default_factory=list)  # number, key, text
+    violations: list[tuple[str, str, str]] = field(default_factory=list)  # invariant, key, text
     digest: str = ""
     nodes: int = 0
     ops: dict[str, int] = field(default_factory=dict)
@@ -52,8 +52,8 @@ class Outcome:
     broke_ms: int = -1
     retry_siblings: int = 0
     cpu_s: float = 0.0
-    draw: str = ""  # the draw for people, of failed seeds
-    story: str = ""  # what a person needs to see of the failure
+    draw: str = ""  # a readable description of the scenario, for failed seeds
+    story: str = ""  # the failure report
     twice: bool = False  # it ran in two processes
     profile: str = "default"
     plant: str = ""
@@ -65,6 +65,6 @@ class Outcome:
 
     @property
     def reason(self) -> str:
-        """One line: what failed."""
+        """A one-line description of the failure."""
         means = MEANS.get(self.failure, "clean")
         return f"{means}: {', '.join(self.numbers)}" if self.failure == BROKEN else means

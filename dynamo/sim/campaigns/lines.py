@@ -20,7 +20,7 @@ Tracer = Callable[[FrameType, str, Any], Any]
 
 
 class Lines:
-    """Watches the code of some files while it is entered. `sources`: text by file name."""
+    """A context manager that traces some files. `sources` maps file names to their text."""
 
     def __init__(self, sources: Mapping[str, str]) -> None:
         self._left: dict[tuple[str, int, str], dict[int, None]] = {}  # not yet run, by function
@@ -69,7 +69,7 @@ class Lines:
         return {file: sorted(lines) for file, lines in found.items()}
 
     def counts(self) -> dict[str, tuple[int, int]]:
-        """Lines that have run, and lines that there are, by file."""
+        """Return the executed and total line counts, by file."""
         missed = self.missed()
         return {
             file: (len(lines) - len(missed[file]), len(lines)) for file, lines in self._all.items()
@@ -77,7 +77,7 @@ class Lines:
 
 
 def _functions(code: CodeType) -> Iterator[CodeType]:
-    """The code of every function in a module, not of the module and its classes themselves."""
+    """Yield the code objects of a module's functions, excluding module and class bodies."""
     for part in code.co_consts:
         if isinstance(part, CodeType):
             if part.co_flags & 0x2:  # CO_NEWLOCALS: a function; a class body has none
@@ -86,7 +86,7 @@ def _functions(code: CodeType) -> Iterator[CodeType]:
 
 
 def ranges(lines: list[int]) -> str:
-    """12, 15-18, 40 for a list of line numbers."""
+    """Format line numbers as "12, 15-18, 40"."""
     found: list[list[int]] = []
     for line in lines:
         if found and line == found[-1][1] + 1:

@@ -18,7 +18,7 @@ FAULT = "fault "
 
 
 class Tally:
-    """Sums over outcomes as they come in, in any order."""
+    """Running totals over outcomes, which may arrive in any order."""
 
     def __init__(self, sometimes: Sequence[str] = (), demanding: bool = True) -> None:
         self.sometimes = tuple(sometimes)
@@ -64,11 +64,11 @@ class Tally:
 
     @property
     def speed(self) -> float:
-        """Simulated time against processor time: how many times faster than life on one core."""
+        """Simulated time divided by CPU time: the speedup over real time on one core."""
         return self.simulated_ms / 1_000 / self.cpu_s if self.cpu_s else 0.0
 
     def speed_of(self, nodes: int) -> float:
-        """The same over rings of this size only."""
+        """Like `speed`, for rings of this size only."""
         ms, cpu_s = self._by_nodes.get(nodes, (0, 0.0))
         return ms / 1_000 / cpu_s if cpu_s else 0.0
 
@@ -89,7 +89,7 @@ class Tally:
 
     @property
     def too_narrow(self) -> bool:
-        """Whether this many seeds should have reached more than they did."""
+        """Whether the campaign reached too few rare states for its number of seeds."""
         wanted = SOMETIMES_SHARE * len(self.sometimes)
         return self._demanding and self.seeds >= SOMETIMES_FROM and self.hit < wanted
 
@@ -98,7 +98,7 @@ class Tally:
         return not self.failed and not self.too_narrow
 
     def plain(self) -> dict[str, Any]:
-        """Everything, for a script."""
+        """Return all results as JSON-serializable values."""
         return {
             "seeds": self.seeds,
             "violations": self.violations,
@@ -132,7 +132,7 @@ class Tally:
         }
 
     def rows(self) -> list[tuple[str, str]]:
-        """The table at the end of a campaign: what, and how much of it."""
+        """Return the campaign's summary table as (label, value) rows."""
         faults = ", ".join(f"{kind} {count:,}" for kind, count in self.faults.items()) or "none"
         ops = ", ".join(f"{count:,} {status}" for status, count in self.ops.items())
         speed = f"{self.events_per_s:,.0f} events/s and {self.speed:,.0f} x real time per core"

@@ -54,7 +54,7 @@ BORROWED_MAX = 32
 GRAVES = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 CHANGES_MAX = 6
-SCANNED_ARCS_MAX = 64  # a scan asks every owner of every arc: beyond that it drowns the rest
+SCANNED_ARCS_MAX = 64  # a scan queries every replica of every partition; more would swamp the rest
 
 Act = Callable[[Client], Lane]
 
@@ -64,7 +64,7 @@ def full(name: str) -> bytes:
 
 
 def shared(client: Client) -> bytes:
-    """A key that other clients use as well; a loner's own."""
+    """Return a key that other clients also use, or the loner's private key."""
     habit, rng = client.habit, client.rng
     if habit.loner:
         return full(f"own-{client.name}")
@@ -255,7 +255,7 @@ def forge(client: Client) -> Lane:
 
 
 def add(client: Client) -> Lane:
-    """As `Operations._modify` with `merge=dynamo.merge.union`: merges again while others write."""
+    """Like `Operations._modify` with `merge=dynamo.merge.union`: remerge while others write."""
     key = full(f"set{client.rng.randrange(2)}")
     known = yield from client.get(key)
     for _ in range(MERGES_MAX):
@@ -304,9 +304,9 @@ def quit_(client: Client) -> Lane:
 
 
 def succeed(client: Client) -> None:
-    """End one client's process and start its successor, which knows nothing."""
+    """End a client's process and start its successor, with no state."""
     world = client.world
-    if client.gone:  # two of its lanes ended it at once: it has one successor
+    if client.gone:  # two lanes ended it at once, and it needs only one successor
         return
     stem, _, life = client.name.partition("'")
     client.quit()
@@ -327,7 +327,7 @@ ACTS: dict[str, Act] = {
 
 
 def choose(client: Client) -> Lane:
-    """What a lane does next."""
+    """Choose a lane's next action."""
     name = client.rng.choices(client.names, cum_weights=client.limits)[0]
     client.world.mark(f"op {name}")
     return ACTS[name](client)

@@ -16,7 +16,7 @@ Ended = Callable[[Op], None]
 
 
 class Caller:
-    """A session in a world: carries operations out and says how they ended."""
+    """A client session in a world: executes operations and reports their outcomes."""
 
     def __init__(self, name: str, world: World, rng: random.Random) -> None:
         self.name = name
@@ -46,7 +46,7 @@ class Caller:
             for op in session.take_completed():
                 self._ended.pop(op)(op)
 
-    # --- as the world sees it -------------------------------------------------------------------
+    # --- endpoint interface ---------------------------------------------------------------------
 
     def receive(self, now_ms: int, frame: Frame) -> None:
         self.engine.handle(now_ms, self.world.address_of[frame.sender], frame.body, TAG)
@@ -76,10 +76,10 @@ class Caller:
 
 
 class Reader(Caller):
-    """Reads keys through one node with all owners asked, when all is over.
+    """Reads keys from all replicas through one node, at the end of a run.
 
-    An owner that has just set a damaged record aside does not count until it has compared its arc
-    again, so a read of all owners is asked for until it is answered, or `until_ms` has come.
+    A replica that has just quarantined a corrupt record does not count until it has synced that
+    partition again. Each read is therefore retried until it succeeds or `until_ms` is reached.
     """
 
     TIMEOUT_MS = 400
@@ -90,11 +90,11 @@ class Reader(Caller):
         self.failures: dict[bytes, str] = {}
         self.node = node
         self._until_ms = 0
-        self._postponed: dict[bytes, None] = {}  # keys that are to be asked for again
+        self._postponed: dict[bytes, None] = {}  # keys to retry
 
     @property
     def busy(self) -> bool:
-        """Whether it still waits for an answer."""
+        """Whether any read is outstanding."""
         return bool(self._ended or self._postponed)
 
     def read(self, keys: list[bytes], until_ms: int) -> None:

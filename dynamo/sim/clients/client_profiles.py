@@ -20,7 +20,9 @@ from dynamo.core.quorum.levels import quorum
 
 
 class Levels(NamedTuple):
-    """As in a request: 0 is the ring's own for r and w, and not asked for pr and pw."""
+    """Consistency levels. 0 means the ring's default for r and w, and no requirement for pr
+    and pw.
+    """
 
     r: int = 0
     w: int = 0
@@ -32,9 +34,11 @@ OWN_LEVELS = Levels()
 
 
 def strict(config: Config, copies: int) -> Levels:
-    """Levels that overlap, by name: two of three do, and two of four, once a fourth has joined, do
-    not. Never below the ring's own W: an owner that lost its disk counts again once it has met
-    enough others for that W, and for no lower one."""
+    """Return overlapping levels by name, since two of three overlap but two of four do not.
+
+    They are never below the ring's W. A replica that lost its disk counts again once it has synced
+    with enough others for that W, but not for a lower one.
+    """
     w = config.w if config.w > quorum(copies) else m.QUORUM
     return Levels(r=m.QUORUM, w=w, pr=m.QUORUM, pw=w)
 
@@ -50,32 +54,32 @@ class Habit:
     tries: int = 3
     levels: Levels = OWN_LEVELS
     sloppy: bool = True
-    stale: float = 0.0  # share of writes over an older read than the last
-    forgetful: bool = False  # its auto puts are those of a client that just started
-    wandering: bool = False  # asks any one node, not the owners in their order
+    stale: float = 0.0  # share of writes that use an older context than the latest
+    forgetful: bool = False  # its auto puts behave like those of a newly started client
+    wandering: bool = False  # contacts any node instead of the replicas in order
     pinned: str = ""  # talks to this node only
     loner: bool = False
-    acts: int = 0  # it does so many things and stops; 0: it goes on to the end
-    lanes: int = 1  # things it does at once, at most
-    pace_ms: int = 0  # it begins an operation so often, however long each takes; 0: when it can
-    together: int = 1  # ... and so many of them at one moment, then waiting as much longer
-    mixed: bool = False  # each operation has levels of its own
+    acts: int = 0  # the number of actions before it stops; 0 for no limit
+    lanes: int = 1  # maximum concurrent actions
+    pace_ms: int = 0  # interval between operations, regardless of their duration; 0 for no pacing
+    together: int = 1  # operations started together, followed by a proportionally longer wait
+    mixed: bool = False  # each operation chooses its own consistency levels
     hot: float = 0.0  # share of operations that go to the first shared key
     large: float = 0.0  # share of values of several kilobytes
-    durable: float = 0.0  # share of puts that want every counted copy synced
+    durable: float = 0.0  # share of puts that require every counted replica to sync
     mortal: float = 0.0  # share of puts with a time to live
-    hasty: float = 0.0  # share of operations that are given up before they end
+    hasty: float = 0.0  # share of operations that are cancelled before they finish
 
 
-# Puts and gets in a second of a default seed, of all clients: a little more than the hundred that
-# each seed is to reach, for what is begun just before the load ends.
+# Puts and gets per second from all clients of a default seed. It is slightly above the target of
+# 100, to allow for operations that start just before the load ends.
 RATE = 101
 
 
 def habits(
     rng: random.Random, config: Config, nodes: int, exact: bool, crowded: bool
 ) -> tuple[Habit, ...]:
-    """The clients of a seed, the loner last."""
+    """Generate the clients of a seed, with the loner last."""
     copies = min(config.n, nodes)
     keys = rng.choice((1, 2, 4, 8) if crowded else (2, 4, 8, 16))
     count = rng.choice((2, 3, 4, 6) if crowded else (4, 5, 7))
@@ -125,7 +129,7 @@ def habits(
     return (*found, loner)
 
 
-# What clients do besides in some seeds, with the share of these: a fifth of their work for each.
+# Extra actions, with the share of seeds that use them. Each takes a fifth of a client's work.
 BESIDES = {
     "merging": (1 / 3, ("count", "tag")),
     "maps": (1 / 6, ("fill",)),
@@ -136,9 +140,9 @@ BESIDES = {
 
 
 def besides(seed: int, found: tuple[Habit, ...]) -> tuple[Habit, ...]:
-    """The same clients, which in some seeds also use buckets where other rules hold.
+    """Return the same clients, which in some seeds also use buckets with other semantics.
 
-    Drawn apart, so that all other seeds are what they were.
+    A separate generator is used, so that all other seeds stay unchanged.
     """
     more = [
         act
@@ -170,7 +174,7 @@ def _weights(rng: random.Random, exact: bool, crowded: bool) -> dict[str, int]:
         "borrow": rng.choice((0, 0, 1)),
         "set": rng.choice((0, 0, 0, 2)),
     }
-    # A client dies, or walks over everything, once in a while and not every other second.
+    # Client crashes, scans and inspections should be occasional.
     rare = {name: rng.choice((0, 0, 1)) for name in ("quit", "scan", "inspect")}
     return {name: 20 * weight for name, weight in weights.items()} | rare
 

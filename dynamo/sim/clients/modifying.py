@@ -24,15 +24,15 @@ from dynamo.sim.promises.oracle import uid_of
 
 
 def elements(payload: bytes) -> list[str]:
-    """What a value of a set contains: its own write, and what its writer merged into it."""
+    """Return the elements of a set value: its own write, and those merged into it."""
     head, _, body = payload[1:].partition(b"\n")
     return [head.decode(errors="replace"), *filter(None, body.decode().split(","))]
 
 
 class SimulatedBucket:
-    """What the flow needs of a client's bucket: its values are lists of elements, merged by union.
+    """The bucket interface that the flow needs. Values are lists of elements, merged by union.
 
-    It is also their codec, which names the write that each value is put by.
+    It is also their codec, which labels each value with the write that puts it.
     """
 
     def __init__(self, client: Client) -> None:
@@ -42,10 +42,10 @@ class SimulatedBucket:
         self._client = client
         self._own = Memory()
         self._is_change = False
-        self.tries: list[str] = []  # writes of what the function has made; others merge siblings
+        self.tries: list[str] = []  # writes of the function's results; others merge siblings
 
     def change(self, held: list[str]) -> list[str]:
-        """The function that its user gives to `modify`."""
+        """The user function that is passed to `modify`."""
         self._is_change = True
         return held
 
@@ -92,10 +92,10 @@ class SimulatedBucket:
 
 
 def add_by_modify(client: Client, key: bytes) -> Lane:
-    """Add an element, by as many tries as it takes."""
+    """Add an element, with as many attempts as it takes."""
     view = SimulatedBucket(client)
     flow = modify(cast(Any, view), key, view.change, [], None, None, None, None)
-    known: Known | None = None  # from the last answer
+    known: Known | None = None  # from the last response
     try:
         while True:
             op = next(flow)
@@ -111,13 +111,13 @@ def add_by_modify(client: Client, key: bytes) -> Lane:
                 known = client.on_written(op, write, False).known
                 client.world.mark("set modified")
             if op.kind != PAUSE and op.answer is None and op.error is None:
-                flow.close()  # given up: nobody waits for the rest
+                flow.close()  # cancelled
     except (StopIteration, DynamoError):
         pass
 
 
 def _write_of(client: Client, op: Op, known: Known | None) -> Write:
-    """The write that a put carries out: a new one, but for a further round of the same put."""
+    """Return a put's write, which is new unless this is another round of the same put."""
     _w, _pw, _flags, _ttl_ms, payload, *_ = op.tail
     uid = op.waiter = uid_of(payload)
     write = client.oracle.writes.get(uid)

@@ -25,7 +25,7 @@ OPTIONS = Options()
 
 
 def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
-    """Walk over all keys that begin with `prefix`, and judge what came."""
+    """Scan all keys that start with `prefix`, and check the result."""
     oracle, world = client.oracle, client.world
     arcs = world.config.partitions
 
@@ -61,7 +61,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
 
 
 def fetch(walk: Walk | RangeWalk) -> Generator[list[Op], None, None]:
-    """Carry out one fetch: all operations that it wants, before it gets any of them back."""
+    """Run one fetch, submitting all its operations before returning any results to it."""
     flow = walk.fetch()
     ops = next(flow, None)
     while ops is not None:

@@ -73,7 +73,7 @@ def _update(
     element: str = "",
     context: bytes = b"",
 ) -> Lane:
-    """Send one change, made of these steps; an element "" is named after its own write."""
+    """Send one update made of these steps. An element "" is named after its write."""
     known = Known(context, 0, []) if context else BLANK
     op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
     element = element or write.uid
@@ -83,8 +83,8 @@ def _update(
     few_ids = client.world.config.ids_max < FEW_IDS
 
     def twice() -> bool:
-        # More attempts than the client made are those of nodes that passed it on. And a node that
-        # remembers hardly any id may make an add once more.
+        # Attempts beyond the client's own come from nodes that forwarded the update. A node that
+        # remembers very few put ids may also apply an add again.
         return write.attempts > (1 if few_ids else op.sent) or doubled(op)
 
     def copied() -> bool:

@@ -41,16 +41,16 @@ __all__ = [
     "OWN_LEVELS", "Caller", "Client", "Ended", "Habit", "Known", "Lane", "Levels", "Put", "strict",
 ]  # fmt: skip
 
-CODEC = b"\x00"  # the first byte of a payload is the client's own
-EMPTY_BYTES = 12  # a sealed context of a key of which nothing is known
+CODEC = b"\x00"  # the first byte of a payload is the client's codec tag
+EMPTY_BYTES = 12  # size of a sealed context for a key with no history
 KEPT = 4  # contexts of a key that a client may still use
 
-# What a lane waits for: operations, or so many milliseconds.
+# A lane yields operations to wait for, or a delay in milliseconds.
 Lane = Generator[list[Op] | int, None, None]
 
 
 class Known(NamedTuple):
-    """What a client knows of a key: a context, what it covers, and the bytes that came with it."""
+    """A client's view of a key: a context, what it covers, and the values that came with it."""
 
     context: bytes
     seen: Bits
@@ -58,13 +58,13 @@ class Known(NamedTuple):
 
 
 class Put(NamedTuple):
-    """How a put ended, and what its answer taught."""
+    """The outcome of a put, and what the client learned from its response."""
 
     write: Write
     status: str
     conflict: bool
-    known: Known | None  # of the answer, with siblings if there are any
-    own: Known | None = None  # what it replaced, and itself
+    known: Known | None  # from the response, including any siblings
+    own: Known | None = None  # covers the put and what it replaced
 
 
 BLANK = Known(b"", 0, [])
@@ -78,10 +78,10 @@ class Pace:
     """
 
     def __init__(self, began_ms: int, each_ms: Sequence[int]) -> None:
-        self.clients = len(each_ms)  # those that keep it; others only count
+        self.clients = len(each_ms)  # paced clients; the others are only counted
         self.begun = 0
         self._began_ms = began_ms
-        # Exact: `sum` rounds in another way since Python 3.12, and a seed has to run alike on all.
+        # `sum` rounds differently since Python 3.12, and a seed must run identically everywhere.
         self._per_ms = fsum(1 / ms for ms in each_ms)
 
     def behind(self, now_ms: int) -> float:
@@ -90,7 +90,7 @@ class Pace:
 
 
 class Client(Caller):
-    """One application: what it does next, what it knows, and what it tells the oracle."""
+    """One application: chooses actions, tracks contexts and reports to the oracle."""
 
     def __init__(
         self, name: str, habit: Habit, world: World, rng: random.Random, until_ms: int
@@ -102,22 +102,22 @@ class Client(Caller):
         self.last = ""  # loner: its last write, if that was acknowledged
         self.until_ms = until_ms
         self._seen: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
-        self._kept: dict[bytes, list[Known]] = {}  # what it knew of a key, newest last
-        self._told: dict[bytes, Known] = {}  # the last answer about a key with one value at most
-        # Key -> node that answered, what was read and written through it, and since when.
+        self._kept: dict[bytes, list[Known]] = {}  # recent views of each key, newest last
+        self._told: dict[bytes, Known] = {}  # each key's last response with at most one value
+        # Key -> the coordinator, what was read and written through it, and since when.
         self._through: dict[bytes, tuple[str, Bits, int]] = {}
         self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context
         self._left_alone: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._serial = 0
         self._acts = 0
-        self.names = list(habit.weights)  # of what it does
+        self.names = list(habit.weights)  # its actions
         self.limits = list(accumulate(habit.weights.values()))
         self.pace = Pace(0, [habit.pace_ms or 1])
-        self._busy = 0  # lanes under way
-        self._more = 0  # things to begin at this moment, of those that are begun together
+        self._busy = 0  # running lanes
+        self._more = 0  # actions still to start in the current group (see `Habit.together`)
         self._next: Callable[[Client], Lane] | None = None
         self._due: list[tuple[int, Lane | None]] = []  # sleeping lanes; None: one between actions
-        self._due_ms = NEVER_MS  # the first of them
+        self._due_ms = NEVER_MS  # the earliest of them
         self.gone = False
 
     def begin(self, at_ms: int, act: Callable[[Client], Lane]) -> None:
@@ -181,7 +181,7 @@ class Client(Caller):
                 return
         wanted = next(lane, None)
         if self.gone:
-            return  # it was this lane that ended the client
+            return  # this lane ended the client
         if wanted is None:
             self._busy -= 1
             if not self.habit.pace_ms:
@@ -192,14 +192,14 @@ class Client(Caller):
             self._carry_out(wanted, lane)
 
     def _start(self) -> Lane | None:
-        """The next thing to do, if it is time for one."""
+        """Return the next action, if one is due."""
         habit = self.habit
         over = self.world.now_ms >= self.until_ms or bool(habit.acts and self._acts >= habit.acts)
         if self.gone or over or self._next is None:
             return None
         if habit.pace_ms:
             if not self._more:
-                # As a page that is put together of several keys does.
+                # Like a web page that is assembled from several keys.
                 self._more = habit.together
                 self._wait(self._pace_ms())
             self._more -= 1
@@ -213,7 +213,7 @@ class Client(Caller):
         return self._next(self)
 
     def _pace_ms(self) -> int:
-        """How long to wait before the next thing, so that operations keep their pace."""
+        """Return the delay before the next action that keeps the target rate."""
         behind = self.pace.behind(self.world.now_ms)
         return int(self.habit.pace_ms * min(max(self.habit.together - behind, 0), 20))
 
@@ -227,7 +227,7 @@ class Client(Caller):
             nonlocal left
             left -= 1
             if not left:
-                # In a turn of its own: an operation may end while it is being submitted.
+                # Resume in a separate turn, because an operation may finish during submission.
                 self._sleep(self.world.now_ms, lane)
 
         for op in ops:
@@ -253,7 +253,7 @@ class Client(Caller):
         self.submit(op, end)
         if op.put_id:
             self.world.uids[op.put_id] = op.waiter
-        alone = op.kind in (m.Put, m.Get) and op.slot is None  # not one of a scan's
+        alone = op.kind in (m.Put, m.Get) and op.slot is None  # not part of a scan
         if self.habit.hasty and alone and self.rng.random() < self.habit.hasty:
             self.world.at(now_ms + self.rng.randrange(1, 40), self._lose_patience, op)
 
@@ -268,7 +268,7 @@ class Client(Caller):
             self.world.mark("given up by its client")
             self.give_up(op)
 
-    # --- as the world sees it -------------------------------------------------------------------
+    # --- endpoint interface ---------------------------------------------------------------------
 
     def take_outgoing(self) -> list[tuple[str, list[Message]]]:
         frames = super().take_outgoing()
@@ -295,7 +295,7 @@ class Client(Caller):
     # --- reading --------------------------------------------------------------------------------
 
     def levels(self) -> Levels:
-        """What the next operation asks for."""
+        """Return the consistency levels for the next operation."""
         if not self.habit.mixed:
             return self.habit.levels
         copies = min(self.world.config.n, len(self.world.hosts))
@@ -306,7 +306,7 @@ class Client(Caller):
         )
 
     def level(self, asked: int, own: int) -> int:
-        """The number of owners that a level means."""
+        """Convert a consistency level to a number of replicas."""
         copies = min(self.world.config.n, len(self.world.hosts))
         if asked == m.QUORUM:
             return quorum(copies)
@@ -315,7 +315,7 @@ class Client(Caller):
     def get(
         self, key: bytes, levels: Levels | None = None
     ) -> Generator[list[Op], None, Known | None]:
-        """Read a key; what it showed, None if there was no answer."""
+        """Read a key and return the result, or None if there was no response."""
         levels = self.levels() if levels is None else levels
         flags = m.SLOPPY if self.habit.sloppy else 0
         if self.rng.random() < 0.1:
@@ -323,13 +323,13 @@ class Client(Caller):
         return (yield from self.look(self.reading(key, levels, flags), levels))
 
     def look(self, op: Op, levels: Levels) -> Generator[list[Op], None, Known | None]:
-        """Carry out a get, and judge what it shows."""
+        """Execute a get and check its result."""
         before = self._through.get(op.key)
         yield [op]
         return self._on_read(op, levels, before)
 
     def reading(self, key: bytes, levels: Levels, flags: int) -> Op:
-        """A get that is about to be sent."""
+        """Build a get operation."""
         return Op(
             m.Get,
             key,
@@ -355,7 +355,7 @@ class Client(Caller):
             if self.last:
                 self.oracle.lone_read(key, uids, self.last, now_ms)
         elif len(context) == EMPTY_BYTES and self._overlaps(levels.r, copies):
-            # "Nothing was ever here", from R nodes each of which must know (R4).
+            # The key never existed, according to R nodes that must each be synced (R4).
             self.oracle.strict_read(key, uids, op.started_ms, now_ms)
         if before is not None and before[0] == op.coordinator:
             node, had, since_ms = before
@@ -366,13 +366,13 @@ class Client(Caller):
         return known
 
     def _overlaps(self, r: int, copies: int) -> bool:
-        """Whether R owners share a member with those that have acknowledged a strict write."""
+        """Whether R replicas overlap with those that acknowledged a strict write."""
         config = self.world.config
         w = max(quorum(copies), min(config.w or quorum(copies), copies))
         return self.level(r, config.r) + w > copies
 
     def _note_through(self, key: bytes, node: str, seen: Bits) -> None:
-        """An owner's row has all of this, and only its disk's loss takes it away again."""
+        """Record that a replica's row has these writes, which only a disk loss can undo."""
         if node not in self.world.table.owners(arc_of(key, self.world.config.partitions)):
             return
         last, had, since_ms = self._through.get(key, ("", 0, 0))
@@ -388,7 +388,7 @@ class Client(Caller):
         more: Bits,
         nodes: Sequence[str],
     ) -> tuple[Known, list[str]]:
-        """Tell the oracle what an answer of these nodes showed, and keep its context beside it."""
+        """Report a response from these nodes to the oracle, and keep its context."""
         uids = self.oracle.payloads(key, values, f"to {self.name} at {self.world.now_ms}")
         few = False
         if len(uids) > 1:
@@ -411,15 +411,15 @@ class Client(Caller):
         return known, uids
 
     def kept(self, key: bytes) -> list[Known]:
-        """What this client has known of a key, oldest first, as far as it remembers."""
+        """Return this client's recent views of a key, oldest first."""
         return self._kept.get(key, [])
 
     def lend(self, key: bytes, known: Known) -> None:
-        """Take over what another client has read, with the context it came with."""
+        """Adopt another client's read, along with its context."""
         self._seen[key, known.context] = self._seen.get((key, known.context), 0) | known.seen
 
     def told(self, key: bytes) -> Known:
-        """What a put begins with whose caller has not read the key."""
+        """Return the starting context of a put whose caller has not read the key."""
         return BLANK if self.habit.forgetful else self._told.get(key, BLANK)
 
     # --- writing --------------------------------------------------------------------------------
@@ -435,7 +435,7 @@ class Client(Caller):
         levels: Levels | None = None,
         flags: int = 0,
     ) -> Generator[list[Op], None, Put]:
-        """Write over what is `known`; None by a client that has seen nothing of the key."""
+        """Write over `known`, which is None if the client has not seen the key."""
         op, write, strict = self.prepare(key, known, mode, delete, body, levels)
         op.tail = (*op.tail[:TAIL_FLAGS], op.flags | flags, *op.tail[TAIL_TTL_MS:])
         yield [op]
@@ -472,7 +472,7 @@ class Client(Caller):
         return self.on_written(op, write, strict)
 
     def new_uid(self) -> str:
-        """The name of a write that is about to begin."""
+        """Return the id for a new write."""
         self._serial += 1
         return f"{self.name}.{self._serial}"
 
@@ -536,14 +536,14 @@ class Client(Caller):
         return b""
 
     def on_written(self, op: Op, write: Write, strict: bool) -> Put:
-        """Tell the oracle how a put ended, and take in what its answer teaches."""
+        """Report a put's outcome to the oracle, and learn from its response."""
         now_ms, answer = self.world.now_ms, op.answer
         conflict = answer is not None and isinstance(answer, m.Conflict)
         status = OK
         if answer is None or conflict:
             given_up = answer is None and op.error is None
             status = INFO if op.maybe_applied or given_up else FAIL
-        self.counts[OK if conflict else status] += 1  # a conflict is an answer
+        self.counts[OK if conflict else status] += 1  # a conflict is a valid response
         self.oracle.end_write(write, status, now_ms, strict)
         if self.habit.loner:
             self.last = write.uid if status == OK and not write.delete else ""
@@ -566,7 +566,7 @@ class Client(Caller):
         if answer.stand_ins:
             self.world.mark("acknowledged with stand-ins")
         if uids and not write.delete and write.uid not in uids:
-            # Somebody who read it before its writer heard of it has written over it.
+            # Another client read and replaced the value before its writer got the response.
             self.world.mark("superseded before acknowledged")
         return known
 

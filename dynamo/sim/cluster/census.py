@@ -43,13 +43,13 @@ def keys_of(names: list[str]) -> dict[str, Key]:
 
 
 class Census:
-    """Addresses of hosts, the ring as it is, and how a node comes into it."""
+    """Host addresses, the ring's merged state, and the creation of nodes."""
 
     def __init__(self, names: Sequence[str], config: Config, zones: Sequence[str]) -> None:
         self._config = config
         self._zones = tuple(zones) or ("",)
-        self.members: list[ring.Member] = []  # of every host, in the order of their coming
-        # As clients know the nodes: by address; and as those do that want to join them.
+        self.members: list[ring.Member] = []  # all hosts, in order of creation
+        # Addresses as used by clients, and as used by joining nodes.
         self.addresses: dict[str, str] = {}
         self.address_of: dict[str, str] = {}
         self.seeds: dict[str, str] = {}
@@ -58,7 +58,7 @@ class Census:
             self.enlist(name)
         self.founders = tuple(self.members)
         self.table = ring.Table(self.members, config.n, config.partitions)
-        self.first = [register.cur for register in self.table.registers]  # what founders own
+        self.first = [register.cur for register in self.table.registers]  # the initial owners
         self.wishes: dict[str, Wish] = {}
 
     def enlist(self, name: str) -> None:
@@ -82,7 +82,7 @@ class Census:
         self.seeds[f"@127.0.0.1:{10_000 + port}"] = alias
 
     def rehouse(self, name: str) -> None:
-        """Give a host another address: its machine was replaced. The old one is still known."""
+        """Give a host a new address because its machine was replaced. The old one stays known."""
         at = next(i for i, member in enumerate(self.members) if member.name == name)
         old = self.members[at]
         new = old._replace(client_port=old.client_port - 1_000, peer_port=old.peer_port - 1_000)
@@ -93,7 +93,7 @@ class Census:
         self.seeds[f"@{new.host}:{new.peer_port}"] = name
 
     def node(self, name: str, disk: Any, rng: random.Random, clock_ms: int) -> Node:
-        """The node of a host: a founder of the ring, or one that wants to join it."""
+        """Create a host's node, either as an initial member or as a joining node."""
         me = self.copies.get(name)
         if me is None:
             me = next(member for member in self.members if member.name == name)
@@ -145,6 +145,6 @@ class Census:
         return {name: None for arc in arcs for name in self.table.writers(arc)}
 
     def inside(self, name: str) -> bool:
-        """Whether a node belongs to the ring; one that is out does as long as it owns anything."""
+        """Whether a node belongs to the ring. A non-member does while it owns any partition."""
         status = self.status(name)
         return status in (IN, LEAVING) or (status == OUT and name in self.owners)

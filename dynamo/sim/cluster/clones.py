@@ -32,23 +32,24 @@ SLACK_MS = 500
 
 
 class Clones:
-    """The clones of a world, under names of their own: n3'1, n3'2, ..."""
+    """The clones of a world, each with an alias: n3'1, n3'2, ..."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.hosts: dict[str, Host] = {}
-        self.names: dict[str, str] = {}  # of each, as it calls itself
+        self.names: dict[str, str] = {}  # alias -> the node name that it claims
         self.fronts: dict[str, str] = {}  # node -> the clone that clients reach at its address
         self._by_node: dict[tuple[str, int], None] = {}  # (client, request) sent to a front
-        self._gave_up: dict[str, int] = {}  # when
-        self._two_since_ms = 0  # since when two of one name serve, and everybody is in reach
-        # Until it is known everywhere where a node is, and one of two has heard of the other.
+        self._gave_up: dict[str, int] = {}  # when each process yielded
+        # Since when two processes have served under one name with all links up.
+        self._two_since_ms = 0
+        # Time for a node's address to spread, and for one duplicate to hear of the other.
         self._found_ms = 6 * world.config.gossip_ms + world.config.suspicion_ms + SLACK_MS
-        self._taken: dict[str, None] = {}  # those that have passed for the node
-        self._opened: dict[str, None] = {}  # those that have served clients
+        self._taken: dict[str, None] = {}  # clones that have acted as the node
+        self._opened: dict[str, None] = {}  # clones that have served clients
 
     def start(self, name: str, snapshot: Snapshot, apart: tuple[str, ...]) -> str:
-        """Start a process over a copy of a disk; `apart`: hosts that it does not reach."""
+        """Start a process on a copy of a disk. `apart` lists the hosts that it cannot reach."""
         world = self._world
         alias = f"{name}'{len(self.names) + 1}"
         original = world.hosts[name]
@@ -56,7 +57,7 @@ class Clones:
         self.names[alias] = name
         host.disk = Disk(original.disk.durability)
         host.disk.restore(snapshot)
-        host.disk.unclean = False  # as a snapshot of a volume, which no store can tell
+        host.disk.unclean = False  # like a volume snapshot, which no store can detect
         world.census.copy(alias, name)
         rng = random.Random(f"{world.seed}/clone/{alias}")
         host.node = world.census.node(alias, host.disk, rng, host.clock(world.now_ms))
@@ -71,16 +72,16 @@ class Clones:
 
     @property
     def running(self) -> bool:
-        """Whether there is any."""
+        """Whether any clone is running."""
         return any(host.node is not None for host in self.hosts.values())
 
     def reach(self, alias: str, apart: tuple[str, ...]) -> None:
-        """Let it reach those from which it was cut off."""
+        """Connect a clone to the hosts that it could not reach."""
         world = self._world
         world.post(world.network.mend(world.now_ms, across([(alias,), apart]), False))
 
     def end(self, alias: str) -> None:
-        """The process is gone, and its disk with it."""
+        """Stop a clone and discard its disk."""
         host = self.hosts[alias]
         if host.node is None:
             return
@@ -97,7 +98,7 @@ class Clones:
         host.called = False
 
     def _tell_batch(self, host: Host, changes: list[Change], kept: bool) -> None:
-        """What it stores was put, under dots that are its own; nothing else is asked of it."""
+        """Check only that a clone stores values that were put, under its own dots."""
         first, drafts = sorted_out(changes)
         for judge in self._world.judges:
             if judge.judges_clones:
@@ -141,11 +142,11 @@ class Clones:
         return bool(given_up)
 
     def serve(self, name: str) -> bool:
-        """Whether a process passes, or has passed, for this node."""
+        """Whether a clone acts, or has acted, as this node."""
         return any(other == name and alias in self._taken for alias, other in self.names.items())
 
     def taker(self, client: str, node: str, messages: Iterable[Any]) -> str:
-        """The process that takes what a client sends to this address."""
+        """Return the process that receives a client's messages to this address."""
         alias = self.fronts.get(node)
         if alias is None:
             return node
@@ -153,8 +154,9 @@ class Clones:
         return alias
 
     def answer(self, alias: str, client: Endpoint, frame: Frame) -> None:
-        """Tell a client what a clone says, as from the address that it had asked: that of the
-        node, or the clone's own."""
+        """Deliver a clone's response from the address that the client used: the node's or
+        its own.
+        """
         for message in frame.body:
             asked = (client.name, message.req) in self._by_node
             self._by_node.pop((client.name, message.req), None)
@@ -162,7 +164,7 @@ class Clones:
             client.receive(self._world.now_ms, frame._replace(sender=sender, body=[message]))
 
     def stepped(self, host: Host, node: Node) -> None:
-        """Look whether two of one name serve by now."""
+        """Check whether two processes are now serving under one name."""
         if not node.duplicates.silent:
             self._taken[host.name] = None
             self._world.note_change()
@@ -188,7 +190,7 @@ class Clones:
             world.oracle.accuse("I11", b"", text)
 
     def where(self, node: Node, target: str) -> str:
-        """To which host a frame goes, by the address that its sender knows."""
+        """Return the host that receives a frame, given the address that its sender knows."""
         member = node.cluster.member(target)
         if member is None:
             return target

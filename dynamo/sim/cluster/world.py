@@ -58,7 +58,7 @@ from dynamo.storage.contract import StoreError
 
 TAG = CLUSTER.tag
 WALL_ORIGIN_MS = 1_600_000_000_000
-CHECK_EVERY = 8  # steps; what a table holds too much it still holds a few steps later
+CHECK_EVERY = 8  # steps; a table that exceeds its limit still does a few steps later
 
 
 class World:
@@ -100,19 +100,19 @@ class World:
         self.clients = self._attended.clients
         self.uids: dict[bytes, str] = {}  # put id -> the write it belongs to
         self.payloads: dict[bytes, str] = {}  # the same, where a payload does not name its write
-        self.thawed_ms = -NEVER_MS  # when a clock that had stood still last went on
+        self.thawed_ms = -NEVER_MS  # when a frozen clock last resumed
         # Contexts that clients hand to each other: key, token, and what it covers.
         self.board: list[tuple[bytes, str, int]] = []
         self.steps = 0
         self.events = 0
-        self.broke_ms = -1  # when the first promise was seen to be broken
-        self.broken: Broken | None = None  # when that was first seen on some key
+        self.broke_ms = -1  # when the first violation was detected
+        self.broken: Broken | None = None  # the first violation that involves a key
         self.marks: dict[str, int] = {}
         self.log: list[tuple[Any, ...]] = []
         self.logging = False
         self.buries = False  # at rest no tombstone may be left
         self.tracing = True
-        self.changed_ms = 0  # when what works, or who reaches whom, last changed
+        self.changed_ms = 0  # when a host or link last failed or recovered
         self.acks = Acks(self)
         self.watch_put = self.acks.watch
         self._before_answer = self.acks.before_answer
@@ -123,13 +123,13 @@ class World:
         self._work_ms = work_ms
         self._check_rows_every = check_rows_every * CHECK_EVERY
         self._agenda = Agenda()
-        self._called: list[Host] = []  # hosts that have their turn at the end of this moment
+        self._called: list[Host] = []  # hosts that run at the end of this millisecond
         self._delivery = self._deliver
         self._trace = Trace()
 
     def _host(self, name: str) -> Host:
         draw = self._rng.randrange
-        # Also clocks that are about to leave 31, 32 or 53 bits, and hosts that are up for decades.
+        # Include clocks about to overflow 31, 32 or 53 bits, and uptimes of decades.
         origin_ms = draw(1, 1 << 40) if draw(8) else (1 << (31, 32, 53)[draw(3)]) - draw(5_000)
         wall_ms = WALL_ORIGIN_MS + draw(-5_000, 5_000)
         host = Host(name, origin_ms, wall_ms, self._drift.get(name, 0))
@@ -220,7 +220,7 @@ class World:
         messages: list[Message],
         again: bool,
     ) -> None:
-        """Hand messages to the network, as one frame or each alone. `again`: see `network`."""
+        """Pass messages to the network, in one frame or one each. For `again`, see `network`."""
         if self._split and len(messages) > 1:
             for message in messages:
                 self._transmit(source, boot, sent_ms, target, [message], again)
@@ -347,7 +347,7 @@ class World:
             self._wants_turn(host, self.now_ms)
 
     def doom(self, name: str, point: str, down_ms: int) -> None:
-        """Let the next step that writes something die at `point`, and restart the node later."""
+        """Crash the next writing step at `point`, and restart the node later."""
         host = self.hosts[name]
         host.doom = point
         host.down_ms = down_ms
@@ -360,19 +360,19 @@ class World:
             self.thawed_ms = self.now_ms
 
     def wants_turn(self, host: Host) -> None:
-        """Let the host have a turn now."""
+        """Schedule a turn for the host now."""
         self._wants_turn(host, self.now_ms)
 
     def _wants_turn(self, host: Host, at_ms: int) -> None:
-        """Let the host have a turn at `at_ms`, if it had none by then."""
+        """Schedule a turn for the host at `at_ms`, unless it has one earlier."""
         host.due_ms = at_ms
         if at_ms < host.timer_ms:
             host.timer_ms = at_ms
             self.at(at_ms, self._look_at, host)
 
     def _look_at(self, host: Host) -> None:
-        # Most turns come of frames, and move the next one that is wanted: so one timer is kept per
-        # host, set anew only when it goes off too early.
+        # Most turns are triggered by frames and postpone the next due time. Each host therefore has
+        # one timer, which is reset only when it fires too early.
         if host.timer_ms != self.now_ms:
             return
         host.timer_ms = NEVER_MS
@@ -478,7 +478,7 @@ class World:
             self._die(host)
             return
         batches: dict[str, list[Message]] = {}
-        once: dict[str, None] = {}  # to whom a client's request is forwarded
+        once: dict[str, None] = {}  # receivers of forwarded client requests
         named, clones = self._attended.names, self.clones
         for target, message in outbox:
             if type(target) is bytes:
@@ -489,7 +489,7 @@ class World:
                 once[target] = None
                 passed_on = unpack(message.request, FORWARDED)
                 if isinstance(passed_on, m.Put) and passed_on.put_id in self.uids:
-                    # Should the owner stay silent, another one gets the same put.
+                    # If the replica does not respond, another one gets the same put.
                     self.oracle.writes[self.uids[passed_on.put_id]].attempts += 1
             elif target[0] == "@":
                 target = self.census.seeds.get(target, "")

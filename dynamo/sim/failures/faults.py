@@ -69,23 +69,23 @@ DISKS = (
 )  # fmt: skip
 CLOCKS = ("skew", "strobe")
 KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
-# Played only where a draw is told to: the first is not promised, the other one has a profile.
+# Injected only on request: the first is beyond the guarantees, and the second has its own profile.
 BEYOND = ("restore", "clone")
-# Of something that was stored.
+# Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
 HOUR_MS, YEAR_MS = 3_600_000, 365 * 86_400_000
 
 
 class Fault(NamedTuple):
-    """One thing that goes wrong. `groups` for cuts; `amount_ms` for slow, skew and what repeats."""
+    """One fault. `groups` is for link faults; `amount_ms` for slow, skew and repeating faults."""
 
     at_ms: int
     kind: str
     host: str
     for_ms: int
     groups: tuple[tuple[str, ...], ...] = ()
-    hold: bool = False  # cuts: what passes is held, not lost; fsync: the batch is kept, not lost
+    hold: bool = False  # links: frames are held, not lost; fsync: the batch is kept, not lost
     amount_ms: int = 0
 
 
@@ -93,7 +93,7 @@ def schedule(
     rng: random.Random, kinds: tuple[str, ...], hosts: list[str], clients: list[str],
     until_ms: int, every_ms: int, longest_ms: int,
 ) -> list[Fault]:  # fmt: skip
-    """Faults of these kinds at random moments, one in `every_ms` on average."""
+    """Generate faults of these kinds at random times, one per `every_ms` on average."""
     found: list[Fault] = []
     at_ms = 0
     while kinds:
@@ -113,7 +113,7 @@ def schedule(
         elif kind == "clone":
             groups = (tuple(rng.sample(hosts, rng.randrange(len(hosts) + 1))),)
         if kind in ("pause", "freeze") and rng.random() < 0.3:
-            for_ms += longest_ms  # beyond any suspicion
+            for_ms += longest_ms  # longer than the suspicion timeout
         elif kind == "oneway":
             for_ms = until_ms - at_ms
         amount_ms = _amount_ms(rng, kind, for_ms)
@@ -128,7 +128,7 @@ def _amount_ms(rng: random.Random, kind: str, for_ms: int) -> int:
         return rng.choice((-1, 1)) * rng.choice((50, 5_000, HOUR_MS, YEAR_MS))
     if kind == "strobe":
         return rng.choice((3, 200, HOUR_MS))
-    if kind in ("loop", "flap"):  # how long one round takes
+    if kind in ("loop", "flap"):  # the duration of one round
         return max(5, for_ms // rng.randrange(2, 9))
     return 0
 
@@ -156,7 +156,7 @@ def _groups(
 
 
 def _pairs_of_ring(rng: random.Random, hosts: list[str]) -> tuple[tuple[str, ...], ...]:
-    # Cut each from the one across the circle. Three have no majority to spare: one pair is cut.
+    # Cut each host from the one opposite. With only three, cut a single pair.
     circle = hosts[:]
     rng.shuffle(circle)
     if len(circle) < 4:
@@ -176,7 +176,7 @@ def _sides(
     }.get(kind, rng.randrange(1, max(2, count)))  # fmt: skip
     sides: list[list[str]] = [mixed[:at], mixed[at:]]
     for client in clients:
-        # A client beside no side hears everybody: the usual case of a client in the same rack.
+        # A client on neither side reaches all hosts, as is usual for one in the same rack.
         side = rng.randrange(3)
         if side < 2:
             sides[side].append(client)

@@ -45,7 +45,7 @@ Real = Callable[..., Any]
 
 
 class Marked(Protocol):
-    """What counts how often a point was taken: a world."""
+    """A world, which counts how often each point was forced."""
 
     seed: int
 
@@ -53,15 +53,15 @@ class Marked(Protocol):
 
 
 class Point(NamedTuple):
-    """Where, and how: `wrap` gets the real method and a die, and gives what takes its place.
+    """A forcing point. `wrap` takes the real method and a die roll, and returns its replacement.
 
-    `around` finds a short way that leaves the method out. Meanwhile it finds none.
+    `around` names a fast path that bypasses the method, and is disabled during the run.
     """
 
     owner: Any
     method: str
     wrap: Callable[[Any, Roll], Any]
-    chance: float  # at most
+    chance: float  # the maximum
     around: str = ""
 
 
@@ -85,12 +85,12 @@ def _silence_comes_early(real: Real, roll: Roll) -> Real:
 
 
 def _hedge_at_once(real: Real, roll: Roll) -> Real:
-    """A read asks the next owner without waiting for the first."""
+    """A read queries the next replica without waiting for the first."""
     return lambda self, op: 1 if roll() else real(self, op)
 
 
 def _hint_refused(real: Real, roll: Roll) -> Real:
-    """A hint that no write needs is refused, as if the window were over."""
+    """An optional hint is rejected, as if the hint window had passed."""
 
     def closed(self: Hints, home: str, skey: bytes, wall_ms: int) -> bool:
         return roll() or real(self, home, skey, wall_ms)
@@ -99,7 +99,7 @@ def _hint_refused(real: Real, roll: Roll) -> Real:
 
 
 def _whole_object(real: Real, roll: Roll) -> Real:
-    """A question by check is answered with the whole object, though it is the same."""
+    """A fetch by checksum returns the whole object, even though it is unchanged."""
 
     def on_fetch(self: Serving, sender: str, message: m.Fetch, born_ms: int) -> None:
         real(self, sender, replace(message, check=b"another!") if roll() else message, born_ms)
@@ -108,7 +108,7 @@ def _whole_object(real: Real, roll: Roll) -> Real:
 
 
 def _overloaded(real: Real, roll: Roll) -> Real:
-    """A node that has plenty to do refuses what it could have done."""
+    """A node rejects a request as overloaded although it has capacity."""
 
     def admit(self: Dispatch, key: bytes) -> None:
         if roll():
@@ -120,7 +120,7 @@ def _overloaded(real: Real, roll: Roll) -> Real:
 
 
 def _asks_first(real: Real, roll: Roll) -> Real:
-    """A first attempt is taken for a late one, and asks for its id before it mints."""
+    """A first attempt is treated as late, so its put id is looked up before it gets a dot."""
 
     def doubt(self: Writes, asked: m.Put, deadline_ms: int) -> m.Put:
         if roll() and not asked.attempt:
@@ -132,7 +132,7 @@ def _asks_first(real: Real, roll: Roll) -> Real:
 
 
 def _actor_retired(real: Real, roll: Roll) -> Real:
-    """The actors of an arc are given up for nothing, and the next value has a new one."""
+    """A partition's actors are needlessly retired, so the next value gets a new one."""
 
     def mint(self: Replica, arc: int, *rest: Any) -> Any:
         if roll():
@@ -143,7 +143,7 @@ def _actor_retired(real: Real, roll: Roll) -> Real:
 
 
 def _owner_left_out(real: Real, roll: Roll) -> Real:
-    """One of the copies of a put is lost on its way."""
+    """One of a put's replication messages is lost."""
 
     def spread(self: Fanout, op: Any) -> None:
         real(self, op)
@@ -155,7 +155,7 @@ def _owner_left_out(real: Real, roll: Roll) -> Real:
 
 
 def _copies_lost(real: Real, roll: Roll) -> Real:
-    """Each copy of a put may be lost on its way."""
+    """Each of a put's replication messages may be lost."""
 
     def spread(self: Fanout, op: Any) -> None:
         ahead = self.replies.ahead
@@ -171,7 +171,7 @@ def _copies_lost(real: Real, roll: Roll) -> Real:
 
 
 def _answer_lost(real: Real, roll: Roll) -> Real:
-    """The client's answer is lost on its way: it will ask again, or never know."""
+    """The response to a client is lost, so it retries or never learns the outcome."""
 
     def reply(self: Replies, client: Any, message: m.Message, step: int = -1) -> None:
         if not roll():
@@ -192,7 +192,7 @@ def _repair_first(real: Real, roll: Roll) -> Real:
 
 
 def _repair_lost(real: Real, roll: Roll) -> Real:
-    """Repairs are lost on their way."""
+    """Read repairs are lost."""
 
     def repair(self: Reads, op: Any, names: list[str]) -> Any:
         sent = real(self, op, names)
@@ -204,7 +204,7 @@ def _repair_lost(real: Real, roll: Roll) -> Real:
 
 
 def _suspected(real: Real, roll: Roll) -> Real:
-    """A peer that was heard just now is suspected all the same."""
+    """A peer is suspected although it was just heard from."""
 
     def heard(self: FailureDetector, name: str, now_ms: int) -> None:
         real(self, name, now_ms)
@@ -215,7 +215,7 @@ def _suspected(real: Real, roll: Roll) -> Real:
 
 
 def _arc_doubted(real: Real, roll: Roll) -> Real:
-    """An owner stops counting toward R on some arc, and has to compare with the others."""
+    """A replica stops counting toward R for a partition, and must sync with the others."""
 
     def begin_step(self: Replica, now_ms: int) -> None:
         real(self, now_ms)
@@ -229,10 +229,10 @@ def _arc_doubted(real: Real, roll: Roll) -> Real:
 
 
 def _register_refused(real: Real, roll: Roll) -> Real:
-    """A request is refused with the very register under which it was made, and made again."""
+    """A request is rejected with the same register that it carried, and is retried."""
 
     def stale(self: Routing, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
-        # The asker's register appears older by one, so that the real code refuses it.
+        # Make the sender's register appear one version older, so that the real code rejects it.
         found: bool = real(self, sender, req, arc, ver - 1 if roll() else ver, phase)
         return found
 
@@ -240,7 +240,7 @@ def _register_refused(real: Real, roll: Roll) -> Real:
 
 
 def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
-    """The acknowledgement of a hint is lost: it is delivered once more."""
+    """The acknowledgement of a hint is lost, so it is delivered again."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: m.ReplicateOk) -> None:
         if message.req in self._sent and roll():
@@ -253,7 +253,7 @@ def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
 
 
 def _news_lost(real: Real, roll: Roll) -> Real:
-    """What a node is told of the ring unasked is lost; what it asked for is not."""
+    """Pushed cluster state is lost, but requested state is not."""
 
     def on_items(self: Gossip, sender: str, message: m.Items, born_ms: int) -> None:
         if message.step != gossip.NEWS or not roll():
@@ -263,7 +263,7 @@ def _news_lost(real: Real, roll: Roll) -> Real:
 
 
 def _nothing_small(real: int, roll: Roll) -> int:
-    """On a full disk no object is small enough to be taken."""
+    """A full disk accepts no objects, however small."""
     return 0
 
 
@@ -279,7 +279,7 @@ def _tree_forgotten(real: Real, roll: Roll) -> Real:
 
 
 def _few_rows(real: int, roll: Roll) -> int:
-    """Trees are added up row by row."""
+    """Merkle trees are rebuilt one row at a time."""
     return 1
 
 
@@ -306,14 +306,14 @@ POINTS: dict[str, Point] = {
     "page answer lost": Point(Schedule, "on_keys_are", _dropped, 0.2),
     "nothing small": Point(replica, "SMALL_BYTES", _nothing_small, 1.0),
 }
-# Drawn with a generator of their own, so that seeds of before mean what they meant.
+# These use their own generator, so that existing seeds stay unchanged.
 OF_TREES: dict[str, Point] = {
     "tree forgotten": Point(Replica, "begin_step", _tree_forgotten, 0.01),
     "trees grow slowly": Point(recount, "SLICE_ROWS", _few_rows, 1.0),
     "leaves lost": Point(Schedule, "on_leaves", _dropped, 0.3),
     "parents lost": Point(ExchangeReplies, "on_parents", _dropped, 0.3),
 }
-# Never met in a ring that stays as it is, and so not among those that are drawn for any seed.
+# Reached only during ring changes, and so excluded from the points of ordinary seeds.
 OF_MOVES: dict[str, Point] = {
     "register lost": Point(Elector, "on_register", _dropped, 0.6),
     "news lost": Point(Gossip, "on_items", _news_lost, 0.8),
@@ -326,7 +326,7 @@ Chances = Sequence[tuple[str, float]]
 
 
 class Forced:
-    """While it is entered, the points of `chances` are forced; `stop` lets them be earlier."""
+    """A context manager that forces the points in `chances`, until it exits or `stop` is called."""
 
     def __init__(self, world: Marked, chances: Chances) -> None:
         self._world = world
@@ -335,7 +335,7 @@ class Forced:
         self._real: list[tuple[Any, str, Any]] = []
 
     def stop(self) -> None:
-        """From now on everything takes its ordinary course."""
+        """Stop forcing all points."""
         self._on = False
 
     def __enter__(self) -> Forced:
@@ -352,7 +352,7 @@ class Forced:
         setattr(owner, method, fake)
 
     def __exit__(self, *error: object) -> None:
-        # In reverse, should two points have wrapped one method.
+        # In reverse, in case two points wrap the same method.
         while self._real:
             owner, method, real = self._real.pop()
             setattr(owner, method, real)
@@ -373,7 +373,7 @@ class Forced:
 def draw_chances(
     rng: random.Random, points: dict[str, Point] = POINTS, share: float = 0.25
 ) -> tuple[tuple[str, float], ...]:
-    """Some points, each with a chance below its own limit."""
+    """Choose some points, each with a probability up to its own limit."""
     return tuple(
         (name, round(point.chance * rng.choice((0.1, 0.5, 1.0)), 4))
         for name, point in points.items()

@@ -35,12 +35,12 @@ class Limits:
 
     def __init__(self, world: World, w: int) -> None:
         self._world = world
-        self._spare = w - 1  # copies that a key may lose unseen
-        self._lost: dict[str, None] = {}  # hosts whose disk has lost what nobody has listed
+        self._spare = w - 1  # replicas of a key that may be lost without a prior check
+        self._lost: dict[str, None] = {}  # hosts that lost an unspecified set of rows
         self._rows: dict[bytes, dict[str, None]] = {}  # storage key -> hosts that lost its row
 
     def may_lose(self, name: str) -> bool:
-        """Whether this disk may lose something, whatever it is; if so it counts as lost."""
+        """Return whether this disk may lose arbitrary data. If so, count it as lost."""
         unseen = self._unseen(name)
         if unseen < self._spare or (
             self._caught_up(name) and not only_copy(self._world.hosts, name)
@@ -51,12 +51,12 @@ class Limits:
         return False
 
     def _unseen(self, name: str) -> int:
-        # Rows that rotted elsewhere may be the very ones that this disk holds.
+        # Rows that were corrupted elsewhere may be the same ones that this disk holds.
         worst = max((len({**self._lost, **hosts}) for hosts in self._rows.values()), default=0)
         return max(worst, len(self._lost))
 
     def may_rot(self, name: str, skey: bytes) -> bool:
-        """Whether the row of one key may go bad on this disk."""
+        """Return whether one key's row may be corrupted on this disk."""
         hosts = self._rows.setdefault(skey, {})
         unseen = len({**self._lost, **hosts})
         if unseen < self._spare or (
@@ -68,7 +68,7 @@ class Limits:
         return False
 
     def _caught_up(self, name: str) -> bool:
-        """Whether whatever was lost has been replaced, as far as that can be seen from outside."""
+        """Whether all lost data has been restored, as far as is visible from outside."""
         hosts = self._world.hosts
         touched = {**self._lost, **{host: None for rows in self._rows.values() for host in rows}}
         touched.pop(name, None)
@@ -81,7 +81,7 @@ class Limits:
             for other in touched
         )
 
-    # --- what no store notices --------------------------------------------------------------------
+    # --- undetectable losses ----------------------------------------------------------------------
 
     @property
     def _one_answers(self) -> bool:
@@ -91,7 +91,7 @@ class Limits:
 
     @property
     def _one_may_do(self) -> bool:
-        """The same, or a client may ask for R=1 and be sure, as W is all owners."""
+        """Like `_one_answers`, or W is all replicas, so a client can safely read with R=1."""
         copies = min(self._world.config.n, len(self._world.hosts))
         return self._one_answers or (self._world.config.w or quorum(copies)) >= copies
 
@@ -121,7 +121,7 @@ class Limits:
         )
 
     def may_relapse(self, name: str, old: Snapshot) -> bool:
-        """Whether the disk may go back to what it was, see the top."""
+        """Return whether the disk may be silently rolled back (see the module docstring)."""
         disk = self._world.hosts[name].disk
         changed: dict[bytes, None] = {}
         if self._one_may_do:
@@ -143,15 +143,15 @@ class Limits:
     def _minted_since(
         self, name: str, disk: Disk, space: int, skey: bytes, then: bytes | None
     ) -> bool:
-        """Whether the old row has an own entry that might be continued below what others know."""
+        """Whether the old row has a local actor that could reuse a dot known to other nodes."""
         node = self._world.hosts[name].node
         if node is None or then is None:
             return then is not None
         if space == HINTS:
-            return True  # its actors come and go with its rows: nobody can tell what was minted
+            return True  # hint actors vanish with their rows, so the issued dots are unknown
         held = disk.get(space, skey) or b""
         if not intact(skey, then) or (held and not intact(skey, held)):
-            return True  # rot: nobody can tell, either
+            return True  # corrupt, so likewise unknown
         prefix = node.replica.identity.prefix(skey_arc(skey))
         now = dvv.decode(held[CHECK_BYTES:])
         return any(

@@ -19,16 +19,16 @@ from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDI
 from dynamo.sim.hardware.network import across
 
 POINTS = {"before": BEFORE_COMMIT, "after": AFTER_COMMIT, "sending": WHILE_SENDING}
-ENDS_WELL = 4  # one process in so many that are killed is only told to end
+ENDS_WELL = 4  # one in this many kills is a clean shutdown
 CLONE_MS = 1_500
-ROT_TRIES = 8  # records looked at for one that may rot
-BLOCK_ROWS = (1, 3, 10, 40)  # that lie in one block, at most
+ROT_TRIES = 8  # records examined to find one that may be corrupted
+BLOCK_ROWS = (1, 3, 10, 40)  # maximum rows in one block
 
 
 class Nemesis:
-    """Plays faults on a world. `singly`: one process down at a time, or about to be.
+    """Injects faults into a world. With `singly`, only one process at a time is down or doomed.
 
-    `w`: on how many disks an acknowledged write is at least, which limits what may be lost.
+    `w` is the minimum number of disks that hold an acknowledged write, which limits data loss.
     """
 
     def __init__(
@@ -68,12 +68,12 @@ class Nemesis:
         self.add(faults)
 
     def add(self, faults: Iterable[Fault]) -> None:
-        """Play these, too; `at_ms` is the world's time."""
+        """Schedule more faults. Their `at_ms` is in world time."""
         for fault in faults:
             self._world.at(fault.at_ms, self._play, fault)
 
     def stop(self) -> None:
-        """Nothing more goes wrong, and the world is whole again."""
+        """Stop injecting faults, and heal the world."""
         self._over = True
         self._world.heal()
 
@@ -125,7 +125,7 @@ class Nemesis:
         return True
 
     def _swizzle(self, fault: Fault) -> bool:
-        """Stop the links of one host after the other, then open them in another order."""
+        """Stall the links of several hosts one by one, then resume them in another order."""
         stopping, opening = fault.groups
         world = self._world
         everybody = [*world.hosts, *world.clients]
@@ -152,7 +152,7 @@ class Nemesis:
     # --- processes --------------------------------------------------------------------------------
 
     def _up(self, name: str) -> bool:
-        """Whether this process runs, and may be stopped."""
+        """Whether this process is running and may be stopped."""
         hosts = self._world.hosts
         if self._singly and any(host.node is None or host.doom for host in hosts.values()):
             return False
@@ -169,7 +169,7 @@ class Nemesis:
         return True
 
     def _loop(self, fault: Fault) -> bool:
-        """Each life ends somewhere within its round; the next one begins with the next round."""
+        """Crash the process at a random point in each round, and restart it with the next."""
         if not self._up(fault.host):
             return False
         rng = self._rng(fault)
@@ -212,10 +212,10 @@ class Nemesis:
         return True
 
     def _copy(self, fault: Fault) -> bool:
-        """Take a copy of the disk now, and put it back in its place later."""
+        """Snapshot the disk now, and restore it later."""
         disk = self._world.hosts[fault.host].disk
         self._later(fault.for_ms, self._take_back, fault, disk, disk.snapshot())
-        return fault.kind != "relapse"  # which counts only where it may be put back
+        return fault.kind != "relapse"  # a relapse counts only if the restore is allowed
 
     def _take_back(self, fault: Fault, disk: Disk, snapshot: Snapshot) -> None:
         world, limits = self._world, self.limits
@@ -235,7 +235,7 @@ class Nemesis:
         world.at(world.now_ms + 1 + fault.for_ms // 4, world.start, fault.host)
 
     def _power(self, fault: Fault) -> bool:
-        """The host loses its power, and what it had not synced."""
+        """Cut the host's power, losing its unsynced writes."""
         world = self._world
         disk = world.hosts[fault.host].disk
         if not self._up(fault.host) or not disk.unsynced:
@@ -268,13 +268,13 @@ class Nemesis:
         chosen = self._some_row(fault, may_rot)
         if chosen is None:
             return False
-        # One time in four it hits the check itself, which tells as little about the row.
+        # One time in four, corrupt the checksum itself, which makes the row equally unusable.
         at = rng.randrange(CHECK_BYTES) if rng.random() < 0.25 else rng.randrange(1 << 16)
         world.rot(fault.host, *chosen, at, 1 << rng.randrange(8))
         return True
 
     def _block(self, fault: Fault) -> bool:
-        """Some neighbouring rows of one kind cannot be read any more."""
+        """Make some adjacent rows of one space unreadable."""
         name, rng = fault.host, self._rng(fault)
         space = rng.choice((OBJECTS, OBJECTS, OBJECTS, HINTS, HINTS, IDS, FADING))
         rows = [key for key, _ in self._world.hosts[name].disk.scan(space)]
@@ -288,7 +288,7 @@ class Nemesis:
             past += 1
         if past == first:
             return False
-        # What is told of is where the rows lay between their neighbours.
+        # The reported range extends to the readable neighbours on both sides.
         start = rows[first - 1] + b"\0" if first else b""
         end = rows[past] if past < len(rows) else None
         self._world.block(name, space, start, end, rng.choice(("", "", "write", "commit")))
@@ -297,7 +297,7 @@ class Nemesis:
     def _some_row(
         self, fault: Fault, may: Callable[[str, int, bytes], bool]
     ) -> tuple[int, bytes] | None:
-        """A row of this disk that may be damaged, or None."""
+        """Return a row of this disk that may be corrupted, or None."""
         disk, rng = self._world.hosts[fault.host].disk, self._rng(fault)
         rows = [(space, skey) for space in (OBJECTS, HINTS) for skey, _ in disk.scan(space)]
         for _ in range(min(ROT_TRIES, len(rows))):
@@ -307,7 +307,7 @@ class Nemesis:
         return None
 
     def _arm(self, fault: Fault) -> bool:
-        """Let the disk fail at the next read of a row, or at the next sync."""
+        """Make the disk fail at the next row read, or at the next sync."""
         if not self._up(fault.host):
             return False
         host = self._world.hosts[fault.host]
@@ -329,17 +329,17 @@ class Nemesis:
     # --- names ------------------------------------------------------------------------------------
 
     def _clone(self, fault: Fault) -> bool:
-        """A copy of the disk is taken now, or was taken a while ago, and started elsewhere."""
+        """Snapshot the disk, and start it at another address now or a little later."""
         snapshot = self._world.hosts[fault.host].disk.snapshot()
         self._later(self._rng(fault).choice((0, 0, 500)), self._start_clone, fault, snapshot)
         return True
 
     def _start_clone(self, fault: Fault, snapshot: Snapshot) -> None:
         world, (apart,) = self._world, fault.groups
-        if world.clones.running:  # two that pass for nodes may be all that have a write
+        if world.clones.running:  # two clones could be the only holders of a write
             return
         alias = world.clones.start(fault.host, snapshot, apart)
-        for_ms = fault.for_ms + CLONE_MS  # it serves when it has asked, and then has to be found
+        for_ms = fault.for_ms + CLONE_MS  # time for it to start serving and then be detected
         self._later(for_ms // 2, world.clones.reach, alias, apart)
         self._later(for_ms, world.clones.end, alias)
 

@@ -14,16 +14,16 @@ Call = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class Agenda:
-    """Calls that are due, the earliest first, and of one millisecond the first noted first."""
+    """Scheduled calls, ordered by time and then by insertion."""
 
     __slots__ = ("_moments", "times")
 
     def __init__(self) -> None:
-        self.times: list[int] = []  # a heap; the first is when something is due next
+        self.times: list[int] = []  # a heap; the first is the next due time
         self._moments: dict[int, list[Call]] = {}
 
     def add(self, at_ms: int, call: Callable[..., None], args: tuple[Any, ...]) -> None:
-        """Have `call(*args)` made then."""
+        """Schedule `call(*args)` for `at_ms`."""
         moment = self._moments.get(at_ms)
         if moment is None:
             self._moments[at_ms] = [(call, args)]
@@ -32,14 +32,14 @@ class Agenda:
             moment.append((call, args))
 
     def happen(self, now_ms: int) -> int:
-        """Make the calls of the next moment, and those that they add to it; how many."""
+        """Run the calls of the next millisecond, including those they add, and return the count."""
         moment, count = self._moments[now_ms], 0
         try:
-            for call, args in moment:  # also what is added meanwhile
+            for call, args in moment:  # includes calls added during the loop
                 count += 1
                 call(*args)
         except BaseException:
-            del moment[:count]  # what raises is over all the same
+            del moment[:count]  # a call that raised is not repeated
             raise
         del self._moments[now_ms]
         heappop(self.times)

@@ -9,7 +9,7 @@ from dynamo.sim.hardware.network import Frame
 
 
 class Endpoint(Protocol):
-    """A client as the world sees it."""
+    """The world's view of a client."""
 
     name: str
 

@@ -37,32 +37,32 @@ from dynamo.storage.memory import Damage, MemoryStore
 
 NEVER_MS = 1 << 60
 
-# Where a step may die.
+# The points at which a step may crash.
 BEFORE_COMMIT, AFTER_COMMIT, WHILE_SENDING = "before commit", "after commit", "while sending"
 
 Snapshot = list[dict[bytes, bytes]]
-Change = tuple[int, bytes, bytes | None]  # space, key, what was there before
+Change = tuple[int, bytes, bytes | None]  # space, key, previous value
 
 
 class PowerCut(Exception):
-    """The process dies here; what was not committed is gone."""
+    """Raised to crash the process, losing uncommitted writes."""
 
 
 class Disk(MemoryStore):
-    """A durable disk. `doomed`: the next commit that writes something never happens."""
+    """A durable disk. If `doomed`, the process crashes before the next commit with writes."""
 
     def __init__(self, durability: str = "fsync", interval_ms: int = 0) -> None:
         super().__init__()
         self.durability = durability
         self.doomed = False
-        self.fsync_fails = ""  # what becomes of the next batch: "kept" or "lost"
+        self.fsync_fails = ""  # the fate of the next batch: "kept" or "lost"
         self.wrote = False  # the last commit had something to write
-        # Hears of each batch that a step leaves, and whether it was committed.
+        # Called with each step's batch, and whether it was committed.
         self.watch: Callable[[list[Change], bool], None] | None = None
         self.now_ms = 0  # set by the world before each step
-        self.stepping = False  # a step is on: whoever reads is the node
-        self.rotten: dict[tuple[int, bytes], bytes] = {}  # records with a flipped byte, as they lie
-        # Where a compaction comes upon all that is damaged: in the next "write" or "commit".
+        self.stepping = False  # a step is running, so reads come from the node
+        self.rotten: dict[tuple[int, bytes], bytes] = {}  # records with a flipped byte, as stored
+        # When a compaction finds all corruption: in the next "write" or "commit".
         self.compacts = ""
         self._interval_ms = interval_ms
         self._synced_ms = 0
@@ -86,7 +86,7 @@ class Disk(MemoryStore):
             raise PowerCut
         if self.fsync_fails:
             self._fail_to_sync()
-        # What the node concludes from these is on the disk.
+        # The node's response to these flags is now on disk.
         self.unclean = self.outrun = self.undeleted = False
         changes = self._undo[:]
         if self.durability == "interval":
@@ -120,10 +120,11 @@ class Disk(MemoryStore):
         self._tell(changes, kept)
         raise StoreFailed("the disk failed to sync")
 
-    # --- what goes wrong ------------------------------------------------------------------------
+    # --- faults ---------------------------------------------------------------------------------
 
     def _meets(self, space: int, key: bytes, value: bytes | None) -> bool:
-        return self.stepping and super()._meets(space, key, value)  # else somebody only watches
+        # A checker's reads detect nothing.
+        return self.stepping and super()._meets(space, key, value)
 
     def _mend(self, damage: Damage) -> None:
         for changes in self._unsynced:
@@ -131,7 +132,7 @@ class Disk(MemoryStore):
         super()._mend(damage)
 
     def fail_reads(self) -> None:
-        """Let the node's next read of a row fail, with which the store is over (S3)."""
+        """Make the node's next row read fail, which stops the store (S3)."""
 
         def fails(space: int, key: bytes) -> bytes | None:
             if space != OBJECTS or not self.stepping:
@@ -143,13 +144,13 @@ class Disk(MemoryStore):
         self.get = fails  # type: ignore[method-assign]
 
     def calm(self) -> None:
-        """Nothing is about to go wrong any more."""
+        """Cancel all pending faults."""
         self.doomed, self.fsync_fails, self.disk_full = False, "", False
         self.stepping = False
         self.__dict__.pop("get", None)
 
     def crash(self) -> None:
-        """The process died, and took nothing with it but the open batch."""
+        """Simulate a process crash, which loses only the open batch."""
         full = self.disk_full
         self.calm()
         self.disk_full = full
@@ -158,7 +159,7 @@ class Disk(MemoryStore):
             self.unclean = True  # the store cannot know that the power stayed on
 
     def lose_power(self, kept: int) -> int:
-        """What no sync has covered is gone, but for the first `kept` batches; how many went."""
+        """Lose all unsynced batches except the first `kept`, and return the number lost."""
         self.crash()
         lost = self._unsynced[kept:]
         for changes in reversed(lost):
@@ -169,13 +170,13 @@ class Disk(MemoryStore):
 
     @property
     def unsynced(self) -> int:
-        """How many batches a power cut would put at risk."""
+        """The number of batches that a power failure could lose."""
         return len(self._unsynced)
 
     def restore(self, snapshot: Snapshot) -> None:
         self._unsynced.clear()
         super().restore(snapshot)
-        # The copy may have been taken of a record that was damaged by then.
+        # The snapshot may contain records that were already corrupt.
         self.rotten = {
             (space, key): record
             for space in (OBJECTS, HINTS)
@@ -184,7 +185,7 @@ class Disk(MemoryStore):
         }
 
     def rot(self, space: int, key: bytes, at: int, bits: int) -> None:
-        """Flip bits of one byte of a record, in place: no batch, no note of it."""
+        """Flip bits in one byte of a record, in place and outside any batch."""
         record = bytearray(self._rows[space][key])
         record[at % len(record)] ^= bits
         self._rows[space][key] = self.rotten[space, key] = bytes(record)
@@ -200,20 +201,20 @@ class Disk(MemoryStore):
         return bool(self.rotten)
 
     def unreadable(self, space: int, key: bytes) -> bool:
-        """Whether a row of a key or hint lies in a block that cannot be read."""
+        """Whether an object or hint row is in an unreadable block."""
         value = self._rows[space].get(key) if space in (OBJECTS, HINTS) else None
         return value is not None and any(
             damage.loss[0] == space and damage.rows.get(key) is value for damage in self._damaged
         )
 
     def forget(self, space: int, key: bytes) -> None:
-        """A row is gone as if it had never been there."""
+        """Remove a row without a trace."""
         self.delete(space, key)
         self._undo.clear()
 
     @property
     def dirty(self) -> bool:
-        """Whether something waits for a commit."""
+        """Whether there are uncommitted writes."""
         return bool(self._undo)
 
     def peek(self, space: int, key: bytes) -> bytes | None:
@@ -221,7 +222,7 @@ class Disk(MemoryStore):
         return self._rows[space].get(key)
 
     def synced(self, space: int, key: bytes) -> bytes | None:
-        """What would lie there if the power went now."""
+        """Return the value that would remain if the power failed now."""
         for batch in self._unsynced:
             for other, name, before in batch:
                 if other == space and name == key:
@@ -234,7 +235,7 @@ class Disk(MemoryStore):
 
     @property
     def object_bytes(self) -> int:
-        """What a copy of all that it holds has to bring."""
+        """Return the total size of the stored objects."""
         return sum(map(len, self._rows[OBJECTS].values()))
 
     def held(self, skey: bytes, synced: bool = False) -> list[bytes]:
@@ -253,7 +254,7 @@ class Disk(MemoryStore):
 
 
 class Host:
-    """One machine: a disk that stays, and a process that comes and goes."""
+    """One machine: a persistent disk and a restartable process."""
 
     __slots__ = (
         "ages",
@@ -287,25 +288,26 @@ class Host:
         self.node: Node | None = None
         self.clock_ms = clock_ms
         self.wall_ms = wall_ms
-        self.drift_ppm = drift_ppm  # how much too fast its monotonic clock is, in millionths
+        # How fast its monotonic clock runs, in parts per million above true.
+        self.drift_ppm = drift_ppm
         self.lives = 0
         self.boot = 0
         self.queue: list[tuple[str, Frame]] = []
-        self.called = False  # it has its turn when everything of this moment has arrived
-        self.due_ms = NEVER_MS  # when it wants a turn, whatever arrives
-        self.timer_ms = NEVER_MS  # when it is looked at next; others in the heap are void
+        self.called = False  # it runs once this millisecond's frames have arrived
+        self.due_ms = NEVER_MS  # when it needs a turn even if nothing arrives
+        self.timer_ms = NEVER_MS  # its current timer; others in the agenda are obsolete
         self.paused = False
-        self.froze_ms = -1  # since when its monotonic clock stands still, -1 if it does not
-        self.doom = ""  # where its next writing step dies
+        self.froze_ms = -1  # when its monotonic clock was frozen, or -1
+        self.doom = ""  # where its next writing step crashes
         self.down_ms = 0  # how long it then stays down
-        self.lost_ms = -1  # when its disk last lost something
+        self.lost_ms = -1  # when its disk last lost data
         self.ages = frames.Ages()
         self.boots: dict[str, tuple[int, int]] = {}  # peer -> boot, when heard
-        self.seen_hash = 0  # of what its node knew of the ring when the world last looked
-        self.forsaken = False  # lost for good: nobody starts it again
+        self.seen_hash = 0  # its node's cluster state hash at the world's last check
+        self.forsaken = False  # permanently lost and never restarted
 
     def is_ghost(self, peer: str, boot: int, clock_ms: int, suspicion_ms: int) -> bool:
-        """As the server does: a frame of a process of a peer before the one that was heard last."""
+        """Like the server's check: whether a frame is from an earlier boot than the latest seen."""
         last, heard_ms = self.boots.get(peer, (0, 0))
         if boot != last:
             earlier = boot >> frames.LIFE_BITS < last >> frames.LIFE_BITS
@@ -317,13 +319,13 @@ class Host:
         return False
 
     def clock(self, now_ms: int) -> int:
-        """What its monotonic clock shows."""
+        """Return the reading of its monotonic clock."""
         if self.drift_ppm:
             return self.clock_ms + now_ms + now_ms * self.drift_ppm // 1_000_000
         return self.clock_ms + now_ms
 
     def when(self, clock_ms: int) -> int:
-        """When its monotonic clock will show that, or more, for the first time."""
+        """Return the world time at which its monotonic clock first reaches `clock_ms`."""
         at_ms = clock_ms - self.clock_ms
         if self.drift_ppm:
             at_ms -= at_ms * self.drift_ppm // 1_000_000

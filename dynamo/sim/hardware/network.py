@@ -44,7 +44,7 @@ Delivery = tuple[int, str, str, Frame]  # at_ms, from, to, frame
 
 @dataclass(frozen=True, slots=True)
 class Weather:
-    """How bad the network is while faults are on. Rates are per frame."""
+    """The network conditions while faults are active. Rates are per frame."""
 
     delay_ms: int = 1  # every frame takes at least this long
     jitter_ms: int = 1  # and up to this much more, as `shape` says
@@ -53,10 +53,8 @@ class Weather:
     straggle: float = 0.0  # a delay of up to `straggle_ms`
     straggle_ms: int = 0
     replay: float = 0.0  # the frame is remembered, and sent again with a later one
-    shape: str = (
-        "even"  # "fixed": always all of jitter_ms; "even"; "tail": mostly little, rarely much
-    )
-    corrupt: float = 0.0  # a few bytes are changed on the way
+    shape: str = "even"  # "fixed": always jitter_ms; "even": uniform; "tail": heavy-tailed
+    corrupt: float = 0.0  # a few bytes are changed in transit
 
 
 TAIL = 1.3  # the Pareto exponent of a heavy tail: the mean exists, the variance does not
@@ -66,7 +64,7 @@ COUNTED = ("sent", "lost", "cut", "held", "doubled", "replayed", "corrupted")
 
 
 class Network:
-    """Decides when, and whether, and how often a frame arrives."""
+    """Decides whether, when and how often a frame arrives."""
 
     REPLAY_KEPT = 16
 
@@ -83,11 +81,11 @@ class Network:
     def send(
         self, now_ms: int, source: str, target: str, frame: Frame, again: bool = True
     ) -> list[Delivery]:
-        """Hand over one frame; the deliveries that come of it, usually one.
+        """Send one frame, and return the resulting deliveries, usually one.
 
-        `again`: it may arrive more than once. Requests of clients, also forwarded ones, may not:
-        a put that was refused and then came a second time would make a liar of the refusal, and
-        no connection does that.
+        With `again`, it may arrive more than once. Client requests, even forwarded ones, may not: a
+        rejected put that arrived a second time would falsify the rejection, and no real connection
+        does that.
         """
         counts = self.counts
         counts["sent"] += 1
@@ -118,14 +116,14 @@ class Network:
         return found
 
     def plain_delay_ms(self, source: str, target: str) -> int:
-        """Hand over a frame that will simply arrive, once and whole: how long it takes.
+        """Send a frame that will arrive once and intact, and return its delay.
 
-        -1 if more may become of it, for `send` to say.
+        Returns -1 if a fault may affect it, in which case the caller must use `send`.
         """
         if self._dropping or self._holding or not self._every_frame_once:
             return -1
         self.counts["sent"] += 1
-        if self._spread_ms and not self._slow_ms:  # the same as below, for most networks
+        if self._spread_ms and not self._slow_ms:  # a shortcut for the common case
             return self._weather.delay_ms + int(self._rng.random() * self._spread_ms)
         return self._delay_ms(source, target)
 
@@ -135,7 +133,7 @@ class Network:
         for _ in range(self._rng.randrange(1, 4)):
             body[self._rng.randrange(len(body))] ^= self._rng.randrange(1, 256)
         if body == frame.body:
-            body.pop()  # the changes met in one byte and undid each other
+            body.pop()  # the changes hit the same byte and cancelled out
         return frame._replace(body=bytes(body))
 
     def _replay(self, now_ms: int, source: str, target: str, frame: Frame) -> list[Delivery]:
@@ -167,7 +165,7 @@ class Network:
 
     @property
     def weather(self) -> Weather:
-        """What becomes of frames from now on, cuts apart."""
+        """The current network conditions, apart from cut links."""
         return self._weather
 
     @weather.setter
@@ -200,10 +198,10 @@ class Network:
                 found.append((now_ms + self._delay_ms(*link), *link, frame))
         return found
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------
 
     def is_open(self, source: str, target: str) -> bool:
-        """Whether a frame that is sent now gets through, weather apart."""
+        """Whether a frame sent now gets through, apart from random faults."""
         link = (source, target)
         return link not in self._dropping and link not in self._holding
 
@@ -215,7 +213,7 @@ class Network:
         return not self._dropping and not self._holding
 
     def is_clear(self) -> bool:
-        """Whether no frame is lost, damaged, or much later than others."""
+        """Whether no frame is lost, corrupted or much later than others."""
         weather = self.weather
         rates = weather.loss + weather.straggle + weather.corrupt
         return not rates and weather.shape != "tail" and not self._slow_ms
@@ -228,7 +226,7 @@ class Network:
             self._slow_ms.pop(name, None)
 
     def heal(self, now_ms: int) -> list[Delivery]:
-        """Calm weather, no cuts, nothing slow; what was held comes through."""
+        """End all network faults, and deliver the held frames."""
         self.weather = Weather()
         self._dropping.clear()
         self._holding.clear()

@@ -31,36 +31,36 @@ class Acks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
-        self._dots: Dots | None = None  # of the judges: under which dots a put was stored
-        self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> the last dot gone
+        self._dots: Dots | None = None  # the judge that knows each put's dots
+        self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:
-        """Remember an attempt of a put, to look at the disks when it is acknowledged."""
+        """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
         w = self._needed(put.key, put.w)
         self._puts[client, put.req] = (write, put, w)
 
     def _needed(self, key: bytes, asked: int) -> int:
-        """On how many disks a put has to be, among as many owners as its arc has now."""
+        """Return how many disks must hold a put, given its partition's current replicas."""
         world = self._world
         owners = len(world.table.owners(ring.arc_of(key, world.config.partitions)))
         w = asked if asked > 0 else world.config.w or quorum(owners)
         return {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
 
     def before_answer(self, client: str, message: Message) -> None:
-        """A node is about to send this to a client."""
+        """Check a response that a node is about to send to a client."""
         if not isinstance(message, m.PutOk) or (client, message.req) not in self._puts:
             return
         world = self._world
         write, put, w = self._puts[client, message.req]
         key, put_id, flags = put.key, put.put_id, put.flags
-        w = min(w, self._needed(key, put.w))  # "all" are fewer where one has left meanwhile
+        w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
         durable = bool(flags & m.DURABLE)
         skey = ring.storage_key(key, world.config.partitions)
         register = world.table.registers[skey_arc(skey)]
         owners = register.readers
         names = list(owners)
-        # Stand-ins count where the put is sloppy (C3). And where the arc has moved, an owner of one
-        # phase before, as its coordinator knows it, or one after.
+        # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica
+        # from one phase before or after the one that the coordinator knows.
         if flags & m.SLOPPY or register.ver != FIRST_VER:
             names += [name for name in world.hosts if name not in owners]
         disks: list[str] = []
@@ -77,12 +77,12 @@ class Acks:
         world.oracle.on_disks(write, w, disks)
 
     def note_collected(self, skey: bytes, clock: dvv.Clock) -> None:
-        """A host rightly forgets a deleted key: all that its row knew had come to the hosts."""
+        """Record a valid purge of a deleted key: all writes in its row had reached the hosts."""
         for actor, n, _ in clock:
             self._collected[skey, actor] = max(n, self._collected.get((skey, actor), 0))
 
     def only_on(self, disk: Disk) -> list[Write]:
-        """Acknowledged writes that this disk knows, and that no host's knows or ever collected."""
+        """Return acknowledged writes that this disk has, and that no host has or ever purged."""
         found: dict[str, Write] = {}
         for write, put, _ in self._puts.values():
             skey = ring.storage_key(put.key, self._world.config.partitions)
@@ -98,7 +98,7 @@ class Acks:
         return any(self._collected.get((skey, actor), 0) >= n for actor, n in self._dots_of(put_id))
 
     def _has(self, disk: Disk, skey: bytes, put_id: bytes, durable: bool) -> bool:
-        """Whether this disk knows a dot of the put: it holds the value, or what superseded it."""
+        """Whether this disk has a dot of the put: its value, or one that superseded it."""
         read = disk.synced if durable else disk.peek
         if read(IDS, put_id) is not None:
             return True

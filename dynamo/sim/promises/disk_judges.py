@@ -54,7 +54,7 @@ _clocks: dict[bytes, dvv.Clock] = {}
 
 
 def clock_of(obj: bytes) -> dvv.Clock:
-    """`dvv.decode` for objects that are met once per replica."""
+    """A cached `dvv.decode`, since each object is seen once per replica."""
     clock = _clocks.get(obj)
     if clock is None:
         if len(_clocks) >= CLOCKS_MAX:
@@ -64,7 +64,7 @@ def clock_of(obj: bytes) -> dvv.Clock:
 
 
 def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
-    """Why `after` is not what comes of adding to `before`; "" if it is."""
+    """Return why `after` cannot result from adding to `before`, or "" if it can."""
     counts = {actor: (n, n - len(values)) for actor, n, values in after}
     for actor, n, values in before:
         now, low = counts.get(actor, (0, 0))
@@ -76,7 +76,7 @@ def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
 
 
 def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
-    """What each owner's disk holds of a key, b"" for nothing."""
+    """Return each replica's stored row for a key, or b"" if it has none."""
     owners = world.table.writers(skey_arc(skey))
     records = {name: world.hosts[name].disk.peek(OBJECTS, skey) for name in owners}
     return {name: record[CHECK_BYTES:] if record else b"" for name, record in records.items()}
@@ -108,12 +108,13 @@ def _set_aside(first: Changes, skey: bytes) -> bool:
 
 
 NO_ROW = HintRow([], 0, b"")
-FEW_IDS = 100  # remembered by a node; D5 stands on that
+FEW_IDS = 100  # with fewer remembered put ids per node, D5 does not hold
 
 
 class Dots(Judge):
-    """Every value that a disk commits was put to this key, byte for byte, and under a dot that
-    names no other put, on any disk, at any time."""
+    """Checks that each committed value was put to its key, byte for byte, under a dot that
+    identifies no other put on any disk at any time.
+    """
 
     numbers = ("D1", "I2", "I14")
     spaces = (OBJECTS, HINTS)
@@ -123,8 +124,8 @@ class Dots(Judge):
         super().__init__(world)
         self._dots: dict[tuple[bytes, bytes], dict[int, bytes]] = {}  # (key, actor) -> n -> put id
         self._of: dict[bytes, dict[tuple[bytes, int], None]] = {}  # put id -> its dots
-        self._known: dict[bytes, None] = {}  # objects that have been judged
-        self._records: dict[bytes, None] = {}  # and whole records; their checks name the keys
+        self._known: dict[bytes, None] = {}  # objects already checked
+        self._records: dict[bytes, None] = {}  # likewise records, whose checksums cover their keys
         self._few_ids = world.config.ids_max < FEW_IDS
 
     def of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
@@ -137,7 +138,7 @@ class Dots(Judge):
                 continue
             record = host.disk.peek(space, skey)
             if record is None or record in self._records:
-                continue  # the same as on another disk
+                continue  # already checked on another disk
             if not intact(skey, record):
                 self.oracle.accuse("I14", skey_key(skey), f"{host.name} commits a corrupt record")
                 continue
@@ -186,12 +187,12 @@ class Dots(Judge):
                 self._judge_value(host, skey, value)
 
     def _note_again(self, put_id: bytes) -> None:
-        """A put has a second dot.
+        """Record that a put has a second dot.
 
-        Where hardly any id is remembered it is as one that was tried twice: it may not be known as
-        superseded. Where no disk has lost anything a peer may have been wrong about its first dot:
-        what had replaced the put was there before it, and the dot passed for one used twice. Then
-        the put may be back beside that, and no more.
+        If very few ids are remembered, it is treated as retried, since it may not be known as
+        superseded. If no disk has lost data, a peer may have misjudged its first dot: the put's
+        replacement arrived first, and the dot appeared reused. The put may then reappear as a
+        sibling of that replacement, and nothing else is excused.
         """
         write = self.oracle.writes.get(self._named(put_id))
         if write is None or write.attempts > 1:
@@ -231,7 +232,7 @@ class Rows(Judge):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._grown: dict[tuple[bytes, bytes], None] = {}  # records, and what rightly came of them
+        self._grown: dict[tuple[bytes, bytes], None] = {}  # (before, after) pairs found valid
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, skey), before in first.items():
@@ -239,7 +240,7 @@ class Rows(Judge):
                 continue
             after = host.disk.peek(OBJECTS, skey)
             if after is not None and (before, after) in self._grown:
-                continue  # as on another disk
+                continue  # already checked on another disk
             if not intact(skey, before):
                 continue
             mine = clock_of(before[CHECK_BYTES:])
@@ -256,7 +257,7 @@ class Rows(Judge):
             now = clock_of(after[CHECK_BYTES:])
             why = fallen(mine, now)
             if why and not (
-                # Forgotten or set aside, and written anew within one step.
+                # Purged or quarantined, and written again within one step.
                 _set_aside(first, skey)
                 or (not dvv.lost_ids(now, mine) and self._collected(host, skey, mine))
             ):
@@ -289,13 +290,13 @@ class Rows(Judge):
         return True
 
     def _handed_over(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
-        """Whether the row is not this node's to keep, and every owner holds what it says."""
+        """Whether this node no longer owns the row, and every replica has its contents."""
         world, arc = self.world, skey_arc(skey)
         if world.census.discarded(host.name) or host.node is None:
             return True
         if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
-            return True  # it may have been told that the key was deleted: judged at rest
-        owners = host.node.table.writers(arc)  # as it knows them: others may know later ones
+            return True  # it may have been told that the key was deleted; checked at rest
+        owners = host.node.table.writers(arc)  # in its own view, which may be outdated
         return host.name not in owners and all(holds(world, name, skey, mine) for name in owners)
 
 
@@ -306,7 +307,7 @@ def holds(world: World, name: str, skey: bytes, clock: dvv.Clock) -> bool:
 
 
 def held_by(host: Host, skey: bytes, record: bytes) -> bool:
-    """Whether a disk has all that a row of another disk says; a damaged one says nothing."""
+    """Whether a disk covers another disk's row. A corrupt row needs no coverage."""
     return not intact(skey, record) or _has_all(host, skey, clock_of(record[CHECK_BYTES:]))
 
 
@@ -342,8 +343,8 @@ class Hints(Judge):
                 homes, _, obj, _ = decode_hint(before[CHECK_BYTES:])
                 gone = [home for home in homes if home not in left]
                 if gone and not _set_aside(first, skey):
-                    # obj b"": the own row is owed. It may have grown since, in the same step; or
-                    # rotted and been set aside, and then there is nothing left to be owed.
+                    # An empty obj refers to the local row. That may have grown in the same step, or
+                    # been quarantined as corrupt, in which case nothing is left to deliver.
                     own = first.get((OBJECTS, skey), host.disk.peek(OBJECTS, skey)) or b""
                     if obj or own:
                         self._judge(host, skey, gone, obj or own[CHECK_BYTES:])
@@ -416,13 +417,13 @@ class Hints(Judge):
 
 
 class Counters(Judge):
-    """The start counter rises with every start over one disk."""
+    """Checks that the boot counter increases with every start on the same disk."""
 
     numbers = ("I11",)
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._boots: dict[str, tuple[int, int]] = {}  # host -> its last start counter, and when
+        self._boots: dict[str, tuple[int, int]] = {}  # host -> its last boot counter, and when
 
     def started(self, host: Host) -> None:
         record = host.disk.peek(META, b"boot") or b""
@@ -443,7 +444,7 @@ def _walks(exchange: Exchange) -> int:
 
 
 class Bounds(Judge):
-    """Every table of a node is within its limit after every step, and nothing is left at rest."""
+    """Checks that each node's tables are within their limits after a step, and empty at rest."""
 
     numbers = ("I15",)
 

@@ -67,20 +67,21 @@ class Write:
         self.uid = uid
         self.bit = bit
         self.past = past
-        self.opaque = opaque  # what its context covers is not known: told, never judged
+        # What its context covers is unknown, so it is reported but not checked.
+        self.opaque = opaque
         self.delete = delete
         self.begun_ms = now_ms
         self.ended_ms = NEVER_MS
         self.status = OPEN
-        self.payload: bytes | None = None  # the very bytes, where they are compared
-        self.strict = False  # W owners acknowledged it
-        self.frail = False  # it asked for fewer copies than survive the loss of a disk
+        self.payload: bytes | None = None  # the exact bytes, if they are compared
+        self.strict = False  # W replicas acknowledged it
+        self.frail = False  # it requested too few replicas to survive the loss of a disk
         self.mortal = False  # it carries a time to live
-        self.unread = False  # it may stand beside siblings whose readers have yet to decide
+        self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it
-        self.change = ""  # the first write of the change that it is a try of, see `modifying`
+        self.change = ""  # the first write of the `modify` call that it is an attempt of
         self.attempts = 1
-        self.anew = False  # tried once and minted twice, though no disk had forgotten it (`Dots`)
+        self.anew = False  # it got two dots in one attempt, although no disk lost it (`Dots`)
 
     def __repr__(self) -> str:
         what = "delete" if self.delete else "put"
@@ -89,18 +90,18 @@ class Write:
 
 
 class KeyHistory:
-    """The writes of one key, and sets of them that verdicts ask for again and again."""
+    """The writes of one key, and the subsets that checks often need."""
 
     __slots__ = ("deleted", "perhaps", "strict", "strictly_past", "writes")
 
     def __init__(self) -> None:
         self.writes: list[Write] = []
-        # Deletes and puts with a time to live that have not failed, and all they cover. They do
-        # not show, or not for long, and a read that shows nothing may carry a context over one, so
-        # each excuses the absence of these.
+        # Deletes and expiring puts that have not failed, and all writes that they cover. They are
+        # invisible, or soon will be, and an empty read may carry a context that covers one. Each
+        # therefore excuses the absence of these writes.
         self.deleted: Seen = 0
-        self.perhaps: Seen = 0  # what puts may have replaced of which only their nodes know it
-        self.strict: Seen = 0  # acknowledged by W owners
+        self.perhaps: Seen = 0  # possibly replaced by puts whose coverage only their nodes know
+        self.strict: Seen = 0  # acknowledged by W replicas
         self.strictly_past: Seen = 0  # covered by one of those
 
     def begin(self, key: bytes, uid: str, seen: Seen | None, delete: bool, now_ms: int) -> Write:
@@ -111,7 +112,7 @@ class KeyHistory:
         return write
 
     def note_mortal(self, write: Write) -> None:
-        """It carries a time to live."""
+        """Record that a write has a time to live."""
         write.mortal = True
         self.deleted |= write.bit | write.past
 
@@ -124,7 +125,7 @@ class KeyHistory:
                     self.deleted |= other.bit | other.past
 
     def note_strict(self, write: Write) -> None:
-        """W owners acknowledged it."""
+        """Record that W replicas acknowledged a write."""
         write.strict = True
         self.strict |= write.bit
         self.strictly_past |= write.past
@@ -154,7 +155,7 @@ class KeyHistory:
 
 
 def bits_of(writes: Iterable[Write]) -> Seen:
-    """What is covered by a context that came with exactly these values."""
+    """Return the writes covered by a context that came with exactly these values."""
     seen = 0
     for write in writes:
         seen |= write.bit | write.past

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dynamo.sim.clients.caller import Caller
     from dynamo.sim.cluster.world import World
 
-# What a commit changed: space and key, and what was there before the step.
+# What a commit changed: (space, key) -> the value before the step.
 Changes = dict[tuple[int, bytes], bytes | None]
 Drafts = list[tuple[int, bytes]]  # space and record
 
@@ -34,8 +34,8 @@ class Judge:
     """An invariant checker. Subclasses override event methods and report to the oracle."""
 
     numbers: ClassVar[tuple[str, ...]] = ()
-    spaces: ClassVar[tuple[int, ...]] = ()  # `committed` hears of commits that change one of these
-    judges_clones: ClassVar[bool] = False  # `committed` and `drafted` hear of them, too
+    spaces: ClassVar[tuple[int, ...]] = ()  # `committed` is called for commits to these spaces
+    judges_clones: ClassVar[bool] = False  # also call `committed` and `drafted` for clones
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -79,7 +79,8 @@ class Watched:
 
     def __init__(self, judges: list[Judge]) -> None:
         self.judges = judges
-        self._on_commit: dict[int, list[Callable[..., None]]] = {}  # spaces, as bits -> who listens
+        # Bit mask of spaces -> listeners.
+        self._on_commit: dict[int, list[Callable[..., None]]] = {}
         self._on_drafts = _listeners(judges, "drafted")
         self.on_step = _listeners(judges, "stepped")
         self.on_answer = _listeners(judges, "answered")
@@ -110,7 +111,7 @@ class Watched:
 
 
 def _listeners(judges: Iterable[Judge], method: str) -> list[Callable[..., None]]:
-    """This method of every judge that has one of its own."""
+    """Return this method of every judge that overrides it."""
     default = getattr(Judge, method)
     return [
         getattr(judge, method) for judge in judges if getattr(type(judge), method) is not default

@@ -36,38 +36,38 @@ def establish(world: World) -> None:
     for host in world.hosts.values():
         if host.node is not None:
             host.node.cluster.take(f"p/{BUCKET.hex()}", item)
-            # Otherwise the bucket is unknown to all if all nodes die before anything is written.
+            # Otherwise the properties would be lost if all nodes crashed before their first write.
             host.disk.commit(sync=True)
 
 
 class Lasting(Judge):
-    """What is shown of the keys of that bucket."""
+    """Checks reads from the last-write-wins bucket."""
 
     numbers = ("I1", "I4", "I5")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._unheard_ms = -1  # when a node was last seen to serve without knowing
+        self._unheard_ms = -1  # when a node was last seen serving without the properties
 
     def started(self, host: Host) -> None:
         """Note a node that starts without the properties, before it can learn them."""
         self.look([host])
 
     def look(self, hosts: Iterable[Host] = ()) -> None:
-        """Note whether a node does not know of the bucket now; to be called before each request."""
+        """Record whether any node lacks the bucket's properties. Call this before each request."""
         for host in hosts or self.world.hosts.values():
             if host.node is not None and BUCKET.hex() not in host.node.cluster.properties:
                 self._unheard_ms = self.world.now_ms
 
     def excuses(self, begun_ms: int) -> bool:
-        """Whether a request that began then may have met a node that does not know."""
+        """Whether a request begun at `begun_ms` may have reached a node without the properties."""
         self.look()
         return self._unheard_ms >= begun_ms
 
     def read(self, key: bytes, values: list[Any], begun_ms: int, strict: bool) -> Seen:
-        """A read that began then showed these; what its context covers, as its reader knows it.
+        """Check a read's values, and return what its context covers as far as its client knows.
 
-        `strict`: R owners overlap with W.
+        `strict` means that R replicas overlap with W.
         """
 
         def sure(write: Write) -> bool:
@@ -80,7 +80,7 @@ class Lasting(Judge):
         return self.oracle.shown(key, uids, self.world.now_ms)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
-        """At rest these nodes showed these values."""
+        """Check the values that each node returned at rest."""
         oracle, loss_ms = self.oracle, self.oracle.loss_ms
 
         def sure(write: Write) -> bool:
@@ -92,8 +92,8 @@ class Lasting(Judge):
             self._judge(key, views[node], sure, f"at rest, to {node}")
             oracle.shown(key, views[node], self.world.now_ms)
         uids = dict.fromkeys(uid for view in views.values() for uid in view)
-        # As elsewhere: some nodes know a second dot of a put as superseded and hide it, and a value
-        # expires by the clock of whoever is asked.
+        # As elsewhere, some nodes know a put's second dot to be superseded and hide it, and a value
+        # expires by the clock of the node that is asked.
         excused = any(map(oracle.may_return, uids)) or any(w.mortal for w in oracle.writes_of(key))
         if len(dict.fromkeys(map(tuple, views.values()))) > 1 and not excused:
             oracle.accuse("I5", key, f"nodes do not agree on the last write: {views}")
@@ -123,5 +123,5 @@ class Lasting(Judge):
 
 
 def lasting_of(world: World) -> Lasting:
-    """The judge of that bucket in a world."""
+    """Return a world's last-write-wins judge."""
     return next(judge for judge in world.judges if isinstance(judge, Lasting))

@@ -35,56 +35,57 @@ BUCKET = b"merged"
 PREFIX = ring.full_key(BUCKET, b"")
 SETS = ring.full_key(BUCKET, b"tags")
 MAPS = ring.full_key(BUCKET, b"maps")  # all others are counters
-# What each change of a map touches.
+# The fields that each map update changes.
 ELEMENTS, INNER, TOTAL = "elements", "inner", "total"
 
 
 class Change(NamedTuple):
-    """One change of a key: an amount of a counter, or an element that goes in (1) or out (-1).
+    """One update of a key: a counter amount, or an element that is added (1) or removed (-1).
 
-    Of a map both: the element, and the amount that goes with it.
+    A map update has both an element and an amount.
     """
 
     write: Write
     amount: int
     element: str = ""
-    twice: Callable[[], bool] = lambda: False  # whether two nodes may have made it by now
-    # Whether a copy of its node may have, which knows nothing of an earlier try.
+    twice: Callable[[], bool] = lambda: False  # whether two nodes may have applied it
+    # Whether a clone of its node, unaware of an earlier attempt, may have applied it.
     copied: Callable[[], bool] = lambda: False
 
 
 def doubled(op: Op) -> bool:
-    """Whether a client gave a write to a further node when the one before may have made it.
+    """Whether a client sent a write to another node when the previous one may have applied it.
 
-    One that refused with nothing done does not count, nor does a further try at the same node,
-    unless that stood in at last: it had passed the tries before on, to an owner that was silent and
-    may make them yet. When one refused and only the next is in doubt, this says yes once too often.
+    A rejection with nothing done does not count. Nor does a retry at the same node, unless that
+    node finally acted as a fallback: it had forwarded the earlier attempts to a silent replica,
+    which may still apply them. If one node rejected the write and only the next is in doubt, the
+    result is a false positive.
     """
     stood_in = (
         op.answer is not None and isinstance(op.answer, m.PutOk) and bool(op.answer.stand_ins)
     )
-    # Tries that are not among those asked were made in another session.
+    # Attempts beyond those in `asked` were made in another session.
     further = len(set(op.asked)) > 1 or op.sent > len(op.asked)
     return op.maybe_applied and (further or (stood_in and op.sent > 1))
 
 
 def merged_of(values: list[Any], kind: int) -> cv.State:
-    """What an answer shows, put together as clients do."""
+    """Merge the values of a response, as clients do."""
     return cv.merge([cv.State(kind), *(cv.decode(payload) for _, payload, *_ in values)])
 
 
 def shown(state: cv.State) -> Any:
-    """The number, the elements, or the fields."""
+    """Return a state's number, elements or fields."""
     return cv.value(state, bytes.decode)
 
 
 def kind_of(key: bytes) -> int:
-    """The type of what is kept under a key of this bucket."""
+    """Return the CRDT type of a key in this bucket."""
     return cv.SET if key.startswith(SETS) else cv.MAP if key.startswith(MAPS) else cv.COUNTER
 
 
 class Merging(Judge):
-    """What was done to each key, and whether what is shown can come of that."""
+    """Records each key's updates, and checks that reads are consistent with them."""
 
     numbers = ("I7", "I8")
 
@@ -93,11 +94,11 @@ class Merging(Judge):
         self._changes: dict[bytes, list[Change]] = {}
 
     def note(self, key: bytes, change: Change) -> None:
-        """A change is about to be sent."""
+        """Record an update that is about to be sent."""
         self._changes.setdefault(key, []).append(change)
 
     def read(self, key: bytes, value: Any, begun_ms: int, strict: bool) -> None:
-        """A read that began then showed this; `strict`: R owners overlap with W."""
+        """Check a read that began at `begun_ms`. `strict` means R replicas overlap with W."""
 
         def sure(write: Write) -> bool:
             return strict and write.strict and write.ended_ms < begun_ms
@@ -115,12 +116,12 @@ class Merging(Judge):
             self._judge_elements(key, value, found, sure, where)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
-        """At rest these nodes showed these values."""
+        """Check the values that each node returned at rest."""
         kind = kind_of(key)
         self.settled(key, [(node, shown(merged_of(values, kind))) for node, values in answers])
 
     def settled(self, key: bytes, answers: Iterable[tuple[str, Any]]) -> None:
-        """At rest these nodes showed this: a number, elements, or fields."""
+        """Check the number, elements or fields that each node returned at rest."""
         found = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
         loss_ms = self.oracle.loss_ms
 
@@ -141,7 +142,7 @@ class Merging(Judge):
         open_ = [change.amount for change in found if not sure(change.write)]
         open_ += [change.amount for change in found if sure(change.write) and change.copied()]
         low = known + sum(amount for amount in open_ if amount < 0)
-        sums = 1  # bit i: that i above `low` can come of some of them
+        sums = 1  # bit i is set if some subset of the unknown updates sums to `low` + i
         for amount in open_:
             sums |= sums << abs(amount)
         if value < low or not sums >> (value - low) & 1:
@@ -182,5 +183,5 @@ class Merging(Judge):
 
 
 def merging_of(world: World) -> Merging:
-    """The judge of a world's convergent values."""
+    """Return a world's CRDT judge."""
     return next(judge for judge in world.judges if isinstance(judge, Merging))

@@ -86,32 +86,34 @@ __all__ = [
     "Violation", "Write",
 ]  # fmt: skip
 
-OF_READS = ("I3", "I4", "I6", "I7", "I8")  # promises that a read may show to be broken
+OF_READS = ("I3", "I4", "I6", "I7", "I8")  # invariants that a read can violate
 _EMPTY = KeyHistory()
 
 
-class Enough(BaseException):  # not an Exception: no handler on its way is meant to see it
+class Enough(BaseException):  # not an Exception, so that no handler catches it
     """Raised to end a brief run at its first violation."""
 
 
 class Oracle:
-    """Records calls as they happen; `violations` fills up during the run and by the verdicts.
+    """Records calls as they happen. The run and the final checks add to `violations`.
 
-    `brief`: the first violation ends the run, by `Enough`.
+    With `brief`, the first violation ends the run by raising `Enough`.
     """
 
     def __init__(self, cuts: bool = True, brief: bool = False) -> None:
-        self._cuts = cuts  # whether messages may be lost or kept apart, see above
-        self.unheard_ms = NEVER_MS  # since when they are, by a host that works on and is not heard
+        self._cuts = cuts  # whether messages may be lost or held; see above
+        self.unheard_ms = NEVER_MS  # since when a running host's messages have been lost
         self._brief = brief
         self.violations: list[Violation] = []
         self.retry_siblings = 0
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
-        self._shown: dict[str, int] = {}  # uid -> when a read first showed it
-        self._due: dict[tuple[str, int], tuple[object, int]] = {}  # open -> what, deadline
-        self.loss_ms = -1  # when a disk last lost something
-        self.two_serve = False  # two processes of one name: what a read shows is judged at rest
+        self._shown: dict[str, int] = {}  # uid -> when a read first returned it
+        # In flight -> description, deadline.
+        self._due: dict[tuple[str, int], tuple[object, int]] = {}
+        self.loss_ms = -1  # when a disk last lost data
+        # Two processes serve under one name, so reads are checked only at rest.
+        self.two_serve = False
 
     def keys(self) -> list[bytes]:
         return sorted(self._keys)
@@ -159,7 +161,10 @@ class Oracle:
     def begin_write(
         self, key: bytes, uid: str, seen: Seen | None, now_ms: int, delete: bool = False
     ) -> Write:
-        """A put or delete begins. `seen`: what its context covers, 0 for blind, None unknown."""
+        """Record the start of a put or delete.
+
+        `seen` is what its context covers: 0 for a blind write, and None if unknown.
+        """
         assert uid not in self.writes, "values are unique"
         history = self._keys.get(key)
         if history is None:
@@ -178,12 +183,12 @@ class Oracle:
         history = self._keys[write.key]
         if flags & UNREAD:
             plain = [uid for uid in shown if not self.writes[uid].unread]
-            if len(plain) > 1:  # these stay
+            if len(plain) > 1:  # these remain as siblings
                 covers = self.seen(write.key, [uid for uid in shown if self.writes[uid].unread])
             write.unread = True
             history.perhaps |= covers
             covers = 0
-        if doubtful:  # one of the rounds was stored, and nobody knows which
+        if doubtful:  # one of the rounds was stored, but it is unknown which
             history.perhaps |= covers ^ write.past
             covers &= write.past
         write.past = covers
@@ -213,10 +218,10 @@ class Oracle:
         if write.status == FAIL:
             self.accuse("I2", write.key, f"{write} is on a disk, but was reported as not applied")
 
-    # --- what answers show ----------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------------
 
     def seen(self, key: bytes, uids: Iterable[str]) -> Seen:
-        """What is covered by a context that came with exactly these values."""
+        """Return the writes covered by a context that came with exactly these values."""
         found = [self.writes[uid] for uid in uids if uid in self.writes]
         return bits_of(write for write in found if write.key == key)
 
@@ -288,7 +293,7 @@ class Oracle:
         return self._cuts or write.ended_ms > self.unheard_ms
 
     def _came_back(self, number: str, write: Write, text: str, few: bool = False) -> None:
-        """A value is shown that another one covers."""
+        """Handle a returned value that another write covers."""
         if self._cuts and write.anew:
             self.retry_siblings += 1
         else:
@@ -311,7 +316,7 @@ class Oracle:
             if write.ended_ms < begun_ms:
                 self.accuse("I6", key, f"{write} is missing from a strict read at {now_ms}")
         for uid in uids:
-            found = self.writes.get(uid)  # a phantom has been accused already
+            found = self.writes.get(uid)  # a phantom has already been reported
             if found is not None and found.bit & history.strictly_past:
                 self._judge_stale(history, found, begun_ms, now_ms)
 
@@ -327,17 +332,17 @@ class Oracle:
     def session_read(
         self, who: str, key: bytes, uids: Iterable[str], before: Seen, now_ms: int
     ) -> None:
-        """A read through the coordinator that gave this session all of `before` (I6)."""
+        """Check a read through the coordinator that gave this session all of `before` (I6)."""
         for write in self.of(key).uncovered(before, self.seen(key, uids)):
             if self.may_return(write.uid):
-                continue  # a second copy, hidden since it is known to be superseded
+                continue  # a duplicate, hidden because it is known to be superseded
             self.accuse(
                 "I6", key, f"{who} has read or written {write} through the same node before, "
                 f"and misses it at {now_ms}",
             )  # fmt: skip
 
     def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
-        """A strict read, or one at rest, of a set that its clients merge (I8)."""
+        """Check a strict or final read of a set that its clients merge (I8)."""
         found = dict.fromkeys(elements)
         for write in self.of(key).writes:
             due = write.status == OK and write.ended_ms < begun_ms and self._must_stay(write)
@@ -381,11 +386,11 @@ class Oracle:
                 )
 
     def covers(self, uids: Sequence[str], write: Write) -> bool:
-        """Whether a disk that holds these has, or once had, that write."""
+        """Whether a disk that holds these values has, or once had, that write."""
         return bool(uids) and self.of(write.key).covers(self.seen(write.key, uids), write)
 
     def on_disks(self, write: Write, w: int, disks: Sequence[str]) -> None:
-        """The client is about to be told OK with level `w`; these disks hold the write (I12)."""
+        """Check the disks that hold a write just before it is acknowledged at `w` (I12)."""
         if len(disks) < w:
             self.accuse("I12", write.key, f"{write} acknowledged at w={w}, only on {list(disks)}")
 
@@ -394,17 +399,17 @@ class Oracle:
     def at_rest(
         self, key: bytes, answers: Mapping[str, Sequence[str]], held: Sequence[str]
     ) -> None:
-        """The exact verdict on one key.
+        """Run the exact check on one key.
 
-        `answers`: what is shown, by a read of all owners through a node, or by one owner's own
-        row. `held`: uids of every write, deletes included, whose value or tombstone an owner holds.
+        `answers` has the values returned by a read of all replicas through a node, or by one
+        replica's own row. `held` has the uid of every value or tombstone that a replica holds.
         """
         shown = list(dict.fromkeys(uid for uids in answers.values() for uid in uids))
         present = self._present(key, shown, held)
         self._nothing_missing(key, present)
         self._nothing_extra(key, shown, present)
-        # Some nodes remember that a put was superseded under another dot, and hide this one; and a
-        # value expires by the clock of whoever is asked.
+        # Some nodes remember that a put was superseded under another dot, and hide this one. Also,
+        # a value expires by the clock of the node that is asked.
         same = [uid for uid in shown if not self.may_return(uid) and not self._mortal(uid)]
         views = {node: [uid for uid in same if uid in uids] for node, uids in answers.items()}
         first = next(iter(views), "")
@@ -443,7 +448,7 @@ class Oracle:
     def _nothing_extra(self, key: bytes, shown: Iterable[str], present: list[Write]) -> None:
         history = self.of(key)
         happened = {write.uid: write for write in present}
-        # One that asked for fewer copies than a loss leaves may be gone; what it covered is back.
+        # A write with too few replicas to survive a loss may be gone, exposing what it covered.
         happened.update(
             (write.uid, write)
             for write in history.writes
@@ -463,7 +468,7 @@ class Oracle:
             )  # fmt: skip
 
     def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:
-        """Owners of an arc hold byte-equal rows (I5): arc name -> owner -> key -> row."""
+        """Check that replicas have identical rows (I5): partition -> replica -> key -> row."""
         for arc, owners in owned.items():
             names = list(owners)
             for name in names[1:]:
@@ -477,7 +482,7 @@ class Oracle:
                         )
 
     def strays_at_rest(self, strays: Mapping[str, Iterable[bytes]]) -> None:
-        """No node holds object rows of arcs that it does not own (I5)."""
+        """Check that no node has object rows of partitions that it does not own (I5)."""
         for node, keys in strays.items():
             for key in keys:
                 self.accuse("I5", key, f"{node} holds a row for which it is not a replica")

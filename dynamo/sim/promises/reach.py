@@ -39,19 +39,19 @@ ANSWERS = (
     errors.Overloaded, errors.TooManySiblings, errors.DiskFull, errors.BadContext,
     errors.ConfigurationError, errors.KeyInvalid, errors.ValueTooLarge,
 )  # fmt: skip
-# How long until everybody has understood that a clock stood still.
+# The time that peers need to adjust to a clock that was frozen.
 UNDERSTOOD_MS = 2 * frames.Ages.WINDOW_MS + frames.Ages.MOMENT_MS
-SLACK_MS = 60  # turns of nodes, round trips, and the margin that a client keeps
-NOTICED_MS = 500  # on top of a suspicion: backlogs run off, clients try again
+SLACK_MS = 60  # for node turns, round trips and the client's safety margin
+NOTICED_MS = 500  # beyond the suspicion timeout, for backlogs to drain and clients to retry
 
 
 def is_cramped(config: Config) -> bool:
-    """Whether a few writes fill the tables of a node, which says "overloaded" then."""
+    """Whether a few writes fill a node's tables, so that it responds with OVERLOADED."""
     return config.pending_ops_max < 64 or config.pending_bytes_max < 4_096
 
 
 class Reach(Judge):
-    """No request fails while enough nodes are within reach."""
+    """Checks that no request fails while enough nodes are reachable."""
 
     numbers = ("I13",)
 
@@ -77,14 +77,14 @@ class Reach(Judge):
         if op.maybe_applied and is_cramped(world.config):
             return
         if op.started_ms < world.thawed_ms + UNDERSTOOD_MS:
-            return  # its frames look old for a while, and are dropped where somebody waits
+            return  # the thawed node's frames look old for a while, and are dropped as expired
         if not world.network.is_clear() or any(what.startswith("forced") for what in world.marks):
             return
         near = self._within_reach(client.name)
         if near is None:
             return
         if op.once and len(near) < len(world.hosts):
-            return  # an update waits for the node that it was given to, and for no other (T4)
+            return  # an update waits only for the node that it was sent to (T4)
         near = [name for name in near if world.census.inside(name)]
         if op.pin and (op.pin not in near or op.pin in world.clones.fronts):
             return
@@ -96,7 +96,7 @@ class Reach(Judge):
             )
 
     def _within_reach(self, client: str) -> list[str] | None:
-        """The nodes on the client's side of a clean cut; None if the cut is none."""
+        """Return the nodes on the client's side of a clean partition; None if it is not clean."""
         world = self.world
         joined = world.network.are_joined
         awake = [
@@ -119,7 +119,7 @@ class Reach(Judge):
         world = self.world
         time_ms = min(op.deadline_ms - op.started_ms, world.config.timeout_ms_max)
         if world.config.replica_timeout_ms < 2 * world.trip_ms:
-            return False  # owners count as silent before they can have answered
+            return False  # replicas time out before they can respond
         needed_ms = 3 * world.config.replica_timeout_ms + 6 * world.trip_ms + SLACK_MS
         return op.tries > silent and time_ms // op.tries >= needed_ms
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
-    """What keeps these nodes from being at rest: the invariant's number and why; or "", ""."""
+    """Return the invariant id and reason why these nodes are not at rest, or ("", "")."""
     for name in names:
         number, why = _restless(world, world.hosts[name], names)
         if number:
@@ -40,7 +40,7 @@ def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
 
 
 def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
-    """Whether a key is left that is deleted and nothing else."""
+    """Report any remaining key that has only tombstones."""
     for name in names:
         node = world.hosts[name].node
         for skey, _ in node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ():
@@ -58,14 +58,14 @@ def _unburied(world: World, names: Sequence[str]) -> tuple[str, str]:
 
 
 def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
-    """Whether the ring itself is still on its way somewhere, or known differently here and there.
+    """Report an unfinished ring change, or nodes that disagree on the cluster state.
 
-    Where a part is asked about, only what the part can settle alone is: nothing of a change.
+    This is skipped for a part of the ring, which cannot finish a change alone.
     """
     if len(names) < len(world.running):
         return "", ""
     rosters = {name: node.cluster for name in names if (node := world.hosts[name].node) is not None}
-    # Who is out of it is told nothing more.
+    # Departed nodes get no further updates.
     inside = [name for name in rosters if world.census.status(name) < LEFT]
     hashes = {name: rosters[name].hash for name in inside}
     if len(dict.fromkeys(hashes.values())) > 1:
@@ -96,7 +96,7 @@ def _restless(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]
     if node is None:
         return "I5", f"{name} is down"
     if world.census.status(name) >= LEFT:
-        # It serves nobody and knows nobody; what it had, the others have taken, or will not.
+        # It has no clients or peers. The others have taken its data, or never will.
         kept = node.hints.counts()
         return ("I9", f"{name} is out of the ring but keeps hints {kept}") if kept else ("", "")
     if not node.ready:
@@ -113,7 +113,7 @@ def _restless(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]
 
 
 def only_copy(hosts: Mapping[str, Host], name: str, only: bytes | None = None) -> bool:
-    """Whether this disk holds anything of any key (or of one) that no other disk holds."""
+    """Whether this disk has data for any key (or for `only`) that no other disk has."""
     mine = hosts[name].disk
     for skey in [only] if only is not None else mine.skeys():
         others: dvv.Clock = []

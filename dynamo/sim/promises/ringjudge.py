@@ -33,15 +33,15 @@ def _alone(host: Host, owners: tuple[str, ...]) -> bool:
 
 
 class Registers(Judge):
-    """Registers, wishes and records only rise, and switched versions form one chain."""
+    """Checks that registers, wishes and records never regress, and that versions form one chain."""
 
     numbers = ("I10", "I11")
     spaces = (RING,)
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        # Per arc every version that was switched to: (version, owners before, owners after).
-        self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # arc -> version -> new owners
+        # Every version that each partition has switched to.
+        self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # partition -> version -> owners
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, key), before in first.items():

@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
-HASHED_BYTES = 1 << 16  # at once: a call costs as much as hashing some hundred bytes
+HASHED_BYTES = 1 << 16  # per call, because a call costs as much as hashing a few hundred bytes
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Trace:
-    """What happened so far, as a hash."""
+    """A running hash of all events."""
 
     __slots__ = ("_hash", "_waiting")
 
@@ -22,7 +22,7 @@ class Trace:
         self._waiting = bytearray()
 
     def note(self, now_ms: int, event: tuple[Any, ...]) -> None:
-        """Something happened; it may be changed afterwards, as its bytes are taken now."""
+        """Record an event. It is encoded immediately, so it may be modified afterwards."""
         waiting = self._waiting
         waiting += _encode((now_ms, event))
         if len(waiting) > HASHED_BYTES:
@@ -31,7 +31,7 @@ class Trace:
 
     @property
     def digest(self) -> str:
-        """The hash of all of it."""
+        """The hash of all events so far."""
         self._hash.update(self._waiting)
         self._waiting.clear()
         return self._hash.hexdigest()

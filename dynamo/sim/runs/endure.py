@@ -34,7 +34,7 @@ from dynamo.sim.runs.profiles import Draw
 
 FLAP_MS = 250
 SERVE_MS = 4_000
-ACTS = 8  # what each node of the core is asked to do
+ACTS = 8  # actions sent to each node of the core
 
 
 class Endure:
@@ -56,8 +56,8 @@ class Endure:
         """Break the hosts that can be spared. Return False if there are none."""
         for host in self._world.hosts.values():
             if host.node is not None and host.disk.still_rotten():
-                host.disk.stepping = True  # the node reads, and finds what is damaged
-                host.node.scrub.read_all()  # who can be spared depends on what is known to be bad
+                host.disk.stepping = True  # the node reads, and finds any corruption
+                host.node.scrub.read_all()  # which hosts can be spared depends on known corruption
                 host.disk.stepping = False
         for name, how in self._drawn.broken:
             if name in self._world.hosts and self._can_spare(name):
@@ -77,8 +77,8 @@ class Endure:
         )
 
     def _is_served(self, arc: int, owners: tuple[str, ...], core: list[str]) -> bool:
-        # An owner that is not synced counts in no read, and becomes synced only with as many
-        # others that are (X1): the core must have those, too.
+        # An unsynced replica counts in no read, and needs enough synced replicas to become synced
+        # (X1). The core must include those too.
         config = self._world.config
         r, w = config.r or quorum(len(owners)), config.w or quorum(len(owners))
         needed = min(max(r, len(owners) - w + 1), len(owners) - 1)
@@ -101,7 +101,7 @@ class Endure:
         elif how == "deaf":
             world.network.cut(one_way(others, [name]), False)
         else:
-            # It takes puts whose clients hear nothing, and try elsewhere: one put, two dots (D5).
+            # It accepts puts whose clients get no response and retry elsewhere: two dots (D5).
             world.oracle.unheard_ms = min(world.oracle.unheard_ms, world.now_ms)
             if how == "mute":
                 world.network.cut(one_way([name], others), False)
@@ -120,10 +120,10 @@ class Endure:
             world.post(world.network.mend(world.now_ms, links, False))
         world.at(world.now_ms + FLAP_MS, self._flap, links, not cut)
 
-    # --- judging ------------------------------------------------------------------------------
+    # --- checking -----------------------------------------------------------------------------
 
     def agree(self, patience_ms: int) -> None:
-        """Let the core come to rest on its own."""
+        """Wait for the core to converge on its own."""
         world, core = self._world, self.core
         began_ms = world.now_ms
         while True:
@@ -139,9 +139,9 @@ class Endure:
                 return
 
     def serve(self) -> None:
-        """Every node of the core must answer."""
+        """Check that every node of the core serves requests."""
         world = self._world
-        # Frames of a host whose clock stood still look old until that is understood.
+        # Frames from a host whose clock was frozen look old until its peers adjust.
         world.run_until(max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS))
         until_ms = world.now_ms + SERVE_MS
         keys = max((habit.keys for habit in self._drawn.habits if habit is not None), default=1)
@@ -158,16 +158,16 @@ class Endure:
             )
             rng = random.Random(f"{world.seed}/core/{name}")
             asker = Client(f"core-{name}", habit, world, rng, until_ms)
-            # Its only seed is the node that it asks: dead ones would cost it 100 ms each, and
-            # requests may have no more than 300.
+            # Its only seed is the node under test. Each dead seed would cost 100 ms, and a request
+            # may have only 300.
             asker.engine = Engine([world.address_of[name]], rng)
             askers.append(asker)
             asker.begin(world.now_ms + 1, choose)
         world.run_until(until_ms + SERVE_MS // 2)
-        # A table of a few entries is full of writes that wait for a deaf node: heard, and so taken
-        # for UP, and silent. "Overloaded" is then the right answer.
-        # And in 200 ms, with frames that are lost, a quorum may not be heard: a get fails, and of a
-        # put nobody knows. Nor of one that such a table took in when little of that time was left.
+        # A tiny table fills with writes that wait for a deaf node, which is heard and so considered
+        # UP. OVERLOADED is then correct. With lost frames, a quorum may not respond within 200 ms:
+        # a get fails, and a put's outcome is unknown. So is that of a put admitted to such a table
+        # with little time left.
         config = world.config
         cramped = is_cramped(config)
         hard = cramped or not world.network.is_clear()
@@ -181,7 +181,7 @@ class Endure:
                 )
 
     def end(self) -> None:
-        """Everything is whole again."""
+        """End the phase and heal the world."""
         self._over = True
         self._world.heal()
 

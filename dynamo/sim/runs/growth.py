@@ -30,7 +30,7 @@ class Growth:
         self.steps: list[Step] = []
 
     def draw(self) -> tuple[Step, ...]:
-        """The steps of a seed, in order of time."""
+        """Generate the steps of a seed, in time order."""
         kinds = (self._recipe, self._moves, self._moves, self._crossing, self._regret)
         self._rng.choice(kinds)()
         return tuple(sorted(self.steps))
@@ -96,7 +96,7 @@ class Growth:
 
 
 def kinds(rng: random.Random) -> tuple[str, ...]:
-    """What goes wrong beside the changes; disks lose nothing but those that are given up."""
+    """Choose the faults that accompany the changes. Only abandoned disks lose data."""
     if rng.random() < 0.25:
         return ()
     share = rng.choice((0.15, 0.3, 0.6))

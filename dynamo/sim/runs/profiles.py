@@ -33,13 +33,13 @@ from dynamo.sim.hardware.network import Weather
 from dynamo.sim.promises.oracle import NEVER_MS
 from dynamo.sim.runs import growth
 
-FAULTS_TOLD = 20  # in the story of a draw
-# Faults of one process at a time, over a network without fault: there is no copy out of reach.
+FAULTS_TOLD = 20  # faults listed in a scenario's description
+# Faults of one process at a time on a reliable network, so that no replica is unreachable.
 SINGLE = ("kill", "before", "after", "sending", "loop", "unreadable", "fsync", "skew", "strobe")
 BESIDE_CLONES = ("kill", "after", "loop", "blackout", "pause", "split", "isolate", "slow")
-BROKEN = ("dead", "paused", "deaf", "mute", "flapping")  # how a host may stay for ever
+BROKEN = ("dead", "paused", "deaf", "mute", "flapping")  # ways in which a host may stay broken
 
-# Knobs at the ends of what is legal. Tables of one entry, batches of one row, patience of 1 ms.
+# Extreme but valid settings: tables of one entry, batches of one row, timeouts of 1 ms.
 EXTREMES: dict[str, tuple[int, ...]] = {
     "pending_ops_max": (2, 8),
     "pending_bytes_max": (1, 64),
@@ -51,7 +51,7 @@ EXTREMES: dict[str, tuple[int, ...]] = {
     "exchange_rows": (1,),
     "exchange_arcs": (1, 64),
     "exchange_ms": (60,),
-    "replica_timeout_ms": (12, 300),  # above the round trip: below it a ring cannot answer
+    "replica_timeout_ms": (12, 300),  # above the round trip, or the ring could not respond
     "hedge_ms_max": (1, 200),
     "background_timeout_ms": (20,),
     "timeout_ms_max": (200,),
@@ -62,7 +62,7 @@ EXTREMES: dict[str, tuple[int, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """Everything that a seed decides. Printed when it fails; parts may be replaced to shrink it."""
+    """Everything that a seed determines. It is printed on failure, and edited to shrink it."""
 
     seed: int
     nodes: int
@@ -72,24 +72,25 @@ class Draw:
     every_ms: int  # mean time between faults
     longest_ms: int  # a fault's longest duration
     load_ms: int
-    habits: tuple[Habit | None, ...]  # None: left out, the others keep their names
+    habits: tuple[Habit | None, ...]  # None: omitted, so that the others keep their names
     encode: bool
     split: bool
     notice_lost: bool
     work_ms: int
-    singly: bool  # one process down at a time, over a network without fault
+    singly: bool  # one process down at a time, on a reliable network
     profile: str = "default"
-    # What goes wrong, in place of what `kinds` would draw; `at_ms` counts from the first operation.
+    # Explicit faults that replace those from `kinds`. `at_ms` counts from the first operation.
     faults: tuple[Fault, ...] | None = None
     durability: str = "fsync"
-    interval_ms: int = 0  # at durability "interval": between two syncs
-    drift: tuple[int, ...] = ()  # how much too fast each monotonic clock is, in millionths
-    forced: tuple[tuple[str, float], ...] = ()  # points of `force`, and their chances
-    # Who stays broken for ever in the second phase, and how, as far as quorums allow; see `endure`.
+    interval_ms: int = 0  # the time between syncs at durability "interval"
+    # How fast each monotonic clock runs, in parts per million above true.
+    drift: tuple[int, ...] = ()
+    forced: tuple[tuple[str, float], ...] = ()  # points of `force`, and their probabilities
+    # Hosts that stay broken in the liveness phase, and how, if quorums allow; see `endure`.
     broken: tuple[tuple[str, str], ...] = ()
-    core_ms: int = 0  # how long clients go on in that phase
-    steps: tuple[Step, ...] = ()  # what people do to the ring; see `operators`
-    zones: tuple[str, ...] = ()  # given to the nodes in turn
+    core_ms: int = 0  # how long clients continue in that phase
+    steps: tuple[Step, ...] = ()  # operator actions; see `operators`
+    zones: tuple[str, ...] = ()  # assigned to the nodes round-robin
     watchers: int = 0  # clients that watch the groups and their keys
 
     @property
@@ -102,12 +103,12 @@ class Draw:
 
     @property
     def w(self) -> int:
-        """On how many disks a write is when it is acknowledged, at the least."""
+        """The minimum number of disks that hold a write when it is acknowledged."""
         return self.config.w or quorum(self.copies)
 
     @property
     def cuts(self) -> bool:
-        """Whether a copy of a put may be out of reach of those that are asked on a retry."""
+        """Whether a stored put may be unreachable for the nodes that handle its retry."""
         copies = self.copies
         overlap = min(self.config.r or copies, self.config.w or copies) >= quorum(copies)
         return not (self.singly and copies >= 3 and overlap)
@@ -120,7 +121,7 @@ class Draw:
 
     @property
     def buries(self) -> bool:
-        """Whether no tombstone may be left at rest; with long deadlines that would take long."""
+        """Whether all tombstones must be purged at rest. Long deadlines would make that slow."""
         return self.profile in ("deletes", "turnover", "groups")
 
     @property
@@ -134,12 +135,12 @@ class Draw:
         config = self.config
         waits_ms = config.suspicion_ms + 3 * config.probe_ms + 2 * config.background_timeout_ms
         rounds = 4 + config.partitions // config.exchange_arcs
-        if self.buries:  # three waits for each tombstone, and what comes back goes the next time
+        if self.buries:  # three waits per tombstone; one that returns is purged in the next round
             waits_ms += 8 * config.quiet_ms + 4_000
         return waits_ms + 4_000 + 4 * config.exchange_ms + rounds * 100
 
     def story(self) -> str:
-        """The draw in a few lines, without whatever is as usual."""
+        """Describe the scenario in a few lines, omitting defaults."""
         odd = [name for name in ("encode", "split", "notice_lost", "singly") if getattr(self, name)]
         lines = [
             f"seed {self.seed} ({self.profile}): {self.nodes} nodes, load {self.load_ms} ms, "
@@ -172,7 +173,7 @@ class Draw:
 
 
 def _told(fault: Fault) -> str:
-    """250 ms after the start: split n2 for 571 ms, n2 c2 | n1 n4 n3"""
+    """Describe a fault: "250 ms after the start: split n2 for 571 ms, n2 c2 | n1 n4 n3"."""
     text = f"{fault.at_ms} ms after the start: {fault.kind} {fault.host} for {fault.for_ms} ms"
     if fault.groups:
         text += ", " + " | ".join(" ".join(group) for group in fault.groups)
@@ -180,13 +181,13 @@ def _told(fault: Fault) -> str:
 
 
 def _step_told(step: Step) -> str:
-    """after 812 ms join n6 n7"""
+    """Describe an operator step: "after 812 ms join n6 n7"."""
     weight = f" to {step.weight}" if step.verb == "reweight" else ""
     return f"after {step.at_ms} ms {' '.join((step.verb, *step.names))}{weight}"
 
 
 def _unusual(thing: Any) -> str:
-    """What differs from its default in a dataclass or a named tuple: name and value."""
+    """List the fields of a dataclass or named tuple that differ from their defaults."""
     if isinstance(thing, tuple):
         usual: dict[str, Any] = getattr(thing, "_field_defaults", {})
         there = {name: getattr(thing, name) for name in getattr(thing, "_fields", ())}
@@ -217,7 +218,7 @@ def short(seed: int) -> Draw:
 
 
 def default(seed: int) -> Draw:
-    """What campaigns run: long enough for one thing to follow from another."""
+    """The scenario for campaigns: long enough for faults to interact."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 3, 4, 5, 5, 5, 6, 7))
     drawn = _drawn(seed, rng, nodes, "default")
@@ -269,8 +270,7 @@ def conditions(seed: int) -> Draw:
 
 
 def membership(seed: int) -> Draw:
-    """A ring that changes. What disks lose is left to the other profiles, but for those that are
-    given up with their machines."""
+    """A changing ring. Disks lose data only when their machines are abandoned."""
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 4, 5, 5, 6))
     drawn = _drawn(seed, rng, nodes, "membership")
@@ -296,8 +296,10 @@ def membership(seed: int) -> Draw:
 
 
 def deletes(seed: int) -> Draw:
-    """Create, delete and create again. Deadlines are short, so that what was deleted is collected
-    within a second or two, in the middle of everything else."""
+    """Keys are created, deleted and recreated.
+
+    Deadlines are short, so tombstones are purged within a second or two, during the other activity.
+    """
     rng = random.Random(f"{seed}/draw")
     nodes = rng.choice((3, 3, 4, 5, 5, 6))
     drawn = _drawn(seed, rng, nodes, "deletes")
@@ -322,8 +324,10 @@ def turnover(seed: int) -> Draw:
 
 
 def returns(seed: int) -> Draw:
-    """Nodes that were cut off are removed and come back, with writes that only they have, and with
-    keys that were deleted and collected meanwhile."""
+    """Isolated nodes are removed and then return.
+
+    They have writes that exist nowhere else, and keys that were deleted and purged meanwhile.
+    """
     drawn, rng = turnover(seed), random.Random(f"{seed}/returns")
     cut = (rng.choice([f"n{number}" for number in range(1, 6)]),)
     steps = (Step(rng.randrange(500, 2_000), "expel", cut),)
@@ -363,7 +367,7 @@ def groups(seed: int) -> Draw:
 
 
 def _brief(rng: random.Random, config: Config) -> Config:
-    """Deadlines so short that tombstones go within a second or two."""
+    """Shorten the deadlines so that tombstones are purged within a second or two."""
     return replace(
         config, timeout_ms_max=rng.choice((150, 300, 600)),
         background_timeout_ms=rng.choice((50, 150, 400)), exchange_ms=rng.choice((60, 200, 1_000)),
@@ -372,7 +376,7 @@ def _brief(rng: random.Random, config: Config) -> Config:
 
 
 def _deleting(rng: random.Random, habit: Habit) -> Habit:
-    """The same client, most of whose work is to delete and to write again."""
+    """Return the same client, changed to mostly delete and rewrite keys."""
     if habit.loner:
         return habit
     kept = {name: weight // 4 for name, weight in habit.weights.items()}
@@ -382,7 +386,7 @@ def _deleting(rng: random.Random, habit: Habit) -> Habit:
 
 
 def clones(seed: int) -> Draw:
-    """Second processes under the names of nodes, while processes die and links are cut."""
+    """Clones of nodes, combined with crashes and network faults."""
     drawn, rng = short(seed), random.Random(f"{seed}/clones")
     patience_ms = drawn.config.probe_timeout_ms + 200
     config = replace(drawn.config, n=3, r=0, w=0, suspicion_ms=patience_ms, gossip_ms=100)
@@ -406,17 +410,17 @@ IN_TURN = ("short", "membership", "deletes")
 
 
 def in_turn(seed: int) -> Draw:
-    """A draw of the profile whose turn it is: together they go wherever rings go."""
+    """Rotate through the profiles by seed, so that a campaign covers all of them."""
     return PROFILES[IN_TURN[seed % len(IN_TURN)]](seed)
 
 
 def draw(seed: int, profile: str = "default") -> Draw:
-    """What this seed runs."""
+    """Return the scenario for a seed and profile."""
     return PROFILES[profile](seed)
 
 
 def _longest_ms(drawn: Draw) -> int:
-    # Where retries are judged, nobody stays away for longer than ids of puts are remembered.
+    # Where retries are checked, no node stays down for longer than put ids are remembered.
     return 1_500 if drawn.singly else NEVER_MS
 
 
@@ -428,7 +432,7 @@ def _drawn(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
     weather, kinds = _weather(rng), _kinds(seed, rng, config, nodes, durability)
     singly = rng.random() < 0.15
     if singly:
-        # What retries leave behind is judged here, and not excused.
+        # Duplicates from retries are violations here, and are not excused.
         weather, kinds, durability = Weather(), SINGLE, "fsync"
     encode = seed % 8 == 7
     if encode and not singly and rng.random() < 0.6:
@@ -474,11 +478,10 @@ def _broken(rng: random.Random, names: list[str]) -> tuple[tuple[str, str], ...]
 
 
 def _extreme(rng: random.Random, config: Config) -> Config:
-    """One to three knobs at one of their ends.
+    """Set one to three settings to extreme values.
 
-    `ids_max` is what D5 stands on: a put whose id was forgotten may be minted a second time, and
-    then lives beside whatever replaced it. The oracle counts that as a retry sibling, as it does
-    with a copy that comes back.
+    D5 depends on `ids_max`. A put whose id was forgotten may get a second dot, and become a sibling
+    of its replacement. The oracle counts that as a retry sibling, like a duplicate that reappears.
     """
     names = list(EXTREMES)
     changes = {name: rng.choice(EXTREMES[name]) for name in rng.sample(names, rng.randrange(1, 4))}
@@ -488,7 +491,7 @@ def _extreme(rng: random.Random, config: Config) -> Config:
 def _config(rng: random.Random, nodes: int, n: int, long: bool) -> Config:
     copies = min(n, nodes)
     r, w = rng.choice(((0, 0), (0, 0), (0, 0), (1, copies), (copies, 1), (1, 1)))
-    # Long runs are nearer to what a ring is configured to: else half of them is small talk.
+    # Long runs use more realistic settings. Otherwise half of their messages would be probes.
     probe_ms = rng.choice((300, 1_000, 1_000, 2_000) if long else (50, 100, 300))
     probe_timeout_ms = rng.choice((20, 40))
     return Config(
@@ -536,7 +539,8 @@ def _kinds(
     w = config.w or quorum(copies)
     share = rng.choice((0.1, 0.3, 0.5))
     kinds = [kind for kind in KINDS if kind != "block" and rng.random() < share]
-    if random.Random(f"{seed}/block").random() < share:  # drawn apart: older seeds stay as they are
+    # A separate generator keeps older seeds unchanged.
+    if random.Random(f"{seed}/block").random() < share:
         kinds.append("block")
     if w < 2 or copies < 2:
         kinds = [kind for kind in kinds if kind not in LOSSES]

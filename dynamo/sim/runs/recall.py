@@ -13,7 +13,7 @@ from typing import Any
 from dynamo.core.cluster import ring
 from dynamo.core.values import context, dvv
 
-KEPT = 4_096  # results of each
+KEPT = 4_096  # results per function
 RECALLED: tuple[tuple[Any, str], ...] = (
     (ring, "storage_key"),
     (ring, "arc_of"),
@@ -23,7 +23,7 @@ RECALLED: tuple[tuple[Any, str], ...] = (
 
 
 class Recall:
-    """While it is entered, the functions of `RECALLED` remember."""
+    """A context manager that memoizes the functions in `RECALLED`."""
 
     def __enter__(self) -> Recall:
         self._real = [getattr(module, name) for module, name in RECALLED]

@@ -37,7 +37,7 @@ COLUMNS = 100
 
 
 class NotARegression(ValueError):
-    """A file that is none; the text says what is wrong with it and what is allowed."""
+    """An invalid regression file. The message says what is wrong and what is allowed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,13 +59,13 @@ class Regression:
 
 
 def plain(drawn: Draw) -> dict[str, Any]:
-    """A draw in the types that JSON has."""
+    """Convert a scenario to JSON types."""
     found: dict[str, Any] = msgspec.to_builtins(drawn)
     return found
 
 
 def from_plain(given: object) -> Draw:
-    """The draw again; ValueError for anything that is none."""
+    """Convert JSON types back to a scenario. Raises ValueError if they are invalid."""
     if isinstance(given, Mapping):
         _nothing_unknown("draw", given, Draw)
         config = given.get("config")
@@ -88,7 +88,7 @@ def _nothing_unknown(where: str, given: Mapping[str, Any], kind: type[Any]) -> N
 
 
 def write(regression: Regression) -> str:
-    """The text of the file: JSON that a person can read, one fault a line."""
+    """Return the file's text: readable JSON with one fault per line."""
     found = {
         field.name: getattr(regression, field.name)
         for field in fields(Regression)
@@ -98,7 +98,7 @@ def write(regression: Regression) -> str:
 
 
 def read(text: str, name: str = "the file") -> Regression:
-    """What such a file says. Raises NotARegression, which names the file and what is wrong."""
+    """Parse a regression file. Raises NotARegression, which names the file and the problem."""
     try:
         given = json.loads(text)
     except ValueError as error:
@@ -116,7 +116,7 @@ def read(text: str, name: str = "the file") -> Regression:
 
 
 def _pretty(thing: Any, indent: str) -> str:
-    """JSON as a person would write it: short fields fill a line, rows get one each."""
+    """Format JSON for reading: short fields share a line, and each row has its own."""
     flat = json.dumps(thing, ensure_ascii=False)
     if not isinstance(thing, dict | list | tuple) or len(indent) + len(flat) <= COLUMNS - 16:
         return flat
@@ -130,7 +130,7 @@ def _pretty(thing: Any, indent: str) -> str:
 
 
 def _filled(items: list[str], indent: str) -> list[str]:
-    """Items joined to lines of at most COLUMNS; what is longer than a line stays alone."""
+    """Join items into lines of at most COLUMNS. A longer item gets its own line."""
     lines: list[str] = []
     for item in items:
         last = lines[-1] if lines else "\n"

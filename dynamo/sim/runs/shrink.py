@@ -33,9 +33,9 @@ from dynamo.sim.runs.regress import plain
 from dynamo.sim.runs.simulation import Draw, faults_of
 
 STILL = Weather(jitter_ms=0)
-CHANCES = 3  # seeds under which a large cut is tried
-FURTHER = 1_000_003  # to the next of those
-SLACK = 1.02  # a plainer draw may cost this much more events
+CHANCES = 3  # seeds with which a large reduction is tried
+FURTHER = 1_000_003  # the distance between those seeds
+SLACK = 1.02  # a simpler scenario may have this many times more events
 
 Trying = Generator[Draw, "Trial", bool]
 Steps = Generator[Draw, "Trial", None]
@@ -44,9 +44,9 @@ Steps = Generator[Draw, "Trial", None]
 class Trial(NamedTuple):
     """The result of running one candidate."""
 
-    numbers: tuple[str, ...]  # promises that broke
+    numbers: tuple[str, ...]  # the violated invariants
     events: int
-    broke_ms: int = -1  # when the first was seen to be broken
+    broke_ms: int = -1  # when the first violation was detected
 
 
 class Shrinker:
@@ -56,17 +56,17 @@ class Shrinker:
         self.number = number
         self.original = self.best = drawn
         self.first = self.trial = first
-        self.what = ""  # what is being left out, for people who wait
+        self.what = ""  # the current reduction, for progress output
         self.tried = 0
         self._seen: dict[str, None] = {}
 
     @property
     def share(self) -> float:
-        """Events that are left, of those that there were."""
+        """The fraction of the original events that remains."""
         return self.trial.events / max(1, self.first.events)
 
     def steps(self) -> Steps:
-        """Candidates, most promising first; ends when a whole round has made nothing smaller."""
+        """Yield candidates, most promising first, until a whole round makes no progress."""
         self._seen[_key(self.best)] = None
         yield from self._try(replace(self.best, faults=faults_of(self.best)))
         passes: dict[str, Callable[[], Steps]] = {
@@ -90,9 +90,9 @@ class Shrinker:
                 return
 
     def _try(self, candidate: Draw, chances: int = 1, slack: float = 1.0) -> Trying:
-        """Whether the candidate, perhaps under another seed, fails as it should; then it is kept.
+        """Keep the candidate if it still fails, possibly with another seed, and return whether so.
 
-        `slack` is for what makes a draw plainer and not shorter.
+        `slack` allows for reductions that make a scenario simpler but not shorter.
         """
         for chance in range(chances):
             drawn = replace(candidate, seed=candidate.seed + chance * FURTHER)
@@ -116,10 +116,10 @@ class Shrinker:
         for candidate in candidates:
             yield from self._try(candidate, slack=SLACK)
 
-    # --- large cuts -----------------------------------------------------------------------------
+    # --- large reductions -----------------------------------------------------------------------
 
     def _time(self) -> Steps:
-        """A shorter load: up to where it broke, then by halves."""
+        """Shorten the load: first to the time of the violation, then by halves."""
         load_ms = self.best.load_ms
         if 0 <= self.trial.broke_ms < load_ms:
             yield from self._try(replace(self.best, load_ms=self.trial.broke_ms))
@@ -131,7 +131,7 @@ class Shrinker:
                 return
 
     def _clients(self) -> Steps:
-        """One client alone, else two, else one fewer at a time."""
+        """Try one client, then two, then removing one at a time."""
         there = [i for i, habit in enumerate(self.best.habits) if habit is not None]
         if len(there) > 1:
             alone = (self._with_clients([i]) for i in there)
@@ -153,7 +153,7 @@ class Shrinker:
         )
 
     def _faults(self) -> Steps:
-        """Delta debugging: none, then without one half, a quarter, ... each single one."""
+        """Delta debugging: remove all faults, then halves, quarters, and finally single ones."""
         yield from self._try(replace(self.best, faults=()), CHANCES)
         parts = 2
         while (count := len(self._given())) and parts <= 2 * count:
@@ -170,7 +170,7 @@ class Shrinker:
             if size == 1 and not smaller:
                 break
             parts = parts if smaller else parts * 2
-        # What is given is played; the kinds to draw from are only told.
+        # Only the explicit faults are injected. `kinds` is just for the description.
         kinds = tuple(dict.fromkeys(fault.kind for fault in self._given()))
         yield from self._try(replace(self.best, kinds=kinds))
 
@@ -178,7 +178,7 @@ class Shrinker:
         return self.best.faults or ()
 
     def _nodes(self) -> Steps:
-        """Fewer nodes, the last ones first; what named those that are gone goes with them."""
+        """Remove nodes, last first, along with everything that refers to them."""
         for nodes in range(1, self.best.nodes):
             names = [f"n{i + 1}" for i in range(nodes)]
             faults = tuple(fault for fault in self._given() if fault.host in names)
@@ -188,7 +188,9 @@ class Shrinker:
                 return
 
     def _quiet(self) -> Steps:
-        """Probes and comparisons as rare as the failure allows: they are most of the events."""
+        """Make probes and syncs as rare as the failure allows, since they are most of the
+        events.
+        """
         config = self.best.config
         slow = {"probe_ms": 1_000, "exchange_ms": 10_000, "partitions": 1}
         for names in (list(slow), *([name] for name in slow)):
@@ -203,12 +205,12 @@ class Shrinker:
     def _config(self, changes: dict[str, int], chances: int = 1, slack: float = 1.0) -> Trying:
         try:
             config = replace(self.best.config, **changes)
-        except ValueError:  # knobs that exclude each other
+        except ValueError:  # incompatible settings
             return False
         return (yield from self._try(replace(self.best, config=config), chances, slack))
 
     def _weather(self) -> Steps:
-        """Frames that arrive in order, once, after one millisecond; else one trouble fewer."""
+        """Try in-order delivery after 1 ms, and otherwise remove one network problem at a time."""
         for weather in (STILL, Weather()):
             if self.best.weather == STILL:
                 return
@@ -219,7 +221,7 @@ class Shrinker:
             for name in [field.name for field in fields(Weather)]
         )
 
-    # --- small cuts -----------------------------------------------------------------------------
+    # --- small reductions -----------------------------------------------------------------------
 
     def _acts(self) -> Steps:
         """Fewer operations: each client stops after one, two, four, ..."""
@@ -237,7 +239,7 @@ class Shrinker:
                 return
 
     def _knobs(self) -> Steps:
-        """Ordinary knobs, and a world without oddities."""
+        """Reset settings and world options to their defaults."""
         usual = Config()
         for name in [field.name for field in fields(Config)]:
             if name not in ("probe_ms", "exchange_ms", "partitions", "n"):
@@ -246,7 +248,7 @@ class Shrinker:
         ordinary.update(_defaults(Draw, "profile", "faults"))
         for name, value in ordinary.items():
             yield from self._try(self._with(name, value), slack=SLACK)
-            # Not all of the forced points, say, but some of them.
+            # If a tuple, such as the forced points, cannot be emptied, remove single items.
             items = getattr(self.best, name)
             for item in items if isinstance(items, tuple) else ():
                 left = tuple(other for other in getattr(self.best, name) if other != item)
@@ -256,7 +258,7 @@ class Shrinker:
         return replace(self.best, **{name: value})
 
     def _habits(self) -> Steps:
-        """Clients that do fewer kinds of things, and nothing fancy."""
+        """Reduce the clients' kinds of actions, and reset their options."""
         ordinary = _defaults(Habit, "keys", "think_ms", "timeout_ms", "loner", "acts")
         for i in range(len(self.best.habits)):
             if (habit := self.best.habits[i]) is None:
@@ -270,7 +272,7 @@ class Shrinker:
                 yield from self._try(self._with_habit(i, **{name: value}), slack=SLACK)
 
     def _details(self) -> Steps:
-        """Faults that last no longer, and cut off no more, than they must."""
+        """Minimise each fault's duration and the hosts that it affects."""
         for i in range(len(self._given())):
             fault = self._given()[i]
             for for_ms in (1, 10, 100, fault.for_ms // 2):
@@ -308,7 +310,7 @@ def _narrowed(keys: int, habit: Habit) -> Habit:
 
 
 def _defaults(kind: type[Any], *but: str) -> dict[str, Any]:
-    """The fields of a dataclass that have a default value, and it."""
+    """Return the default values of a dataclass's fields."""
     return {
         field.name: field.default
         for field in fields(kind)
@@ -326,5 +328,5 @@ def _below(top: int) -> Iterator[int]:
 
 
 def _key(drawn: Draw) -> str:
-    """A draw as text, to recognise it. The profile's name is no part of the run."""
+    """Return a scenario as text, to detect repeats. The profile name does not affect the run."""
     return repr({**plain(drawn), "profile": ""})

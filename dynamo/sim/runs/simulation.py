@@ -41,7 +41,7 @@ from dynamo.sim.runs.story import tell
 __all__ = ["Draw", "Report", "draw", "faults_of", "run"]
 
 STORY_LINES = 60
-DRAIN_ROUNDS_MAX = 64  # a client may go on with what it is doing, a scan for rather long
+DRAIN_ROUNDS_MAX = 64  # a client may finish its current action, which for a scan takes a while
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class Report:
         lines += [f"  {violation}" for violation in self.violations[:12]]
         key = next((violation.key for violation in self.violations if violation.key), b"")
         if key and not self.world.log:
-            # Once more with a log: a run is cheaper than keeping one that nobody reads.
+            # Rerun with a log. That is cheaper than logging every run.
             lines.append(tell(run(self.draw, logging=True).world, key, STORY_LINES))
         if self.draw == draw(self.draw.seed, self.draw.profile):
             seed, profile = self.draw.seed, self.draw.profile
@@ -113,7 +113,7 @@ def run(
             verdict.judge(world, lambda: _rest(drawn, world), drawn.rest_ms)
         except Enough:
             pass
-        except Exception as error:  # a node or a session that raises is a finding like any other
+        except Exception as error:  # an exception from a node or client is a violation too
             where = traceback.extract_tb(error.__traceback__)[-1]
             text = f"{type(error).__name__} in {where.name}, line {where.lineno}: {error}"
             with suppress(Enough):
@@ -156,11 +156,11 @@ def faults_of(drawn: Draw) -> tuple[Fault, ...]:
 
 
 def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> Observers:
-    """Clients at work: through the storm, then beside hosts that stay broken, until all ended."""
+    """Run the clients through the fault and liveness phases, until all have finished."""
     for name in drawn.names:
         world.start(name)
     world.network.weather = Weather()
-    world.run_until(300)  # every node hears every other, as a ring that just started
+    world.run_until(300)  # let all nodes hear from each other
     if any(habit and "last" in habit.weights for habit in drawn.habits):
         establish(world)
     world.network.weather = drawn.weather
@@ -195,9 +195,9 @@ def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> O
 
 
 def _drain(world: World, until_ms: int) -> None:
-    """Run to the end of the load, and until clients have learnt how what they began has ended.
+    """Run to the end of the load, and until clients know the outcomes of their operations.
 
-    That is before all is healed. Something that is overdue is not waited for.
+    This happens before healing. Overdue operations are not waited for.
     """
     world.run_until(until_ms)
     for _ in range(DRAIN_ROUNDS_MAX):
@@ -217,11 +217,12 @@ def _detector(drawn: Draw, world: World, until_ms: int) -> None:
 
 
 def _patience_ms(drawn: Draw, world: World) -> int:
-    """How long a ring without faults may take to come to rest, with all that there is to repair."""
-    storm_ms = drawn.config.suspicion_ms + drawn.weather.straggle_ms  # frames that are still late
+    """Return the time that a healed ring may take to converge, including all repairs."""
+    # Frames that are still delayed.
+    storm_ms = drawn.config.suspicion_ms + drawn.weather.straggle_ms
     if "freeze" in drawn.kinds:
-        storm_ms += 2 * Ages.WINDOW_MS  # until a clock that stood still is understood
-    if drawn.steps:  # a change that was just committed is carried out, arc by arc, at its rate
+        storm_ms += 2 * Ages.WINDOW_MS  # until peers adjust to a frozen clock
+    if drawn.steps:  # a newly committed change must finish at its rate limit
         storm_ms += 30_000 + 100 * drawn.config.partitions
         size = max(host.disk.object_bytes for host in world.hosts.values())
         storm_ms += 1_000 * size * len(drawn.steps) // drawn.config.transfer_bytes_per_s
@@ -238,13 +239,13 @@ def _hurried(world: World) -> list[Scrub]:
 
 
 def _rest(drawn: Draw, world: World) -> int:
-    """Run until the ring is at rest; how long that took, or -1 if it does not come to rest."""
+    """Run until the ring converges. Return the time taken, or -1 if it does not converge."""
     began_ms = world.now_ms
     patience_ms = _patience_ms(drawn, world)
     scrubs = _hurried(world)
     if drawn.weather.straggle:
-        # Frames of the storm are still on their way; those of earlier lives can silence a node
-        # that lost its disk, and with it its start counter, for as long as a suspicion.
+        # Frames from the fault phase are still in flight. Those from earlier boots can make peers
+        # ignore a node that lost its disk and boot counter, for one suspicion timeout.
         world.run_until(began_ms + drawn.weather.straggle_ms + drawn.config.suspicion_ms)
     while True:
         world.run_until(world.now_ms + 50)

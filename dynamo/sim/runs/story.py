@@ -31,7 +31,7 @@ from dynamo.sim.runs.wording import Names, fault_in_words, listed, writes_in_wor
 
 _HIDDEN = ("node", "step", "client")
 
-Line = tuple[int, str, list[str], str]  # when, who, to whom, what
+Line = tuple[int, str, list[str], str]  # time, sender, receivers, text
 
 
 def tell(world: World, key: bytes, last: int = 80) -> str:
@@ -55,7 +55,7 @@ def _laid_out(line: Line) -> str:
 
 
 class _Teller:
-    """Goes through the log of a world once, and keeps what concerns one key."""
+    """Reads a world's log once, and keeps the events that concern one key."""
 
     def __init__(self, world: World, key: bytes) -> None:
         self.world = world
@@ -65,9 +65,9 @@ class _Teller:
         self._client_asks: dict[tuple[str, int], None] = {}
         self._peer_asks: dict[int, str] = {}  # request -> the write it is about, "" for none
         self._lines: list[Line] = []
-        self._met: dict[str, None] = {}  # writes that the story mentions
+        self._met: dict[str, None] = {}  # writes that the timeline mentions
 
-    # --- what happened --------------------------------------------------------------------------
+    # --- events ---------------------------------------------------------------------------------
 
     def lines(self) -> list[Line]:
         """Describe the key's events up to the first violation."""
@@ -120,10 +120,10 @@ class _Teller:
         lines += writes_in_words(self.world, sorted(writes, key=lambda write: write.begun_ms))
         return [*lines, *self.names.legend()]
 
-    # --- messages in words ----------------------------------------------------------------------
+    # --- describing messages --------------------------------------------------------------------
 
     def _message(self, source: str, target: str, message: Message) -> str:
-        """What a message says about the key; "" if nothing."""
+        """Describe a message's effect on the key, or return "" if it has none."""
         if isinstance(message, m.Forward):
             words = self._request(unpack(message.request, m.FROM_CLIENT))
             if words:
@@ -251,7 +251,7 @@ class _Teller:
             return f"holds another row: {self._clock(brought[0])}"
         return "wants the row" if skey in message.want else ""
 
-    # --- values in words ------------------------------------------------------------------------
+    # --- describing values ----------------------------------------------------------------------
 
     def _uid(self, put_id: bytes) -> str:
         uid = self.world.uids.get(put_id, put_id.hex())
@@ -278,7 +278,7 @@ class _Teller:
         return "a value", self.names.of(actor)
 
     def _clock(self, obj: bytes) -> str:
-        """A clock: its values with their dots, and what is known beyond them."""
+        """Describe a clock: its values with their dots, and the dots that it has superseded."""
         if not obj:
             return "nothing"
         held, past = [], []

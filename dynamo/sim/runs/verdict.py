@@ -33,14 +33,14 @@ from dynamo.sim.promises.lasting import lasting_of
 from dynamo.sim.promises.merging import merging_of
 from dynamo.sim.promises.reach import UNDERSTOOD_MS
 
-BUSY_WRITES = 5  # a key with as many writes is read through every node
+BUSY_WRITES = 5  # a key with this many writes is read through every node
 READ_MS = 2_000
 INSPECT_MS = 20
-INSPECTIONS_MAX = 100  # deleted rows may go a few at a time
-# Beyond the longest wait for a lost message: for a page of a peer that was slow.
+INSPECTIONS_MAX = 100  # deleted rows may be purged a few at a time
+# Longer than the longest timeout for a lost message, that of a slow peer's page.
 DRAIN_MS = 2_000 + (WALK_TIMEOUT_MS << LATE_MAX)
 
-CLOCKS_OFF_MS = 200  # what nodes know of each other's clocks is as old as answers take
+CLOCKS_OFF_MS = 200  # peer clock readings are stale by the response latency
 
 Rows = dict[str, dict[bytes, bytes]]  # host -> storage key -> record
 
@@ -62,7 +62,7 @@ def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> N
     rest()
     rows = {name: dict(world.hosts[name].disk.scan(OBJECTS)) for name in world.running}
     dead_at = cache(partial(_dead, world))
-    # A node that has just started may have followed its own clock until it heard of the others'.
+    # A node that has just started may have used its own clock until it heard from its peers.
     after = _ring_times(world, began_ms)
     ring_ms = {name: min(at_ms, after.get(name, at_ms)) for name, at_ms in before.items()}
     for key in keys:
@@ -84,13 +84,13 @@ def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> N
 
 
 def _judge_clocks(world: World) -> None:
-    """L3: all nodes have one ring time, the median of their wall clocks."""
+    """Check that all nodes have the same ring time, the median of their wall clocks (L3)."""
     hosts = [
         host
         for name, host in world.hosts.items()
         if host.node is not None and world.census.status(name) < LEFT
     ]
-    # Until all have asked each other once more, and were understood.
+    # Wait until all nodes have probed each other again, after adjusting to any frozen clock.
     heard_ms = max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS) + 3 * world.config.probe_ms
     world.run_until(heard_ms)
     median_ms = sorted(host.wall_ms for host in hosts)[(len(hosts) - 1) // 2]
@@ -124,7 +124,7 @@ def _is_named_lost(world: World, key: bytes) -> bool:
 
 
 def _inspect(world: World, keys: list[bytes]) -> None:
-    """Ask every node about itself, and about the key that most was written to."""
+    """Query every node's status, and its view of the most frequently written key."""
     operator = Inspector(world)
     busiest = sorted(keys, key=lambda key: -len(world.oracle.writes_of(key)))[:1]
     for _ in range(INSPECTIONS_MAX):
@@ -134,7 +134,7 @@ def _inspect(world: World, keys: list[bytes]) -> None:
                 operator.ask(name, what)
         world.run_until(world.now_ms + INSPECT_MS)
         if _rows(world) == before:
-            break  # else deleted rows were collected while answers were on their way
+            break  # otherwise tombstones were purged while the responses were in flight
     operator.judge(busiest)
 
 
@@ -162,7 +162,7 @@ def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
         many = len(world.oracle.writes_of(key)) >= BUSY_WRITES
         for name in names if many else rng.sample(names, min(2, len(names))):
             asked[name].append(key)
-    # A node whose clock stood still is heard again some seconds later.
+    # Peers accept frames from a node whose clock was frozen only after a few seconds.
     until_ms = max(world.now_ms, world.thawed_ms + UNDERSTOOD_MS) + read_ms
     for name, reader in readers.items():
         reader.read(asked[name], until_ms)
@@ -202,7 +202,7 @@ def _judge_key(
         values = dvv.values_of(clock_of(record[CHECK_BYTES:]))
         named = [world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex()) for value in values]
         held.update(dict.fromkeys(named))
-        # A row may hold a second dot of a superseded put, which readers do not get to see (D5).
+        # A row may hold a second dot of a superseded put, which is hidden from readers (D5).
         views[f"the disk of {name}"] = [
             world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex())
             for value in dvv.live(clock_of(record[CHECK_BYTES:]), 0, dead)
@@ -222,7 +222,7 @@ def _judge_key(
             for _, payload, *_ in answer:
                 found.update(dict.fromkeys(elements(payload)))
     if any(host.disk.peek(ASIDE, skey) for host in world.hosts.values()):
-        world.mark("keys left to people")  # nobody can tell what of it was deleted
+        world.mark("keys left to people")  # it is unknown which values were deleted
     else:
         oracle.at_rest(key, views, list(held))
     if key.startswith(SET_PREFIX) and any(key in reader.answers for reader in readers):
@@ -230,7 +230,7 @@ def _judge_key(
 
 
 def _dead(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
-    """The ids of superseded puts that any of these remembers."""
+    """Return the superseded put ids that any of these replicas remembers."""
     nodes = [world.hosts[name].node for name in owners]
     return {put_id: None for node in nodes if node is not None for put_id in node.replica.dead}
 

@@ -40,13 +40,13 @@ _FAULTS = {
 }
 
 
-# What the last parts of a story begin with.
+# The headings of a timeline's final sections.
 KNOWN = "What the clients know of these writes:"
 NAMES = "Names"
 
 
 def listed(things: Iterable[object]) -> str:
-    """One, two and three."""
+    """Format a list as "one, two and three"."""
     words = list(map(str, things))
     if len(words) < 2:
         return "".join(words)
@@ -75,7 +75,7 @@ def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
 
 
 class Names:
-    """Short names for actors, in the order in which a story meets them."""
+    """Short names for actors, in order of appearance in a timeline."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -89,11 +89,11 @@ class Names:
         return self._letters.setdefault(actor, letter)
 
     def note(self, actor: bytes, node: str) -> None:
-        """This node was seen to write under it."""
+        """Record that a node wrote with this actor."""
         self._nodes.setdefault(actor, node)
 
     def in_words(self, text: str) -> str:
-        """A text with letters in place of actors."""
+        """Replace the actors in a text with their letters."""
         return _ACTOR.sub(lambda found: self.of(bytes.fromhex(found[0])), text)
 
     def legend(self) -> list[str]:
@@ -109,7 +109,7 @@ class Names:
 
 
 def writes_in_words(world: World, writes: Sequence[Write]) -> list[str]:
-    """What became of these writes, as their clients know it."""
+    """Describe the outcomes of these writes, as their clients know them."""
     if not writes:
         return []
     said = {OK: "acknowledged", INFO: "outcome unknown", OPEN: "in flight"}

@@ -65,9 +65,9 @@ class Catch(NamedTuple):
     """How an entry was caught."""
 
     seeds: int  # how many seeds it took, this one included
-    number: str  # of the promise that was seen broken first
+    number: str  # the first violated invariant
     seed: int
-    text: str  # what the oracle said
+    text: str  # the oracle's description
 
 
 def hunt(
@@ -77,7 +77,7 @@ def hunt(
     for seed in range(start, start + seeds_max):
         drawn = entry.draw(seed, profile)
         number, text = provoke(entry, drawn)
-        # A seed that fails by itself proves nothing.
+        # A seed that also fails without the bug proves nothing.
         if entry.is_shown_by(number, text) and not run(drawn, brief=True).violations:
             return Catch(seed - start + 1, number, seed, text)
     return None
@@ -96,7 +96,7 @@ def provoke(entry: Entry, drawn: Draw) -> tuple[str, str]:
 
 
 def _differs(report: Report, again: Report) -> str:
-    """I16: one seed, one trace."""
+    """Describe any difference between two runs of one seed (I16)."""
     if report.digest == again.digest:
         return ""
     return (

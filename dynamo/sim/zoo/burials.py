@@ -104,7 +104,7 @@ def collected_while_an_owner_is_away(plant: Plant) -> None:
     plant.set(TombstoneGC, "_ask", _ask)
     plant.set(TombstoneGC, "_go_on", _go_on)
     plant.set(TombstoneGC, "_stands", _stands)
-    # Either of these would save the day.
+    # Either of these would prevent the failure.
     plant.set(Hints, "owes", lambda self, arc: False)
     plant.set(Marks, "_set_aside", lambda self, arc: None)
 

@@ -97,7 +97,7 @@ def put_ids_shared_by_clients(plant: Plant) -> None:
 def retried_under_another_id(plant: Plant) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
     real_message, real_note = Try.message, Client._note_attempt
-    at = 8  # the highest byte of the counter in an id: 0 for the first try
+    at = 8  # the highest byte of the counter in an id: 0 for the first attempt
 
     def message(self: Try, now_ms: int, ring: Any) -> Any:
         op = self.op
@@ -119,7 +119,7 @@ def retried_under_another_id(plant: Plant) -> None:
     plant.set(Client, "_note_attempt", note)
 
 
-# --- What it is given, and what it makes of it ----------------------------------------------------
+# --- Validation and merging -----------------------------------------------------------------------
 
 
 @mistake("D4: a client may send any bytes", "D4", near=RACES)

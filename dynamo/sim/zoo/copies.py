@@ -127,7 +127,7 @@ def hint_kept_as_an_own_row(plant: Plant) -> None:
         self._replica.merge(skey_arc(skey), skey, obj)
         return True
 
-    plant.set(RowHandover, "_look", lambda self, now_ms: None)  # which would find it there
+    plant.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
 
     plant.set(Hints, "take", take)
 
@@ -332,7 +332,7 @@ def failed_commit_ignored(plant: Plant) -> None:
     plant.set(Node, "commit", commit)
 
 
-# --- Exchange -------------------------------------------------------------------------------------
+# --- Anti-entropy ---------------------------------------------------------------------------------
 
 
 @mistake(

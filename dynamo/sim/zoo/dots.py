@@ -124,14 +124,14 @@ def power_cut_unnoticed(plant: Plant) -> None:
     "I12",
     "I6",
     "I4",
-    # Beats of its life that are near to each other: an old copy lacks some.
+    # Frequent boot number increments, so that an old copy lacks some.
     near=near("relapse", every_ms=40, longest_ms=600, gossip_ms=20, keys=8, weights=BLINDLY),
     rare=True,
 )
 def rollback_unnoticed(plant: Plant) -> None:
     """A node that learns of its own rollback only increments its boot counter."""
     plant.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
-    _never_notice_amnesia(plant)  # which would save the day, nearly always
+    _never_notice_amnesia(plant)  # which would nearly always prevent the failure
 
 
 @mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
@@ -242,7 +242,7 @@ def superseded_values_return(plant: Plant) -> None:
 
     def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
         actor, n, values = newer
-        low = n - len(values)  # the newest dot that this side has let go
+        low = n - len(values)  # the newest dot that this side has superseded
         _, older_n, older_values = older
         back = older_values[older_n - low :] if older_n >= low else []
         return actor, n, values + back
@@ -309,7 +309,7 @@ def tombstone_dropped_at_once(plant: Plant) -> None:
     plant.set(Replica, "_write", write)
 
 
-# --- Refusals -------------------------------------------------------------------------------------
+# --- Rejections -----------------------------------------------------------------------------------
 
 
 @mistake("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))

@@ -37,7 +37,7 @@ class Plant:
             raise TypeError(
                 f"{owner.__name__}.{name} takes {theirs}, but its replacement takes {ours}"
             )
-        # From the dict of the owner: a static method is to come back as one.
+        # Read from the owner's dict, so that a static method is restored as one.
         self._before.append((owner, name, vars(owner).get(name, _ABSENT)))
         setattr(owner, name, value)
 
@@ -52,8 +52,8 @@ class Plant:
 
 
 def _parameters(function: Any) -> list[str]:
-    """Names of what a function of Python takes; empty where it takes whatever comes."""
-    function = getattr(function, "__func__", function)  # of a static method
+    """Return a Python function's parameter names, or an empty list if it is variadic."""
+    function = getattr(function, "__func__", function)  # unwrap a static method
     if not inspect.isfunction(function):
         return []
     taken = inspect.signature(function).parameters.values()
@@ -62,7 +62,7 @@ def _parameters(function: Any) -> list[str]:
 
 Planting = Callable[[Plant], None]
 
-# A mistake that does not fit the code any more raises one of these, which proves nothing.
+# A patch that no longer fits the code raises one of these, which proves nothing.
 MISFITS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
 
 
@@ -72,12 +72,12 @@ class Entry(NamedTuple):
     name: str
     story: str
     source: str
-    breaks: tuple[str, ...]  # promises that may be the first to be seen broken
+    breaks: tuple[str, ...]  # invariants that may be the first to be violated
     planting: Planting
-    twice: bool = False  # seen only where a seed is run a second time
-    near: Needs = EVERYDAY  # makes of a draw the ring in which it is in its element
-    rare: bool = False  # ordinary seeds reach it too rarely: it is hunted there in any case
-    profile: str = ""  # the only one whose seeds come near it; "" for any
+    twice: bool = False  # detected only by running a seed twice
+    near: Needs = EVERYDAY  # tailors a scenario to trigger this bug
+    rare: bool = False  # ordinary seeds rarely trigger it, so always use the tailored scenario
+    profile: str = ""  # the only profile that can trigger it; "" for any
 
     def within(self, profile: str) -> str:
         """Return the profile to use for this bug, given the requested one."""
@@ -110,7 +110,7 @@ class Shelf:
     """The entries of one module, in definition order."""
 
     def __init__(self, profile: str = "") -> None:
-        """`profile`: the one that all of them are hunted in, "" for any."""
+        """`profile` is the profile in which all entries are hunted, or "" for any."""
         self.entries: list[Entry] = []
         self._profile = profile
 

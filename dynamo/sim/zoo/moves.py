@@ -25,7 +25,7 @@ from dynamo.sim.zoo.needs import BEREFT, CONTESTED, CROSSING, GIVEN_UP, LONELY, 
 mistake = Shelf("membership")
 
 
-# --- Operations while an arc moves ----------------------------------------------------------------
+# --- Operations during a partition move -----------------------------------------------------------
 
 
 @mistake(
@@ -64,7 +64,7 @@ def no_joint_quorum(plant: Plant) -> None:
     plant.set(Put, "aim", aim)
 
 
-# --- From phase to phase --------------------------------------------------------------------------
+# --- Phase changes --------------------------------------------------------------------------------
 
 
 @mistake("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
@@ -162,7 +162,7 @@ def target_derived_again(plant: Plant) -> None:
     plant.set(Moves, "_task", task)
 
 
-# --- Copies ---------------------------------------------------------------------------------------
+# --- Transfers ------------------------------------------------------------------------------------
 
 
 @mistake(

@@ -43,16 +43,16 @@ OF_CONFIG = {field.name for field in fields(Config)}
 OF_HABIT = {field.name for field in fields(Habit)}
 
 SETTLED_MS = 150
-WEIGHTS_MAX = (1, 3, 20)  # of nodes: from the usual share to nearly everything
+WEIGHTS_MAX = (1, 3, 20)  # node weights, from an ordinary share to nearly everything
 LOSSY = Weather(
     jitter_ms=3, loss=0.1, double=0.1, straggle=0.05, straggle_ms=300, replay=0.05
 )  # fmt: skip
 LATE = Weather(jitter_ms=1, straggle=0.4, straggle_ms=80)
-# What would bring owners together again comes to nothing, more often than not.
+# Most attempts to repair the replicas fail.
 UNREPAIRED = (
     ("page lost", 0.3), ("page answer lost", 0.2), ("comparison lost", 0.5), ("repair lost", 0.7),
 )  # fmt: skip
-LONELY = (*UNREPAIRED, ("copies lost", 0.4))  # ... and there is much to be brought together
+LONELY = (*UNREPAIRED, ("copies lost", 0.4))  # and there is much to repair
 
 
 def near(
@@ -101,12 +101,12 @@ def near(
 
 
 def _settled(drawn: Draw) -> Draw:
-    """All processes start once more: new stores have no say about their arcs for seconds (V7)."""
+    """Restart all processes once, because new stores abstain from votes for seconds (V7)."""
     return replace(drawn, faults=(Fault(SETTLED_MS, "blackout", "n1", 1), *faults_of(drawn)))
 
 
 def _overlapping(config: Config, copies: int) -> Levels:
-    """As few answers to a read as W allows."""
+    """Return the smallest read quorum that overlaps with W."""
     w = max(config.w, quorum(copies))
     return Levels(r=copies - w + 1, w=w, pr=copies - w + 1, pw=w)
 
@@ -150,7 +150,7 @@ def dying(**changes: Any) -> Needs:
 
 
 DYING = dying()
-# Whoever is asked owns nothing of it, and passes it on to owners that are slow, or refuse.
+# The contacted node is not a replica, and forwards to replicas that are slow or reject requests.
 FORWARDS = near(
     nodes=6, n=2, wandering=True, tries=1, timeout_ms=500, weather=Weather(jitter_ms=60),
     forced=(("overloaded", 0.5),),
@@ -168,18 +168,18 @@ def contested(**changes: Any) -> Needs:
 
 
 CONTESTED = contested()
-# Ballots pass each other on their way.
+# Ballots cross in transit.
 CROSSING = contested(weather=Weather(delay_ms=10, jitter_ms=40))
-# A newcomer is lost, and removed, in the middle of taking over its arcs.
+# A joining node is lost and removed while it is receiving its partitions.
 BEREFT = _lost(Step(200, "join", ("n6",)), Step(500, "remove", ("n6",)))
-# A machine is lost for good, and given up, under clients who read what was written but once. Half
-# of its last writes are on one other disk only, and nothing but the move brings them together.
+# A machine is permanently lost and force-removed while clients read keys that were written once.
+# Half of its last writes are on only one other disk, and only the move replicates them.
 GIVEN_UP = moving(
     restless_ms=0, load_ms=2_500, keys=60, weights={"read": 4, "modify": 2}, partitions=16,
     transfer_arcs=16, replica_timeout_ms=400, timeout_ms=900,
     forced=(("copies lost", 0.4), ("repair lost", 0.7)), steps=(Step(800, "remove", ("n1",)),),
 )  # fmt: skip
-# One joins and another one leaves, a few arcs at a time.
+# One node joins and another leaves, a few partitions at a time.
 SLOWLY = moving(
     restless_ms=0, load_ms=2_000, gossip_ms=500, partitions=32, transfer_arcs=2, clients=1, lanes=1,
     think_ms=50, steps=(
@@ -187,7 +187,7 @@ SLOWLY = moving(
         Step(900, "reweight", ("n2",), 2, 20),
     ),
 )  # fmt: skip
-# A node leaves, and runs on.
+# A node leaves and keeps running.
 LEAVING = moving(restless_ms=0, load_ms=1_500, steps=(Step(200, "leave", ("n5",)),))
-# A machine is replaced under the name of a node: it comes back empty, at another address.
+# A node's machine is replaced: it returns empty, with the same name, at another address.
 REHOUSED = _lost(Step(500, "rehouse", ("n1",)), Step(1_500, "reweight", ("n2",), 2, 3))

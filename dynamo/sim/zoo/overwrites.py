@@ -17,11 +17,11 @@ from dynamo.sim.zoo.needs import LONELY, dying, near
 
 mistake = Shelf()
 
-# Siblings all the time, and clients who write over them unread, now through this node, now that.
+# Constant siblings, and clients that overwrite them unread through varying nodes.
 UNREAD = near("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
-# Clients who have read a key, and save it again and again while others write to it.
+# Clients read a key and then save it repeatedly while others write to it.
 SAVING = near(weights={"save": 4, "blind": 1})
-# Each client has a node of its own, and what these lack of each other they lack for long.
+# Each client has its own coordinator, and the replicas stay divergent for a long time.
 APART = near(
     apart=True, weights={"blind": 1, "auto": 2, "modify": 2}, keys=8, load_ms=3_000,
     forced=LONELY, exchange_ms=100_000,
@@ -29,7 +29,7 @@ APART = near(
 
 
 def _covering_all(plant: Plant, if_same: bool) -> None:
-    """Let such puts replace whatever their coordinator holds."""
+    """Make such puts replace everything that their coordinator holds."""
     real = Writes._context
 
     def context(self: Writes, op: Any, clock: dvv.Clock) -> dvv.Context | None:

@@ -17,7 +17,7 @@ from dynamo.sim.zoo.needs import CONTESTED, GIVEN_UP, LEAVING, RACES, REHOUSED, 
 mistake = Shelf("membership")
 
 
-# --- What is known of the ring --------------------------------------------------------------------
+# --- Cluster state --------------------------------------------------------------------------------
 
 
 @mistake(
@@ -99,7 +99,7 @@ def removed_node_admitted_again(plant: Plant) -> None:
     plant.set(Gossip, "_round", speak)
 
 
-# --- Who may do what ------------------------------------------------------------------------------
+# --- Authorization --------------------------------------------------------------------------------
 
 
 @mistake("A3", "I10", near=RACES)
@@ -118,7 +118,7 @@ def any_key_speaks_for_any_node(plant: Plant) -> None:
     plant.set(Access, "speaks_for", speaks_for)
 
 
-# --- What is owed to whom -------------------------------------------------------------------------
+# --- Pending hints --------------------------------------------------------------------------------
 
 
 @mistake("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)

@@ -170,7 +170,7 @@ def sent_before_the_commit(plant: Plant) -> None:
 
     plant.set(Node, "prepare", prepare)
     plant.set(Node, "commit", commit)
-    plant.set(Disk, "dirty", False)  # or the world would say so at once, as nobody else does
+    plant.set(Disk, "dirty", False)  # otherwise the world's own assertion would fire first
 
 
 # --- R --------------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
     plant.set(Reads, "answer", answer)
 
 
-# --- What is told ---------------------------------------------------------------------------------
+# --- Reported outcomes ----------------------------------------------------------------------------
 
 
 @mistake("an earlier owner may have applied the put", "I2", near=FORWARDS)
