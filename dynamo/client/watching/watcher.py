@@ -87,6 +87,7 @@ class Watcher:
         """`busy` returns whether the client has so much in flight that reads must queue."""
         self.ready: deque[Found] = deque()  # states to deliver
         self.closed = False
+        self.span = span_of()  # the part of a group to follow; set it before the first `fetch`
         self._view = view
         self._topic = topic
         self._r = r
@@ -214,7 +215,9 @@ class Watcher:
             if isinstance(op, Wait):
                 if op.answer is not None:
                     for full in [self._topic] if op.answer.reset else op.answer.keys:
-                        self._mark(full)
+                        key = full[len(self._topic) :]
+                        if not key or self.span.low <= key < self.span.high:
+                            self._mark(full)
                 if self._subscriptions.finish(op) >= HOT_WRITES:
                     self._not_before_ms = max(self._not_before_ms, self._read_ms + HOT_PAUSE_MS)
             elif isinstance(op, Limit):
@@ -273,7 +276,7 @@ class Watcher:
 
     def _list(self) -> Steps:
         event = self._dirty[self._topic]
-        walk = self._view._range(span_of(), None, self._r, None)
+        walk = self._view._range(self.span, None, self._r, None)
         try:
             keys = yield from walk.list_keys()
         except DynamoError as error:
