@@ -148,7 +148,7 @@ class Refusals:
         if refused > accepted:
             return (
                 f"the other nodes refuse the key of {name}, which was revoked or has not been "
-                "added yet (see dynamo keys list): use another node"
+                "added yet (see `dynamo keys list`): use another node"
             )
         if refused or accepted:
             return ""
