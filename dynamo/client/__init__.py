@@ -16,5 +16,5 @@ imports nothing, so that the simulator can use the engine without loading the so
 
 from __future__ import annotations
 
-# From the top to the bottom: each may import from those after it.
+# Layers from top to bottom. Each may import from those after it.
 PACKAGES = ("api", "drivers", "watching", "calls", "causality", "protocol", "encoding")

@@ -38,7 +38,7 @@ class Clock:
         limits = _virtual.get()
         if limits is None:
             return end_ms
-        # A clock that was made inside the block has run since then: its 0 is no earlier.
+        # A clock created inside the block started at 0 no earlier than the block did.
         return min(end_ms, limits.of.get(self, limits.longest_ms))
 
 
@@ -54,7 +54,7 @@ _virtual: ContextVar[_Limits | None] = ContextVar("dynamo_virtual_deadline", def
 
 
 def _limits(ms: int) -> _Limits:
-    """The limits of a block of `ms`, inside the block that is open."""
+    """Return the limits of a block of `ms`, nested in the current block."""
     outer = _virtual.get()
     longest_ms = ms if outer is None else min(ms, outer.longest_ms)
     return _Limits(longest_ms, {clock: clock.until_ms(ms) for clock in list(_clocks)})

@@ -93,7 +93,7 @@ def portable(failed: Mapping[Any, Exception]) -> dict[Any, Exception]:
     for key, error in failed.items():
         if not isinstance(error, DynamoError):
             try:
-                copy(error)  # goes the way that pickle goes
+                copy(error)  # copying uses the same protocol as pickle
             except Exception:
                 found[key] = DynamoError(f"{type(error).__qualname__}: {error}")
     return found

@@ -155,7 +155,7 @@ def with_fields(value: Any, fields: dict[str, Any]) -> Any:
 
 
 def _text(value: Any) -> str:
-    """As `repr`, and the same for equal values in every process: sets and dicts are sorted."""
+    """Like `repr`, but sorts sets and dicts, so equal values match in every process."""
     if isinstance(value, set | frozenset):
         return f"{{{', '.join(sorted(map(_text, value)))}}}"
     if isinstance(value, dict):

@@ -45,12 +45,12 @@ class Options:
     pw: int = DEFAULT
     sloppy: bool = True
     durable: bool = False
-    # The whole of an operation, retries included. Lower: more calls end unknown while a node
-    # fails over (about 150 ms). Higher: callers wait longer for what will not come.
+    # For a whole operation, including retries. Lower: more calls have unknown outcomes during a
+    # failover (about 150 ms). Higher: callers wait longer for responses that never arrive.
     timeout_ms: int = 1_000
-    # Nodes that are asked, one after the other, before an operation gives up early.
+    # How many nodes are tried in sequence before an operation fails early.
     tries: int = 3
-    # Whether a merged value is written back; None: where the merge belongs to bucket or client.
+    # Whether a merged value is written back. None: only for a bucket's or client's merge function.
     write_back: bool | None = None
 
     seeds: tuple[str, ...] = (f"127.0.0.1:{DEFAULT_PORT}",)
@@ -58,12 +58,12 @@ class Options:
     codec: str = "auto"
     # Talk to this node only: its name or host:port.
     via: str = ""
-    # The file with this client's key, for a ring that asks for one; "" for none.
+    # The client's access key file, for a ring with authentication; "" for none.
     key: str = ""
-    # How long `connect` waits for a first answer; 0: it does not.
+    # How long `connect` waits for a first response; 0 for no wait.
     wait_ms: int = 0
-    # Operations in flight, and bytes of their values. Past either a call fails with
-    # Overloaded, at once: an unbounded queue would only turn load into timeouts.
+    # Limits on the operations in flight and the bytes of their values. Beyond either, a call fails
+    # immediately with Overloaded: an unbounded queue would only turn load into timeouts.
     max_in_flight: int = 10_000
     max_queued_bytes: int = 64 << 20
     # Memory budget for the contexts of reads beyond the most recent 10,000 keys.
@@ -151,7 +151,7 @@ def bucket_name(name: str, value: Any) -> str:
     return value
 
 
-# --- the same from text -----------------------------------------------------------------------
+# --- values from text -------------------------------------------------------------------------
 
 
 def _level_text(name: str, text: str) -> int:
@@ -182,7 +182,7 @@ def _duration_text(name: str, text: str) -> int:
     return seconds_ms(name, value * _UNITS_MS[unit] / 1000)
 
 
-# name -> field of Options, from a Python value, from URL text (None: only as a keyword)
+# name -> (field of Options, parser for Python values, parser for URL text or None if keyword-only)
 _Reader = Callable[[str, Any], Any]
 _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "r": ("r", level, _level_text),
@@ -320,7 +320,7 @@ def address(text: str) -> str:
 
 
 def resolve(url: str | None, environ: Mapping[str, str], keywords: Mapping[str, Any]) -> Options:
-    """The options of a new client: keyword beats URL, a URL given beats DYNAMO_URL."""
+    """Return a new client's options. Keywords override the URL, which overrides DYNAMO_URL."""
     options = parse_url(url or environ.get("DYNAMO_URL") or DEFAULT_URL)
     if not options.key:
         options = replace(options, key=environ.get("DYNAMO_KEY", ""))

@@ -72,7 +72,7 @@ class Lineage:
 
     forks = 0
     pid = os.getpid()
-    _noticing: ClassVar[dict[int, threading.RLock]] = {}  # by process, so none is the parent's
+    _noticing: ClassVar[dict[int, threading.RLock]] = {}  # by pid, so never the parent's lock
     # Held while a client moves to a new process or event loop.
     arriving: threading.RLock = freed_in_children(threading.RLock())
 

@@ -91,7 +91,7 @@ class NodeProcess:
     # --- lifecycle
 
     def launch(self, sections: Mapping[str, Mapping[str, Any]]) -> None:
-        """Write the configuration and start the process; do not wait for it."""
+        """Write the configuration and start the process, without waiting for it."""
         self._directory.mkdir(parents=True, exist_ok=True)
         file = self._directory / "node.toml"
         file.write_text(self._toml(sections), "utf-8")

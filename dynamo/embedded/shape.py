@@ -20,7 +20,7 @@ from dynamo.embedded.pidfile import namespace
 from dynamo.server.config import unknown
 from dynamo.storage import DURABILITIES
 
-# What `local` sets differently from a node's defaults; options override it.
+# The settings in which `local` differs from a node's defaults. Options override them.
 LOCAL = {
     "partitions": 64,
     "probe_ms": 200,
@@ -28,7 +28,7 @@ LOCAL = {
     "suspicion_ms": 1_500,
     "exchange_ms": 1_000,
     "gossip_ms": 200,
-    # A hint or repair that is lost on the wire is sent again after this long.
+    # A hint or repair that is lost in transit is sent again after this long.
     "background_timeout_ms": 2_000,
 }
 IN_CLUSTER = ("n", "r", "w", "partitions")

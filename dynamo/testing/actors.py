@@ -37,7 +37,7 @@ class StuckTurn(RuntimeError):
 
 
 class Actor:
-    """One function, its thread, and what it waits for."""
+    """One function, its thread, and the condition that it is waiting for."""
 
     def __init__(self, cast: Cast, name: str, call: Callable[[], Any]) -> None:
         self.name = name
@@ -68,7 +68,7 @@ class Actor:
             self._cast.back.release()
 
     def wait(self, ready: Callable[[], bool]) -> None:
-        """Give the turn back until `ready()`."""
+        """Give up the turn until `ready()` is true."""
         if not self.stopped:
             self.ready = ready
             self._cast.back.release()
@@ -85,11 +85,11 @@ class Cast:
         self.back.acquire()
         self.current: Actor | None = None
         self._rng = rng
-        self._turn = turn  # lets the world's next moment happen
+        self._turn = turn  # advances the world to its next event
         self.actors: list[Actor] = []
 
     def run(self, calls: Sequence[tuple[str, Callable[[], Any]]]) -> list[Any]:
-        """Run every call to its end; the first failure stops the others and is raised."""
+        """Run every call to completion. The first failure stops the others and is raised."""
         self.actors = [Actor(self, name, call) for name, call in calls]
         for actor in self.actors:
             actor.thread.start()
@@ -128,7 +128,7 @@ class Cast:
                 self.current = actor
                 actor.go.release()
                 if not self.back.acquire(timeout=JOIN_S):
-                    continue  # its cleaning up hangs; it is a daemon, and has lost its ring
+                    continue  # its cleanup is hanging; abandon the daemon thread
                 self.current = None
         for actor in self.actors:
             if actor.done:

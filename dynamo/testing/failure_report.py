@@ -70,7 +70,7 @@ def of_key(ring: Ring, key: bytes, last: int) -> str:
 def _behind(ring: Ring, key: bytes) -> list[str]:
     """Return the latest messages about a key, and the state of its replicas."""
     _, *told = tell(ring.world, key, MESSAGE_LINES).splitlines()
-    known = told.index(KNOWN) if KNOWN in told else len(told)  # the calls above say it better
+    known = told.index(KNOWN) if KNOWN in told else len(told)  # the calls above already show this
     names = [line for line in told[known:] if line.startswith(NAMES)]
     return [*told[:known], *names]
 

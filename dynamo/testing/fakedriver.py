@@ -93,7 +93,7 @@ class Rule:
         self.key = key
         self.op = op
         self.times = times
-        # Returns an error that ends the operation, milliseconds that it takes, or None.
+        # Returns an error that ends the operation, a delay in milliseconds, or None.
         self.act = act
 
     def meets(self, op: Op) -> bool:
@@ -127,13 +127,13 @@ class FakeDriver:
         self._nodes = {address: Node(address) for address in ADDRESSES}
         self._ring = Ring(_RING_IS, self._nodes)
 
-    # --- as a driver ----------------------------------------------------------------------------
+    # --- driver interface -----------------------------------------------------------------------
 
     def wall_ms(self) -> int:
         return WALL_ORIGIN_MS + self.clock.at_ms
 
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
-        """Carry out an operation. Only those of a watch can still be in flight afterwards."""
+        """Execute an operation. Only those of a watch can still be in flight afterwards."""
         with self._lock:
             if op.kind is m.Wait:
                 self._waits.begin(op, ended)
@@ -255,7 +255,7 @@ class FakeDriver:
         )  # fmt: skip
 
     def refused(self, op: Op, code: int, text: str) -> errors.DynamoError:
-        """The error of a request that a node refused, having done nothing."""
+        """Return the error for a request that a node rejected without effect."""
         self.clock.at_ms += TAKES_MS
         failed = self._failed(op, code, text, 1 if code == m.UNAVAILABLE else 0, False)
         return outcomes.refused(op, self._ring.nodes[0], failed, self.clock.at_ms)
@@ -268,7 +268,7 @@ class FakeDriver:
             self.clock.at_ms += TAKES_MS
             self._apply(op)
             if op.answer is not None and isinstance(op.answer, m.Conflict):
-                applied = False  # it was refused; but its client hears nothing
+                applied = False  # it was rejected, but the client gets no response
             op.answer = op.error = None
         self.clock.at_ms = max(self.clock.at_ms, op.deadline_ms)
         op.uncertain = op.kind is m.Put

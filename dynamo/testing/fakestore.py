@@ -51,7 +51,7 @@ class FakeStore:
         self._properties: dict[str, Properties] = {}
         self._put_ids = 0
         self.written: list[bytes] = []  # keys whose watchers have not been notified yet
-        self._applied: dict[bytes, None] = {}  # ids of puts, which may come in several rounds
+        self._applied: dict[bytes, None] = {}  # put ids, since a put may take several rounds
 
     def perform(self, op: Op, wall_ms: int) -> Message:
         """Return the response to an operation, or raise `Refusal`."""
@@ -77,7 +77,7 @@ class FakeStore:
         return self._get(asked, wall_ms) if isinstance(asked, m.Get) else self._put(asked, wall_ms)
 
     def _status(self) -> Message:
-        """One dictionary stands for all replicas: they are always equal."""
+        """Report convergence: one dictionary represents all replicas."""
         told: dict[str, Any] = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
         told["buckets"] = buckets.listed(self._properties)
         return m.StatusIs(0, msgspec.json.encode(told))
@@ -202,13 +202,13 @@ class FakeStore:
         return buckets.properties_of(self._properties, key).conflicts == NEWEST
 
     def _live(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> list[dvv.Value]:
-        """What a reader may see."""
+        """Return the values that are visible to a reader."""
         return (newest.shown if self._keeps_newest(key) else dvv.live)(clock, wall_ms)
 
     def _covered(
         self, mode: int, flags: int, clock: dvv.Clock, given: dvv.Context, wall_ms: int
     ) -> dvv.Context | None:
-        """What a put supersedes; None if it met values that it may not cover."""
+        """Return what a put supersedes, or None if it found values that it may not replace."""
         if mode == m.BLIND:
             shown = dvv.live(clock, wall_ms)
             if len(shown) >= CONFIG.siblings_max:

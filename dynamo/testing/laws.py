@@ -22,7 +22,7 @@ class _Law(NamedTuple):
     name: str
     left: str  # both sides, as expressions of merge, a, b, c
     right: str
-    broken: str  # what then happens
+    broken: str  # the consequence of a violation
 
 
 _LAWS = (
@@ -92,7 +92,7 @@ class _Test:
                 f"{self.name} mutates its arguments, which other code may still use: "
                 f"{before!r} became {siblings!r}. Return a new value instead"
             )
-        return copy.deepcopy(merged)  # so that a change of it is no change of its source
+        return copy.deepcopy(merged)  # so that mutating the result cannot affect its inputs
 
     def broken(self, law: _Law, values: Values) -> bool:
         """Whether these values show that the law does not hold."""
@@ -103,7 +103,7 @@ class _Test:
         return bool(self._view(left) != self._view(right))
 
     def smallest(self, law: _Law, values: Values) -> Values:
-        """Take parts away for as long as the law stays broken."""
+        """Remove parts of the values for as long as the law is still violated."""
         for smaller in _smaller(values):
             try:
                 still = self.broken(law, smaller)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from dynamo.testing.fake import FakeClient
     from dynamo.testing.simring import Ring as SimRing
 
-# `dynamo.testing.seeding` reads it; said twice, as that module brings the client's errors along.
+# Duplicated from `dynamo.testing.seeding`, because importing that would load the client's errors.
 VARIABLE = "DYNAMO_SEED"
 _RING = pytest.StashKey[Any]()
 _BUCKETS = pytest.StashKey[int]()
@@ -53,7 +53,7 @@ def pytest_configure(config: pytest.Config) -> None:
     seed = config.getoption("--dynamo-seed")
     if seed is not None:
         before = os.environ.get(VARIABLE)
-        os.environ[VARIABLE] = str(seed)  # for processes of pytest-xdist, too
+        os.environ[VARIABLE] = str(seed)  # also for pytest-xdist workers
         config.add_cleanup(lambda: _put_back(before))
 
 

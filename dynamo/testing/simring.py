@@ -196,7 +196,7 @@ class Ring(Stage, Clock):
         return resolve(f"dynamo://{seeds}", {}, options), merge, codec
 
     def _line(self, name: str, options: Options) -> Line:
-        # Also the nodes have names in this world; clients of one name are numbered.
+        # Node names are taken too. Clients with the same name are numbered.
         taken = self._names.get(name, 0) + 1
         self._names[name] = taken
         if taken > 1 or name == "kv" or name in self.world.hosts:
@@ -213,7 +213,7 @@ class Ring(Stage, Clock):
             "a simulated ring has no address that dynamo.connect could use: call ring.client()"
         )
 
-    # --- several at once --------------------------------------------------------------------------
+    # --- concurrency ------------------------------------------------------------------------------
 
     def run(self, *functions: Callable[[Client], Any], **options: Any) -> list[Any]:
         """Run blocking functions concurrently and return their results in order.

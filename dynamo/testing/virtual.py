@@ -43,7 +43,7 @@ class Driver(Protocol):
 
     @property
     def engine(self) -> Engine | None:
-        """The engine below, if there is one."""
+        """The underlying protocol engine, if there is one."""
 
     def wall_ms(self) -> int:
         """Return the Unix time by which values expire, in milliseconds."""
@@ -86,12 +86,12 @@ class Core:
             return cast(R, stop.value)
 
     def one(self, op: Op) -> Op:
-        """Carry out one operation; returns it finished."""
+        """Execute one operation and return it finished."""
         self._exchange([op], [])
         return op
 
     def run_batch(self, flow: BatchFlow) -> Results:
-        """Carry out a batch."""
+        """Execute a batch."""
         done: list[Op] = []
         under_way: dict[Op, None] = {}
         try:
@@ -107,11 +107,11 @@ class Core:
         except StopIteration as stop:
             return cast(Results, stop.value)
         finally:
-            for op in under_way:  # it ended early
+            for op in under_way:  # the batch ended early
                 self.driver.cancel(op)
 
     def _exchange(self, ops: list[Op], done: list[Op]) -> None:
-        """Start `ops`; return when at least one of those that end into `done` has."""
+        """Start `ops`, and return once at least one operation has finished into `done`."""
         if self.closed:
             raise ClientClosed("the client is closed")
         finished = False
@@ -184,7 +184,7 @@ class AsyncWaiting(Driver, Protocol):
     """A driver for asyncio clients."""
 
     def promise(self) -> Any:
-        """A future of the loop in which the ring's time passes."""
+        """Return a future of the event loop that runs on the ring's virtual time."""
 
 
 class AsyncCore:
@@ -199,7 +199,7 @@ class AsyncCore:
         self.engine = driver.engine
 
     async def run(self, flow: Flow[R]) -> R:
-        """Carry out a flow in this task."""
+        """Execute a flow in this task."""
         try:
             op = next(flow)
             while True:
@@ -208,13 +208,13 @@ class AsyncCore:
             return cast(R, stop.value)
 
     async def one(self, op: Op) -> Op:
-        """Carry out one operation; returns it finished."""
+        """Execute one operation and return it finished."""
         done: list[Op] = []
         await self._exchange([op], done, {op: None})
         return op
 
     async def run_batch(self, flow: BatchFlow) -> Results:
-        """Carry out a batch in this task."""
+        """Execute a batch in this task."""
         done: list[Op] = []
         under_way: dict[Op, None] = {}
         try:
@@ -239,7 +239,7 @@ class AsyncCore:
 
         def ended(op: Op) -> None:
             done.append(op)
-            if not op.waiter.done():  # the promise of the exchange that waits now
+            if not op.waiter.done():  # the future of the exchange that is waiting now
                 op.waiter.set_result(None)
 
         finished = False

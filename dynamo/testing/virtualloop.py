@@ -18,7 +18,7 @@ NEVER_MS = 1 << 60
 
 
 class _Selector(selectors.SelectSelector):
-    """Waits for virtual time, and for nothing else."""
+    """A selector that waits only for virtual time."""
 
     loop: VirtualLoop
 

@@ -44,7 +44,7 @@ R = TypeVar("R")
 KEPT_MAX = 8  # clients whose connections stay open while unused
 
 
-# --- what travels ---------------------------------------------------------------------------------
+# --- pickling -------------------------------------------------------------------------------------
 
 
 class Traveller:
@@ -61,7 +61,7 @@ class Traveller:
         _merge: Any
         name: str
 
-    _arrival: ClassVar[type[_Arrival]]  # each driver has its own
+    _arrival: ClassVar[type[_Arrival]]  # differs per driver
 
     def __reduce__(self) -> Any:
         ident = getattr(self._core, "ident", None)
@@ -119,7 +119,7 @@ def _arrived(
     return view
 
 
-# --- what arrives ---------------------------------------------------------------------------------
+# --- unpickled clients ----------------------------------------------------------------------------
 
 
 class _Arrival:
@@ -156,15 +156,15 @@ class Arrival(_Arrival):
     _core: Core | None
 
     def run(self, flow: Flow[R]) -> R:
-        """Carry out a flow in this thread."""
+        """Execute a flow in this thread."""
         return self._shared().run(flow)
 
     def one(self, op: Op) -> Op:
-        """Carry out one operation; returns it finished."""
+        """Execute one operation and return it finished."""
         return self._shared().one(op)
 
     def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
-        """Carry out a batch in this thread."""
+        """Execute a batch in this thread."""
         return self._shared().run_batch(flow)
 
     def _shared(self) -> Core:
@@ -184,7 +184,7 @@ class _Cores:
 
     def get(self, ident: bytes, options: Options) -> Core:
         """The core for all arrivals of one client."""
-        dropped = None  # finalized when the lock is free again
+        dropped = None  # finalized after the lock is released
         with self._lock:
             core = self._all.get(ident)
             if core is None:
@@ -214,17 +214,17 @@ class AsyncArrival(_Arrival):
     """The core of an unpickled asyncio client. Connections are shared within one event loop."""
 
     async def run(self, flow: Flow[R]) -> R:
-        """Carry out a flow in this task."""
+        """Execute a flow in this task."""
         with self._shared() as core:
             return await core.run(flow)
 
     async def one(self, op: Op) -> Op:
-        """Carry out one operation; returns it finished."""
+        """Execute one operation and return it finished."""
         with self._shared() as core:
             return await core.one(op)
 
     async def run_batch(self, flow: Generator[list[Op], list[Op], R]) -> R:
-        """Carry out a batch in this task."""
+        """Execute a batch in this task."""
         with self._shared() as core:
             return await core.run_batch(flow)
 
@@ -253,7 +253,7 @@ class _InLoop:
         self._close_unused()
 
     def let_go(self) -> None:
-        """Close it after its last call."""
+        """Close the core after its last call."""
         self._kept = False
         self._close_unused()
 
@@ -298,7 +298,7 @@ class _InLoops:
             self._kept.pop(key).core.close()
         if len(self._kept) >= KEPT_MAX:
             _, oldest = self._kept.popitem(last=False)
-            with suppress(RuntimeError):  # closed just now, and its connections with the process
+            with suppress(RuntimeError):  # its loop just closed; connections close at exit
                 oldest.loop.call_soon_threadsafe(oldest.let_go)
 
     def close(self) -> None:

@@ -132,8 +132,8 @@ class _Map(_Handle[V, R]):
 
     def __init__(self, view: Operations[Any], key: Key, ttl: Seconds | None = None) -> None:
         super().__init__(view, key, ttl)
-        # By thread, or by task: with one block per handle, two threads that share it would write
-        # the changes of the one twice, and those of the other never.
+        # By thread or task. With one block per handle, two threads that share it would write one
+        # thread's changes twice and lose the other's.
         self._blocks: dict[object, list[Block]] = {}
 
     @staticmethod

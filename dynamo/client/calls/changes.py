@@ -28,12 +28,12 @@ from dynamo.core.values import convergent as cv
 from dynamo.core.values import packed
 
 R = TypeVar("R")
-Change = list[Any]  # an operation of `core.convergent`; of a remove, the element as it is
+Change = list[Any]  # a `core.convergent` operation; in a remove, the element is unencoded
 Path = list[tuple[int, str]]
 Put = Callable[[list[Change]], R]
 
-# What is held in sets and registers is always written so: equal elements need equal bytes, and a
-# node has to put them together without knowing the codec of the bucket.
+# Set elements and register values always use this codec. Equal elements need equal bytes, and a
+# node must merge them without knowing the bucket's codec.
 PLAIN = Coder()
 # A low estimate of how many changes of one update a node applies per millisecond.
 CHANGES_PER_MS = 100
@@ -204,7 +204,7 @@ def update(
         removes = _Removes(packed.decode(stored), len(changes))
         changes = [named for change in changes for named in removes.named(change)]
         if not any(change[1] != cv.REMOVE or change[3] for change in changes):
-            return  # there is nothing of it to be seen
+            return  # none of the elements to remove is present
     payload = msgspec.msgpack.encode([kind, changes])
     tail = (*view._put_tail(None, None, None, None, ttl, m.UPDATE), payload)
     op = Op(m.Put, full, until, tail, context=context, tries=view._options.tries)

@@ -29,13 +29,13 @@ from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 
 FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 20, 250
-# One round waits this long for a node that does not answer.
+# One round waits this long for an unresponsive node.
 ROUND_MS = 1_000
-# Even a short timeout gets one whole round, the first question of a new client included.
+# Even a short timeout gets one full round, including a new client's first request.
 SHORTEST_MS = 250
-# Comparisons are asked for this often.
+# Anti-entropy is triggered this often.
 NUDGE, NUDGE_EVERY_MS = "exchange", 1_000
-ARCS_MAX = 8  # of one bucket that are added up in one round
+ARCS_MAX = 8  # partitions per round for which one bucket's checksum is computed
 NAMED_MAX = 8
 NO_ROWS = "0" * 16
 
@@ -45,7 +45,7 @@ Rounds = Generator[list[Op], list[Op], Any]
 
 
 class Verdict:
-    """What is known so far, and what is still missing."""
+    """The progress of a convergence check, and what is still missing."""
 
     def __init__(self, nodes: list[str]) -> None:
         self.nodes = nodes
@@ -124,7 +124,7 @@ class Verdict:
 
 
 def unpack_owners(packed: bytes, names: list[str]) -> Owners:
-    """RING_IS's owners: per arc a count byte, then that many u16 indices into `names`."""
+    """Decode RING_IS's owners: per partition, a count byte and u16 indices into `names`."""
     owners: Owners = []
     at = 0
     while at < len(packed):
@@ -152,7 +152,7 @@ class Convergence:
         self._prefix = prefix
         self._until_ms = until_ms
         self._first_until_ms = first_until_ms
-        self._now_ms = 0  # as of the last answer
+        self._now_ms = 0  # as of the last response
 
     def wait(self) -> Rounds:
         """Poll in rounds. Raises NotConverged, or ConnectionFailed if no node responds."""
@@ -210,11 +210,11 @@ class Convergence:
         return {name: msgspec.json.decode(body) for name, body in told.items()}
 
     def _round_ms(self) -> int:
-        """When a round ends."""
+        """Return the deadline of the next round."""
         return self._now_ms + max(SHORTEST_MS, min(ROUND_MS, self._until_ms - self._now_ms))
 
     def _gather(self, ops: list[Op]) -> Rounds:
-        """Carry out operations and wait for all of them."""
+        """Execute operations and wait for all of them."""
         ended: list[Op] = []
         issue = ops
         while len(ended) < len(ops):
@@ -222,6 +222,6 @@ class Convergence:
             issue = []
         for op in ended:
             if isinstance(op.error, ClientClosed):
-                raise op.error  # nothing else will ever be answered
+                raise op.error  # no further response can arrive
         self._now_ms = max(self._now_ms, *(op.ended_ms for op in ended))
         return ended

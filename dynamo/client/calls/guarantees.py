@@ -90,23 +90,23 @@ class Floors(Memory):
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
     ) -> None:
-        """As `Memory.read`; later reads show at least this."""
+        """Like `Memory.read`, and raise the minimum version for later reads."""
         super().read(key, began, context, now_ms, values)
         self._raise(key, peek(context))
 
     def put(
         self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
     ) -> None:
-        """As `Memory.put`; later reads show at least this."""
+        """Like `Memory.put`, and raise the minimum version for later reads."""
         super().put(key, context, now_ms, is_read, values)
         self._raise(key, peek(context))
 
     def wrote(self, key: bytes, context: bytes) -> None:
-        """Later reads show at least this."""
+        """Raise the minimum version for later reads."""
         self._raise(key, peek(context))
 
     def updated(self, key: bytes, context: bytes) -> None:
-        """As `Memory.updated`; later reads show at least this."""
+        """Like `Memory.updated`, and raise the minimum version for later reads."""
         super().updated(key, context)
         self._raise(key, peek(context))
 

@@ -63,7 +63,7 @@ class Operations(View[T]):
         """Return the finished get `op`, or a retry of it if it is too stale for the session."""
         if self._session is None:
             return op
-        from dynamo.client.calls.guarantees import (  # not for those without a session
+        from dynamo.client.calls.guarantees import (  # only needed with a session
             Floors,
             caught_up,
         )

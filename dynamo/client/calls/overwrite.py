@@ -29,11 +29,11 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_MS, Op
 from dynamo.core.base import messages as m
 
-# Takes siblings and their context; returns their replacement, or None to keep them. The last
-# argument: whether the put may have been stored already.
+# Takes siblings, their context, and whether the put may already have been stored. Returns their
+# replacement, or None to keep them.
 Absorb = Callable[[list[Any], bytes, bool], bytes | None]
 
-LAST_SHARE = 4  # the last quarter of its time is for bringing a call to its end
+LAST_SHARE = 4  # the last quarter of the timeout is reserved for finishing the call
 
 
 def is_last(op: Op, began_ms: int) -> bool:
@@ -54,7 +54,7 @@ def overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
 
 
 def further(op: Op, absorb: Absorb) -> Flow[Op]:
-    """The same for a put whose first round has ended."""
+    """Like `overwrite`, for a put whose first round has finished."""
     flags, merged, began_ms = op.flags, False, op.started_ms
     while op.answer is not None and isinstance(op.answer, m.Conflict):
         context, values = op.answer.context, siblings_of(op.answer)
@@ -67,7 +67,7 @@ def further(op: Op, absorb: Absorb) -> Flow[Op]:
             if payload is None and op.answer.identical:
                 payload = op.tail[TAIL_PAYLOAD]  # replace them like a single value
         if payload is None:
-            # Only nodes that know UNREAD know what of a row this may replace.
+            # Only nodes that support UNREAD can tell which of a row's values this may replace.
             op = again(op, context, mode, flags | m.UNREAD)
             if mode == m.CAUSAL:
                 op.context = b""

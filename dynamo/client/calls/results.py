@@ -166,7 +166,7 @@ class _Unseen:
 
     def __del__(self) -> None:
         if self.tell is not None:
-            with suppress(Exception):  # at the end of the process half of Python is gone
+            with suppress(Exception):  # modules may already be torn down at exit
                 self.tell()
 
 
@@ -216,7 +216,8 @@ class Results:
         return _results(type(self), *parts, unseen(self._summary()))
 
     def __reduce__(self) -> Any:
-        unseen = None if self._unseen is None else self._unseen.seen()  # but perhaps not there
+        # The copy takes over the logging.
+        unseen = None if self._unseen is None else self._unseen.seen()
         return _results, (type(self), self.found, self.missing, portable(self._failed), unseen)
 
     def __copy__(self) -> Results:

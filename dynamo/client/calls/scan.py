@@ -62,21 +62,21 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import skey_arc, skey_key, skey_leaf
 from dynamo.core.cluster import ring as rings
 
-PAGE_ROWS = 256  # asked for at a time: a node's share of one step
-PACE_MIN, PACE_MAX, PACE_GROWTH = 16, 2_048, 4  # keys a fetch, and rows it lists
-WINDOW_MAX = 8  # arcs listed side by side while they are small
-READ_BYTES = 8 << 20  # of values that one fetch brings in, about
+PAGE_ROWS = 256  # per request, which a node handles in one step
+PACE_MIN, PACE_MAX, PACE_GROWTH = 16, 2_048, 4  # keys read, and rows listed, per fetch
+WINDOW_MAX = 8  # partitions listed concurrently while they are small
+READ_BYTES = 8 << 20  # approximate value bytes per fetch
 READ_KEYS_MIN = 4
-LEFT_OUT = 8  # fetches without an owner that did not answer
+LEFT_OUT = 8  # fetches that skip an unresponsive replica
 TRIES = 3
-MOVES_MAX = 16  # times that the ring is asked for anew at one place
+MOVES_MAX = 16  # ring refreshes at one position
 
-Position = tuple[int, bytes]  # an arc, and the storage key in it to continue after; b"" its start
+Position = tuple[int, bytes]  # a partition, and the storage key to continue after (b"": its start)
 Fetch = Generator[list[Op], list[Op], None]
 
 
 class Found(NamedTuple):
-    """A key with a value. `op` is the read that saw it; `began`: see `Memory`."""
+    """A key with a value. `op` is the read that found it. For `began`, see `Memory`."""
 
     full: bytes
     op: Op
@@ -84,7 +84,7 @@ class Found(NamedTuple):
 
     @property
     def answer(self) -> m.GetOk:
-        """What was read."""
+        """The response to the read."""
         answer: m.GetOk | None = self.op.answer
         assert answer is not None, "only reads that were answered are kept"
         return answer
@@ -95,7 +95,7 @@ class _Listing(NamedTuple):
 
     keys: list[bytes]
     upto: bytes
-    stamp: int  # the register under which it counts, with its number of owners; 0: it does not
+    stamp: int  # register epoch and replica count (see `ScanIs`); 0 if it does not count
 
 
 class _CannotRelay(ConfigurationError):
@@ -103,7 +103,7 @@ class _CannotRelay(ConfigurationError):
 
 
 class Walk:
-    """One scan: where it is, what it has listed, what it has read."""
+    """One scan: its position, and the keys that it has listed and read."""
 
     def __init__(
         self,
@@ -121,8 +121,8 @@ class Walk:
         `until` converts a timeout in seconds (None for the default) to a deadline. `get` builds a
         read at r or at a given count. `partial` allows skipping unreachable replicas.
         """
-        self.missing: set[str] = set()  # owners without which this went on
-        self.lost = 0  # arcs of which no owner was left
+        self.missing: set[str] = set()  # replicas that the scan skipped
+        self.lost = 0  # partitions with no remaining replica
         self.match = match
         self._level = level
         self._options = options
@@ -130,11 +130,11 @@ class Walk:
         self._get = get
         self._clock = clock
         self._partial = partial
-        self._gone: set[str] = set()  # of `missing`, those that do not answer
-        self._few: dict[int, int] = {}  # arc -> its owners that were left
+        self._gone: set[str] = set()  # the unresponsive ones among `missing`
+        self._few: dict[int, int] = {}  # partition -> its number of remaining replicas
         self._ring: Ring | None = None
-        self._tries = 0  # at this place, with the ring asked for anew
-        self._partitions = 0  # as a cursor says
+        self._tries = 0  # ring refreshes at this position
+        self._partitions = 0  # initially from the cursor
         self._front: Position = (0, b"")  # listed so far
         if isinstance(after, str):
             self._partitions, self._front = from_cursor(after, match)
@@ -143,10 +143,10 @@ class Walk:
         self._taken = self._read_upto = self._front
         self._keys: deque[bytes] = deque()  # listed and not read, as storage keys
         self._ready: deque[Found] = deque()
-        self._left_out: dict[str, int] = {}  # owner -> fetches without it
+        self._left_out: dict[str, int] = {}  # replica -> fetches that skip it
         self._pace = PACE_MIN
         self._window = 1
-        self._value_bytes = 0  # of a key, on average
+        self._value_bytes = 0  # average per key
 
     # --- for drivers --------------------------------------------------------------------------
 
@@ -166,13 +166,13 @@ class Walk:
 
     @property
     def complete(self) -> bool:
-        """Whether every key was taken, and nothing is left."""
+        """Whether every key has been taken."""
         listed = self._ring is not None and self._front[0] >= self._partitions
         return listed and not self._keys and not self._ready
 
     @property
     def position(self) -> Position:
-        """Everything up to here has been taken, or is not there."""
+        """The position up to which every existing key has been taken."""
         if self._ready:
             return self._taken
         return self._read_upto if self._keys else self._front
@@ -250,7 +250,7 @@ class Walk:
         results: Results = yield from batch(self._ask(spots), False, self._options)
         heard = self._heard(results)
         if not self._absorb(spots, heard):
-            # Somebody is missing. The first question was short of patience; now all get the rest.
+            # A replica is missing. The first request had a short timeout; retry with the full one.
             spot = spots[0]
             silent = [name for name in self._asked(spot[0]) if (spot[0], name) not in heard]
             again = [((spot[0], name), self._pages(name, spot, True)) for name in silent]
@@ -261,7 +261,7 @@ class Walk:
                 if (yield from self._moves(spot[0], heard)):
                     return
                 if not self._go_without(spot[0], heard) or not self._absorb(spots[:1], heard):
-                    self._ring = None  # its owners may be others when it goes on
+                    self._ring = None  # the replicas may differ when the scan resumes
                     raise error
         self._grow()
 
@@ -296,20 +296,20 @@ class Walk:
         return len(stamps) > 1 or self._owners(arc) != before
 
     def _spots(self) -> list[Position]:
-        """Where to list next: from the front on, and in a few arcs beyond."""
+        """Return where to list next: at the front, and in a few partitions after it."""
         arc = self._front[0]
         beyond = range(arc + 1, min(arc + self._window, self._partitions))
         return [self._front, *((other, b"") for other in beyond)]
 
     def _ask(self, spots: list[Position]) -> Iterator[tuple[Any, Flow[_Listing]]]:
-        """The questions to the owners that are not left out."""
+        """Yield the list requests for the replicas that are not being skipped."""
         for spot in spots:
             for name in self._asked(spot[0]):
                 if not self._left_out.get(name):
                     yield (spot[0], name), self._pages(name, spot, False)
 
     def _pages(self, name: str, spot: Position, patient: bool) -> Flow[_Listing]:
-        """Ask one owner, page after page, for `pace` rows."""
+        """List `pace` rows from one replica, page by page."""
         arc, start = spot
         keys: list[bytes] = []
         upto, stamp, rows = start, -1, self._pace
@@ -340,7 +340,7 @@ class Walk:
 
     def _page_op(self, name: str, arc: int, start: bytes, rows: int, patient: bool) -> Op:
         assert self._ring is not None, "learnt before anything is asked"
-        # The rest of the time is for asking again, should somebody have died just now.
+        # Leave the rest of the time for a retry, in case a node has just crashed.
         until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
         tail = (arc, self._ring.version, 0, self.match, start, rows)
         if via := self._options.via:  # that node relays the request
@@ -357,7 +357,7 @@ class Walk:
         return found
 
     def _heard(self, results: Results) -> dict[tuple[int, str], _Listing]:
-        """The lists among the outcomes of a batch."""
+        """Extract the listings from the results of a batch."""
         for error in results.failed.values():
             if isinstance(error, _CannotRelay):
                 raise ConfigurationError(*error.args)
@@ -373,7 +373,7 @@ class Walk:
             lists = [made for (other, _), made in heard.items() if other == arc]
             if not self._enough(arc, lists) and not self._are_left(arc, heard):
                 break
-            # To where the slowest got: beyond it some owner has not been heard.
+            # Stop at the slowest replica's position, since it has not listed anything beyond.
             end = min((made.upto for made in lists if made.upto), default=b"")
             named = {skey for made in lists for skey in made.keys if not end or skey <= end}
             self._keys.extend(sorted(named))
@@ -386,12 +386,12 @@ class Walk:
         return self._front != before
 
     def _enough(self, arc: int, lists: list[_Listing]) -> bool:
-        """Whether lists of one register suffice for it."""
+        """Whether enough listings with the same ownership record cover a partition."""
         counted = Counter(made.stamp for made in lists if made.stamp)
         return any(count >= self._needed(arc, stamp & 255) for stamp, count in counted.items())
 
     def _are_left(self, arc: int, heard: dict[tuple[int, str], _Listing]) -> bool:
-        """Whether these are all lists that can be had, and the caller takes them."""
+        """Whether these are all the listings available, and a partial scan accepts them."""
         if not self.missing:
             return False
         made = {name: heard.get((arc, name)) for name in self._owners(arc)}
@@ -436,7 +436,7 @@ class Walk:
         """Read the next keys, and list further ones meanwhile."""
         affordable = READ_BYTES // self._value_bytes if self._value_bytes else PACE_MIN
         count = min(len(self._keys), self._pace, max(affordable, READ_KEYS_MIN))
-        # Taken out when their outcome is known: the caller may be interrupted, and go on later.
+        # Remove keys only once they are read, because the caller may be interrupted and resume.
         skeys = list(islice(self._keys, count))
         ahead = len(self._keys) < self._pace and self._front[0] < self._partitions
         spots = self._spots() if ahead else []
@@ -510,7 +510,7 @@ def to_cursor(partitions: int, position: Position, match: bytes) -> str:
 
 
 def from_cursor(cursor: str, match: bytes) -> tuple[int, Position]:
-    """The ring's partitions and the position. Raises ConfigurationError for anything else."""
+    """Decode a cursor's partition count and position. Raises ConfigurationError if invalid."""
     try:
         raw = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
         if raw[0] != _VERSION or crc32(raw[_HEAD:]) != int.from_bytes(raw[1:_HEAD], "big"):

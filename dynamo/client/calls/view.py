@@ -45,7 +45,7 @@ class View(Generic[T]):
     ) -> None:
         self._core = core
         core.callers.common.archive.set_budget(options.max_context_bytes)
-        self._session: Memory | None = None  # that of a session, if there is one
+        self._session: Memory | None = None  # the session's cache, if there is one
         self._options = options
         self._coder = coder
         self._merge = merge
@@ -118,10 +118,10 @@ class View(Generic[T]):
         raise AssertionError("implemented by each driver")
 
     def _carry_out(self, flow: Any) -> Any:
-        """`run` of the driver, for ConflictError.resolve."""
+        """Run a flow with the driver, for ConflictError.resolve."""
         raise AssertionError("implemented by each driver")
 
-    # --- whose reads count --------------------------------------------------------------------
+    # --- read contexts ------------------------------------------------------------------------
 
     def _memory(self) -> Memory:
         """Return the current caller's context cache."""

@@ -36,7 +36,7 @@ Key = SortKey
 Tail = tuple[int, int, int, int]  # w, pw, flags and ttl of a put
 CHANGEABLE = (list, dict, set)
 
-# What to write in place of the values of a key, and its flags; None to leave it as it is.
+# Returns the payload and flags that replace a key's values, or None to leave it unchanged.
 Choose = Callable[[list[Any], bytes], tuple[bytes, int] | None]
 
 
@@ -280,13 +280,13 @@ def modify(
     made: list[Any] = []
 
     def choose(siblings: list[Any], context: bytes) -> tuple[bytes, int]:
-        # A function that changes what it is given is not to change the caller's default.
+        # A function that mutates its argument must not change the caller's default.
         start = deepcopy(default) if isinstance(default, CHANGEABLE) else default
         given = view._one(key, siblings, context, chosen, start, False)
         can_change = isinstance(given, CHANGEABLE)
         before = view._coder.encode(key, given) if can_change and siblings else b""
         made[:] = [change(given)]
-        # A default is compared as it is: it need not be a value that the bucket can hold.
+        # Compare a default directly, because the bucket may be unable to encode it.
         if (
             made[0] is None
             and can_change
@@ -304,8 +304,8 @@ def modify(
     beside = yield from _decide(view, key, choose, tail, view._until(timeout), can_merge)
     if beside is None or not can_merge:
         return made[0]
-    # Others wrote at the same time, elsewhere. One more put is enough: while they go on, more of
-    # them only make new siblings.
+    # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
+    # further puts would only create new siblings.
     op, answer = beside
     context, values = answer.context, answer.values
     siblings = view._decode_all(key, values)
@@ -313,7 +313,7 @@ def modify(
     over = _causal(view, op, context, view._coder.encode(key, value))
     memory = view._memory()
     yield over
-    if over.answer is not None:  # else the change is stored all the same
+    if over.answer is not None:  # otherwise the change is still stored
         written(view, key, op.key, over, over.answer, memory)
     return value
 
