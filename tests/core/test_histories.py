@@ -756,8 +756,7 @@ def test_late_attempt_does_not_undo_a_delete(monkeypatch):
 
 
 def stand_in_with_an_old_context() -> list[str]:
-    """A fallback hands off its hint, then coordinates a put whose context has only its first
-    dot."""
+    """After handoff, a fallback coordinates a put whose context has only its first dot."""
     lost = []
     for key in (f"k{i}" for i in range(8)):
         hand = Hand(nodes=4)

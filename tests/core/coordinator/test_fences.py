@@ -57,8 +57,7 @@ class Still(Hand):
             super()._send(src, dst, message)
 
     def at(self, phase: int, *names: str) -> None:
-        """Set the phase on these nodes (default: all). The incoming replica is synced from phase
-        2."""
+        """Set the phase on these nodes, or on all. The incoming replica is synced from phase 2."""
         for name in names or self.names:
             node = self.nodes[name]
             node.cluster.adopt(self.arc(), self.phases[phase])

@@ -73,8 +73,7 @@ def test_refused_hints_trigger_anti_entropy_only_when_the_target_returns():
 
 
 def test_no_hints_are_stored_after_the_hint_window():
-    """H2: the other two replicas are up, so no hint is needed, although it is sent before W is
-    met."""
+    """H2: with two replicas up, no hint is needed, although it is sent before W is met."""
     hand, home, spare = away(hint_window_ms=100)
     a, b = hand.owners()[:2]
     keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, home}][:4]

@@ -145,8 +145,7 @@ class Storm(Ring):
                 self.start(name)
 
     def rest(self) -> None:
-        """End all faults, and check that every partition reaches its last goal with all its
-        data."""
+        """End all faults, and check that each partition reaches its goal with all its data."""
         self.heal()
         self.loss = 0.0
         self.deaf = []

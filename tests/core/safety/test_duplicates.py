@@ -65,8 +65,7 @@ class Twins(Hand):
                     entries[-1] = (self.names_of[src], dst, entries[-1][2])
 
     def of_ghosts(self, src: str, dst: str, message: m.Message) -> bool:
-        """A filter for `lose`: drop messages from an outdated boot of the sender, as a server
-        does."""
+        """For `lose`: drop messages from an outdated boot of the sender, as a server does."""
         if src not in self.nodes or dst not in self.nodes or type(message) in m.FROM_GHOST:
             return False
         return self.nodes[dst].cluster.outlived(self.names_of[src], self.nodes[src].boot)

@@ -40,8 +40,7 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
 
 
 def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
-    """Y5 regression: a mark that it had only heard of passed for a collection that it took part
-    in."""
+    """Y5 regression: a mark that it had only heard of passed for its own collection."""
     hand = ring_in_hand()
     a, b, c = hand.owners()
     for name in hand.names:
