@@ -1,6 +1,6 @@
-"""The judges that watch disks, nodes and requests: worlds in the hand, each breaking one promise.
+"""The simulator's invariant checkers (judges), tested with hand-made violations.
 
-A disk is written to directly, as a node with a mistake would, and the commit is what is judged.
+Tests write to a simulated disk directly, as a buggy node would, and the commit is checked.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def value(uid: str, payload: bytes | None = None, tombstone: bool = False) -> dv
 
 
 class Bench:
-    """A calm ring of four, of which three own the key; puts a1, a2 and b1, and a delete d."""
+    """A healthy ring of four with three replicas of the key, puts a1, a2 and b1, and a delete d."""
 
     def __init__(self) -> None:
         network = Network(random.Random(1), Weather())
@@ -66,16 +66,16 @@ class Bench:
         return self.world.hosts[self.owners[at]].disk
 
     def write(self, *clock: dvv.Entry, at: int = 0) -> None:
-        """Have an owner write this row, and commit nothing yet."""
+        """Write this row on a replica without committing."""
         self.disk(at).put(OBJECTS, SKEY, seal_record(SKEY, dvv.encode(list(clock))))
 
     def store(self, *clock: dvv.Entry, at: int = 0) -> None:
-        """Have an owner commit this row."""
+        """Write and commit this row on a replica."""
         self.write(*clock, at=at)
         self.disk(at).commit()
 
     def keep(self, homes: list[str], *clock: dvv.Entry) -> None:
-        """Have the node beyond the owners commit a hint, or erase it."""
+        """Commit a hint on the fallback node, or delete it if `homes` is empty."""
         disk = self.world.hosts[self.other].disk
         if homes:
             row = dvv.encode((homes, 0, dvv.encode(list(clock))))  # type: ignore[arg-type]
@@ -96,21 +96,21 @@ def bench() -> Bench:
 # --- Dots -----------------------------------------------------------------------------------------
 
 
-def test_a_dot_on_several_disks_is_one_write(bench: Bench) -> None:
+def test_same_dot_and_write_on_several_disks_is_valid(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
     bench.store((A, 1, [value("a1")]), at=1)
     bench.store((A, 2, [value("a2"), value("a1")]), at=1)
     assert bench.numbers() == []
 
 
-def test_a_dot_used_for_two_writes_is_found_on_whatever_disks_they_are(bench: Bench) -> None:
+def test_dot_reused_on_another_disk_is_reported(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
     bench.store((A, 1, [value("a2")]), at=2)
     assert bench.numbers() == ["D1"]
 
 
-def test_a_put_that_was_replaced_in_its_own_step_has_its_own_dot(bench: Bench) -> None:
-    """Whoever has heard of a2 has what was written over a1, and of b1 need not have heard."""
+def test_put_overwritten_within_one_commit_keeps_its_own_dot(bench: Bench) -> None:
+    """A node that knows a2 has the successor of a1, but need not know b1."""
     bench.write((A, 5, [value("a1")]))
     bench.write((A, 6, [value("a2")]))
     bench.store((A, 6, []), (B, 7, [value("b1")]))
@@ -121,13 +121,13 @@ def test_a_put_that_was_replaced_in_its_own_step_has_its_own_dot(bench: Bench) -
 
 
 @pytest.mark.parametrize(("replaced", "numbers"), [([(A, 2, [])], []), ([], ["I12"])])
-def test_a_put_that_no_disk_has_committed_is_held_by_whoever_holds_its_successor(
+def test_uncommitted_put_counts_as_stored_where_its_successor_is(
     bench: Bench, replaced: list[dvv.Entry], numbers: list[str]
 ) -> None:
-    """An owner dies before its commit, and a1 and a2 have gone ahead, in one frame (N1).
+    """A replica dies before its commit, after sending a1 and a2 in one frame (N1).
 
-    Who takes them in knows a1 as replaced. It gives a stand-in what has replaced a2 since, which
-    covers a1 as well; a value beside them does not.
+    The receiver knows a1 as superseded. A hint that supersedes a2 therefore covers a1 as well; a
+    concurrent value does not.
     """
     world, oracle = bench.world, bench.world.oracle
     request = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", put_id("a1"), 1, 2, 0, m.SLOPPY, 0, b"")
@@ -145,7 +145,7 @@ def test_a_put_that_no_disk_has_committed_is_held_by_whoever_holds_its_successor
     assert bench.numbers() == numbers
 
 
-def test_a_value_that_nobody_put_to_the_key_is_found_on_the_disk(bench: Bench) -> None:
+def test_phantom_value_on_disk_is_reported(bench: Bench) -> None:
     bench.world.oracle.begin_write(ring.full_key(b"sim", b"other"), "o1", 0, 300)
     bench.world.uids[put_id("o1")] = "o1"
     bench.store((A, 1, [value("o1")]))
@@ -153,19 +153,19 @@ def test_a_value_that_nobody_put_to_the_key_is_found_on_the_disk(bench: Bench) -
     assert bench.numbers() == ["I2", "I2"]
 
 
-def test_other_bytes_than_were_put_are_found_on_the_disk(bench: Bench) -> None:
+def test_altered_payload_on_disk_is_reported(bench: Bench) -> None:
     bench.store((A, 1, [value("a1", b"\0a1 and more")]))
     assert bench.numbers() == ["I14"]
 
 
-def test_a_damaged_record_is_not_to_be_committed(bench: Bench) -> None:
+def test_committing_a_corrupt_record_is_reported(bench: Bench) -> None:
     record = seal_record(SKEY, dvv.encode([(A, 1, [value("a1")])]))
     bench.disk().put(OBJECTS, SKEY, record[:-1] + b"!")
     bench.disk().commit()
     assert bench.numbers() == ["I14"]
 
 
-def test_a_failed_write_is_found_on_the_disk_as_it_is_committed(bench: Bench) -> None:
+def test_committing_a_failed_write_is_reported(bench: Bench) -> None:
     oracle = bench.world.oracle
     oracle.end_write(oracle.writes["a1"], FAIL, 310)
     bench.store((A, 1, [value("a1")]))
@@ -175,26 +175,26 @@ def test_a_failed_write_is_found_on_the_disk_as_it_is_committed(bench: Bench) ->
 # --- Rows -----------------------------------------------------------------------------------------
 
 
-def test_a_row_may_let_go_of_values_and_learn_of_others(bench: Bench) -> None:
+def test_row_may_gain_and_supersede_values(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
     bench.store((A, 2, [value("a2"), value("a1")]), (B, 1, []))
     bench.store((A, 2, [value("a2")]), (B, 2, [value("b1")]))
     assert bench.numbers() == []
 
 
-def test_a_value_that_a_row_had_let_go_is_not_to_come_back(bench: Bench) -> None:
+def test_superseded_value_returning_to_a_row_is_reported(bench: Bench) -> None:
     bench.store((A, 2, [value("a2")]))
     bench.store((A, 2, [value("a2"), value("a1")]))
     assert bench.numbers() == ["I3"]
 
 
-def test_a_row_does_not_forget_what_it_knew(bench: Bench) -> None:
+def test_row_losing_clock_entries_is_reported(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]), (B, 1, [value("b1")]))
     bench.store((A, 1, [value("a1")]))
     assert bench.numbers() == ["I1"]
 
 
-def test_a_row_does_not_vanish(bench: Bench) -> None:
+def test_vanishing_row_is_reported(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
     bench.disk().delete(OBJECTS, SKEY)
     bench.disk().commit()
@@ -202,7 +202,7 @@ def test_a_row_does_not_vanish(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("left", "numbers"), [(False, []), (True, ["I3"])])
-def test_a_tombstone_goes_when_nobody_has_what_it_superseded(
+def test_tombstone_may_be_purged_only_if_no_disk_has_the_deleted_value(
     bench: Bench, left: bool, numbers: list[str]
 ) -> None:
     if left:
@@ -213,7 +213,7 @@ def test_a_tombstone_goes_when_nobody_has_what_it_superseded(
     assert bench.numbers() == numbers
 
 
-def test_a_row_may_be_set_aside(bench: Bench) -> None:
+def test_row_may_be_quarantined(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
     bench.disk().put(QUARANTINE, SKEY, b"what was there")
     bench.disk().delete(OBJECTS, SKEY)
@@ -225,12 +225,12 @@ def test_a_row_may_be_set_aside(bench: Bench) -> None:
 
 
 def unbalanced(bench: Bench) -> list[str]:
-    """What was found, but for the books: the node knows nothing of what is done behind its back."""
+    """Return all violations except hint counter mismatches, which direct disk writes cause."""
     found = bench.world.oracle.violations
     return [violation.text for violation in found if "created" not in violation.text]
 
 
-def test_a_hint_is_erased_when_its_home_holds_it(bench: Bench) -> None:
+def test_hint_may_be_deleted_once_its_target_has_the_data(bench: Bench) -> None:
     home = bench.owners[0]
     bench.keep([home], (A, 1, [value("a1")]))
     bench.store((A, 2, [value("a2")]))
@@ -238,7 +238,7 @@ def test_a_hint_is_erased_when_its_home_holds_it(bench: Bench) -> None:
     assert unbalanced(bench) == []
 
 
-def test_a_hint_is_not_erased_before_its_home_holds_it(bench: Bench) -> None:
+def test_hint_deleted_before_delivery_is_reported(bench: Bench) -> None:
     bench.keep([bench.owners[0]], (A, 2, [value("a2")]))
     bench.store((A, 1, [value("a1")]))
     bench.keep([])
@@ -246,7 +246,7 @@ def test_a_hint_is_not_erased_before_its_home_holds_it(bench: Bench) -> None:
     assert "erases its hint" in unbalanced(bench)[0]
 
 
-def test_each_home_of_a_hint_counts_for_itself(bench: Bench) -> None:
+def test_each_target_of_a_hint_is_checked_separately(bench: Bench) -> None:
     first, second = bench.owners[:2]
     bench.keep([first, second], (A, 1, [value("a1")]))
     bench.store((A, 1, [value("a1")]))
@@ -256,7 +256,7 @@ def test_each_home_of_a_hint_counts_for_itself(bench: Bench) -> None:
     assert [f"for {second}" in text for text in unbalanced(bench)] == [True]
 
 
-def test_a_home_that_lost_its_disk_may_have_acknowledged(bench: Bench) -> None:
+def test_hint_may_be_deleted_if_its_target_was_wiped_after_delivery(bench: Bench) -> None:
     home = bench.owners[0]
     bench.keep([home], (A, 1, [value("a1")]))
     bench.store((A, 1, [value("a1")]))
@@ -265,7 +265,7 @@ def test_a_home_that_lost_its_disk_may_have_acknowledged(bench: Bench) -> None:
     assert unbalanced(bench) == []
 
 
-def test_hints_created_are_delivered_or_pending(bench: Bench) -> None:
+def test_hint_counter_mismatch_is_reported(bench: Bench) -> None:
     node = bench.world.hosts[bench.other].node
     assert node is not None
     node.stats["hints_created"] += 1
@@ -276,7 +276,7 @@ def test_hints_created_are_delivered_or_pending(bench: Bench) -> None:
 # --- Counters, Bounds -----------------------------------------------------------------------------
 
 
-def test_a_start_counter_rises(bench: Bench) -> None:
+def test_boot_counter_going_backwards_is_reported(bench: Bench) -> None:
     name = bench.owners[0]
     bench.world.kill(name)
     bench.world.start(name)
@@ -291,7 +291,7 @@ def test_a_start_counter_rises(bench: Bench) -> None:
     assert bench.numbers() == ["I11"]
 
 
-def test_a_store_that_is_new_counts_from_the_beginning(bench: Bench) -> None:
+def test_wiped_store_may_restart_its_boot_counter(bench: Bench) -> None:
     name = bench.owners[0]
     bench.world.kill(name)
     bench.world.start(name)
@@ -301,7 +301,7 @@ def test_a_store_that_is_new_counts_from_the_beginning(bench: Bench) -> None:
     assert bench.numbers() == []
 
 
-def test_a_table_beyond_its_limit_is_found(bench: Bench) -> None:
+def test_collection_beyond_its_limit_is_reported(bench: Bench) -> None:
     host = bench.world.hosts["n1"]
     assert host.node is not None
     bounds = disk_judges.Bounds(bench.world)
@@ -312,7 +312,7 @@ def test_a_table_beyond_its_limit_is_found(bench: Bench) -> None:
     assert bench.numbers() == ["I15"]
 
 
-def test_an_operation_that_is_left_over_at_rest_is_found(bench: Bench) -> None:
+def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
     bounds = disk_judges.Bounds(bench.world)
     bench.world.run_until(3_000)
     bounds.at_rest()
@@ -325,8 +325,8 @@ def test_an_operation_that_is_left_over_at_rest_is_found(bench: Bench) -> None:
     assert bench.numbers() == ["I15"]
 
 
-def test_a_walk_of_a_node_whose_clock_stood_still_is_waited_for(bench: Bench) -> None:
-    """Its pages look too old to everybody, until they understand: it sends them again till then."""
+def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench) -> None:
+    """Peers drop its requests as too old until they adjust to its clock; it keeps resending."""
     world, (name, peer, *_) = bench.world, bench.owners
     world.run_until(10_000)
     world.pause(name, freeze=True)
@@ -345,11 +345,11 @@ def test_a_walk_of_a_node_whose_clock_stood_still_is_waited_for(bench: Bench) ->
     assert bench.numbers() == []
 
 
-# --- Reach ----------------------------------------------------------------------------------------
+# --- Availability (Reach) -------------------------------------------------------------------------
 
 
 class Asker:
-    """A client, and a read of its that ends without an answer."""
+    """A client whose failed requests are submitted to the `Reach` judge."""
 
     def __init__(self, bench: Bench, tries: int = 3) -> None:
         self.world = bench.world
@@ -365,7 +365,7 @@ class Asker:
         self.world.attend(self.client)
 
     def fails(self, kind: int = m.Get, tail: tuple = (0, 0, m.SLOPPY), error=None) -> list[str]:
-        """Whether this failure is one too many."""
+        """Submit a failed request and return the invariants that it violates."""
         now_ms = self.world.now_ms
         op = Op(kind, KEY, now_ms + 900, tail, tries=self.tries)
         op.started_ms, op.done = now_ms, True
@@ -382,21 +382,21 @@ class Asker:
 PUT = (0, 0, m.SLOPPY, 0, b"")
 
 
-def test_where_nothing_is_wrong_nothing_fails(bench: Bench) -> None:
+def test_failure_on_a_healthy_ring_is_reported(bench: Bench) -> None:
     asker = Asker(bench)
     assert asker.fails() == ["I13"]
     assert asker.fails(m.Put, PUT) == ["I13"]
     assert asker.fails(error=BadContext("not ours")) == []
 
 
-def test_what_fails_just_after_something_happened_is_excused(bench: Bench) -> None:
+def test_failure_just_after_a_fault_is_allowed(bench: Bench) -> None:
     asker = Asker(bench)
     bench.world.kill(bench.other)
     assert asker.later(20).fails() == []
     assert asker.later().fails() == ["I13"]
 
 
-def test_with_all_owners_but_one_away_a_sloppy_put_may_still_not_fail(bench: Bench) -> None:
+def test_sloppy_put_must_succeed_with_one_replica_and_a_fallback(bench: Bench) -> None:
     asker = Asker(bench)
     for name in bench.owners[:2]:
         bench.world.kill(name)
@@ -408,13 +408,13 @@ def test_with_all_owners_but_one_away_a_sloppy_put_may_still_not_fail(bench: Ben
     assert asker.fails(tail=(1, 0, m.SLOPPY)) == ["I13"]
 
 
-def test_too_few_attempts_for_those_who_are_silent_may_fail(bench: Bench) -> None:
+def test_failure_is_allowed_with_too_few_attempts_to_skip_down_nodes(bench: Bench) -> None:
     asker = Asker(bench, tries=1)
     bench.world.kill(bench.other)
     assert asker.later().fails() == []
 
 
-def test_lost_frames_and_half_cuts_excuse_everything(bench: Bench) -> None:
+def test_message_loss_and_one_way_partitions_allow_any_failure(bench: Bench) -> None:
     asker = Asker(bench)
     network = bench.world.network
     network.weather = Weather(loss=0.1)
@@ -425,7 +425,7 @@ def test_lost_frames_and_half_cuts_excuse_everything(bench: Bench) -> None:
     assert asker.later().fails() == []
 
 
-def test_a_clean_cut_excuses_only_what_needs_the_other_side(bench: Bench) -> None:
+def test_symmetric_partition_excuses_only_requests_that_need_the_other_side(bench: Bench) -> None:
     asker = Asker(bench)
     far = [bench.owners[0]]
     near = [*(name for name in bench.world.hosts if name not in far), "c0"]
@@ -436,10 +436,10 @@ def test_a_clean_cut_excuses_only_what_needs_the_other_side(bench: Bench) -> Non
     assert asker.fails(tail=(3, 0, 0)) == []
 
 
-# --- At rest, and the rest ------------------------------------------------------------------------
+# --- Checks at rest, and others -------------------------------------------------------------------
 
 
-def test_a_row_of_a_key_that_nobody_wrote_to_is_found_at_rest(bench: Bench) -> None:
+def test_row_of_an_unwritten_key_is_reported_at_rest(bench: Bench) -> None:
     key = ring.full_key(b"sim", b"nobody")
     skey = ring.storage_key(key, CONFIG.partitions)
     rows = {name: {skey: seal_record(skey, dvv.encode([(A, 1, [])]))} for name in ("n1",)}
@@ -447,13 +447,13 @@ def test_a_row_of_a_key_that_nobody_wrote_to_is_found_at_rest(bench: Bench) -> N
     assert "I2" in bench.numbers()
 
 
-def test_a_damaged_row_is_found_at_rest(bench: Bench) -> None:
+def test_corrupt_row_is_reported_at_rest(bench: Bench) -> None:
     rows = {name: {SKEY: b"12345678"} for name in bench.owners}
     verdict._judge_rows(bench.world, rows)
     assert bench.numbers() == ["I14"] * 3
 
 
-def test_an_expired_value_that_is_shown_is_found_at_rest(bench: Bench) -> None:
+def test_visible_expired_value_is_reported_at_rest(bench: Bench) -> None:
     ends = {"a1": 500}
     verdict._judge_age(bench.world, KEY, ["a1", "a2"], ends, "n1", 499)
     assert bench.numbers() == []
@@ -461,7 +461,7 @@ def test_an_expired_value_that_is_shown_is_found_at_rest(bench: Bench) -> None:
     assert bench.numbers() == ["I3"]
 
 
-def test_what_a_power_cut_would_take_does_not_count_for_a_durable_put(bench: Bench) -> None:
+def test_unsynced_data_does_not_count_for_a_durable_put(bench: Bench) -> None:
     disk = Disk("interval", 1_000)
     disk.put(OBJECTS, SKEY, b"12345678first")
     disk.commit(sync=True)
@@ -473,7 +473,7 @@ def test_what_a_power_cut_would_take_does_not_count_for_a_durable_put(bench: Ben
     assert disk.held(SKEY, synced=True) == [b"second"]
 
 
-def test_every_judge_says_which_promises_it_is_for() -> None:
+def test_module_docstring_lists_every_judge_and_its_invariants() -> None:
     text = disk_judges.__doc__ or ""
     for judge in disk_judges.JUDGES:
         assert judge.__name__ in text
@@ -481,7 +481,7 @@ def test_every_judge_says_which_promises_it_is_for() -> None:
             assert number in text
 
 
-def test_rare_states_have_one_meaning_each() -> None:
+def test_rare_states_are_unique_and_described() -> None:
     assert len(SOMETIMES) == len(set(SOMETIMES)) >= 60
     assert all(meaning for group in GROUPS.values() for meaning in group.values())
     assert missed({}) == list(SOMETIMES)
@@ -489,11 +489,11 @@ def test_rare_states_have_one_meaning_each() -> None:
     assert missed(dict.fromkeys(SOMETIMES[1:], 1)) == [SOMETIMES[0]]
 
 
-# --- where the last write holds -------------------------------------------------------------------
+# --- Last write wins ------------------------------------------------------------------------------
 
 
 def last_writes() -> tuple[Oracle, Lasting, bytes]:
-    """Writes a and b at the same time, both acknowledged; then c by somebody who had seen a."""
+    """Acknowledge concurrent writes a and b, then c from a client that had seen a."""
     world = Bench().world
     key = lasting.PREFIX + b"k"
     for uid, seen in (("a", 0), ("b", 0), ("c", 1)):
@@ -515,7 +515,7 @@ def last_writes() -> tuple[Oracle, Lasting, bytes]:
         (["x"], ["I2"]),
     ],
 )
-def test_the_last_write_is_one_that_nobody_had_replaced(answers: list[str], numbers: list[str]):
+def test_winner_must_be_a_single_unsuperseded_write(answers: list[str], numbers: list[str]):
     oracle, judge, key = last_writes()
     judge.judge(
         key,
@@ -524,7 +524,7 @@ def test_the_last_write_is_one_that_nobody_had_replaced(answers: list[str], numb
     assert [violation.number for violation in oracle.violations] == numbers
 
 
-def test_a_strict_read_shows_no_write_that_was_replaced_before_it():
+def test_strict_read_of_a_superseded_winner_is_reported():
     oracle, judge, key = last_writes()
     old = [(5, b"\0a")]
     judge.read(key, old, 305, strict=True)
@@ -534,10 +534,10 @@ def test_a_strict_read_shows_no_write_that_was_replaced_before_it():
     assert [violation.number for violation in oracle.violations] == ["I4"]
 
 
-def test_a_node_that_lost_what_it_knew_of_a_bucket_is_excused_while_it_does() -> None:
+def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties() -> None:
     world = Bench().world
     judge = lasting.lasting_of(world)
-    assert judge.excuses(world.now_ms)  # nobody has told them yet
+    assert judge.excuses(world.now_ms)  # the properties are not set yet
     lasting.establish(world)
     world.run_until(world.now_ms + 1)
     assert not judge.excuses(world.now_ms)

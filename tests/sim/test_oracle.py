@@ -1,7 +1,7 @@
-"""The oracle itself: histories made by hand, each of which breaks one promise.
+"""The simulator's oracle, tested with hand-written histories.
 
-A check that cannot fail proves nothing, so each invariant has here a history that it must report
-by its number, and a neighbour that it must leave alone.
+Each invariant has a history that the oracle must report under that invariant's id, and a similar
+history that it must accept.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ K = b"\x03simk"
 
 
 class Tale:
-    """An oracle, and clients whose calls take no more than a line."""
+    """An oracle with one-line helpers for client operations."""
 
     def __init__(self, cuts: bool = True) -> None:
         self.oracle = Oracle(cuts)
         self.now_ms = 0
 
     def put(self, uid: str, seen: int | None = 0, status: str = OK, **how: bool) -> int:
-        """A put or delete that begins and ends; what its writer has then seen."""
+        """Begin and end a put or delete. Return the set of writes that its client has seen."""
         write = self.begin(uid, seen, **how)
         return self.end(uid, status) if status != "open" else write
 
@@ -51,7 +51,7 @@ class Tale:
         self.oracle.strict_read(K, uids, begun_ms, self.now_ms)
 
     def rest(self, *uids: str, held: tuple[str, ...] = ()) -> list[str]:
-        """The verdict when all nodes show these, as the numbers of what is broken."""
+        """Return the invariants violated if, at rest, all nodes return these values."""
         self.oracle.at_rest(K, {"n1": list(uids), "n2": list(uids)}, [*uids, *held])
         return self.numbers()
 
@@ -72,20 +72,20 @@ def test_a_clean_history_passes():
 # --- I1 ---------------------------------------------------------------------------------------
 
 
-def test_an_acknowledged_write_that_nothing_covers_is_lost():
+def test_missing_acknowledged_write_is_reported():
     tale = Tale()
     tale.put("a1")
     tale.put("b1")
     assert tale.rest("b1") == ["I1"]
 
 
-def test_a_write_that_a_later_one_covers_is_not_lost():
+def test_superseded_write_is_not_lost():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     assert tale.rest("b1") == []
 
 
-def test_coverage_is_transitive():
+def test_superseding_is_transitive():
     tale = Tale()
     tale.put("a1")
     tale.put("b1", tale.read("a1"))
@@ -93,21 +93,21 @@ def test_coverage_is_transitive():
     assert tale.rest("c1") == []
 
 
-def test_an_unknown_write_need_not_be_there():
+def test_write_with_unknown_outcome_may_be_absent():
     tale = Tale()
     tale.put("a1")
     tale.put("b1", tale.read("a1"), INFO)
     assert tale.rest("a1") == []
 
 
-def test_an_unknown_write_that_is_there_covers_what_it_saw():
+def test_applied_write_with_unknown_outcome_supersedes_what_it_saw():
     tale = Tale()
     tale.put("a1")
     tale.put("b1", tale.read("a1"), INFO)
     assert tale.rest("b1") == []
 
 
-def test_an_unknown_write_that_is_not_there_excuses_nothing():
+def test_absent_write_with_unknown_outcome_supersedes_nothing():
     tale = Tale()
     tale.put("a1")
     tale.put("b1", tale.read("a1"), INFO)
@@ -122,7 +122,7 @@ def test_a_deleted_value_is_not_lost():
     assert tale.rest(held=("d",)) == []
 
 
-def test_a_delete_excuses_nothing_that_it_did_not_see():
+def test_delete_does_not_supersede_unseen_writes():
     tale = Tale()
     tale.put("a1")
     seen = tale.read("a1")
@@ -131,21 +131,21 @@ def test_a_delete_excuses_nothing_that_it_did_not_see():
     assert tale.rest(held=("d",)) == ["I1"]
 
 
-def test_a_put_that_had_seen_nothing_covers_nothing():
+def test_put_without_a_context_supersedes_nothing():
     tale = Tale()
     tale.put("a1")
     tale.put("b1", None)
     assert tale.rest("b1") == ["I1"]
 
 
-def test_an_unknown_write_that_a_disk_has_committed_stays_where_no_disk_lost_anything():
+def test_committed_write_with_unknown_outcome_must_survive_without_disk_loss():
     tale = Tale()
     tale.put("a1", status=INFO)
     tale.oracle.committed(tale.oracle.writes["a1"])
     assert tale.rest() == ["I1"]
 
 
-def test_an_unknown_write_may_go_with_a_disk():
+def test_write_with_unknown_outcome_may_be_lost_with_a_disk():
     tale = Tale()
     tale.put("a1", status=INFO)
     tale.oracle.committed(tale.oracle.writes["a1"])
@@ -153,7 +153,7 @@ def test_an_unknown_write_may_go_with_a_disk():
     assert tale.rest() == []
 
 
-def test_a_write_that_asked_for_few_copies_may_go_with_a_disk_and_with_nothing_else():
+def test_low_w_write_may_be_lost_only_with_a_disk():
     for lost, found in ((False, ["I1"]), (True, [])):
         tale = Tale()
         tale.begin("a1")
@@ -164,7 +164,7 @@ def test_a_write_that_asked_for_few_copies_may_go_with_a_disk_and_with_nothing_e
         assert tale.rest() == found
 
 
-def test_a_disk_that_was_lost_before_a_frail_write_excuses_nothing():
+def test_disk_loss_before_a_low_w_write_does_not_excuse_losing_it():
     tale = Tale()
     tale.oracle.note_loss(tale.now_ms)
     tale.begin("a1")
@@ -173,7 +173,7 @@ def test_a_disk_that_was_lost_before_a_frail_write_excuses_nothing():
     assert tale.rest() == ["I1"]
 
 
-def test_what_expires_may_be_missing_and_so_may_what_it_covers():
+def test_expiring_write_and_what_it_superseded_may_be_absent():
     tale = Tale()
     tale.put("a1")
     tale.begin("b1", tale.read("a1"))
@@ -182,7 +182,7 @@ def test_what_expires_may_be_missing_and_so_may_what_it_covers():
     assert tale.rest() == []
 
 
-def test_what_would_have_expired_and_failed_excuses_nothing():
+def test_failed_expiring_write_supersedes_nothing():
     tale = Tale()
     tale.put("a1")
     tale.begin("b1", tale.read("a1"))
@@ -194,7 +194,7 @@ def test_what_would_have_expired_and_failed_excuses_nothing():
 # --- I2 ---------------------------------------------------------------------------------------
 
 
-def test_a_value_that_nobody_wrote_is_a_phantom():
+def test_value_never_written_is_a_phantom():
     tale = Tale()
     tale.read("x9")
     assert tale.numbers() == ["I2"]
@@ -208,14 +208,14 @@ def test_a_value_of_another_key_is_a_phantom():
     assert tale.numbers() == ["I2"]
 
 
-def test_a_write_reported_as_failed_is_not_shown_afterwards():
+def test_reading_a_failed_write_is_reported():
     tale = Tale()
     tale.put("a1", status=FAIL)
     tale.read("a1")
     assert tale.numbers() == ["I2"]
 
 
-def test_a_write_shown_before_it_is_reported_as_failed_is_a_lie_too():
+def test_failing_a_write_that_was_already_read_is_reported():
     tale = Tale()
     tale.begin("a1")
     tale.read("a1")
@@ -223,20 +223,20 @@ def test_a_write_shown_before_it_is_reported_as_failed_is_a_lie_too():
     assert tale.numbers() == ["I2"]
 
 
-def test_a_failed_write_is_not_there_at_rest():
+def test_failed_write_present_at_rest_is_reported():
     tale = Tale()
     tale.put("a1", status=FAIL)
     assert "I2" in tale.rest("a1")
 
 
-def test_a_failed_write_on_a_disk_is_found_though_no_reader_sees_it():
+def test_failed_write_on_disk_is_reported_even_if_invisible():
     tale = Tale()
     tale.put("a1")
     tale.put("d", tale.read("a1"), FAIL, delete=True)
     assert "I2" in tale.rest("a1", held=("d",))
 
 
-def test_a_write_that_a_disk_committed_cannot_be_reported_as_failed():
+def test_failing_a_committed_write_is_reported():
     tale = Tale()
     tale.begin("a1")
     tale.oracle.committed(tale.oracle.writes["a1"])
@@ -244,7 +244,7 @@ def test_a_write_that_a_disk_committed_cannot_be_reported_as_failed():
     assert tale.numbers() == ["I2"]
 
 
-def test_a_write_reported_as_failed_cannot_be_committed_later():
+def test_committing_a_failed_write_is_reported():
     tale = Tale()
     tale.put("a1", status=FAIL)
     tale.oracle.committed(tale.oracle.writes["a1"])
@@ -254,7 +254,7 @@ def test_a_write_reported_as_failed_cannot_be_committed_later():
 # --- I14 --------------------------------------------------------------------------------------
 
 
-def test_a_value_comes_back_byte_for_byte():
+def test_altered_or_truncated_payload_is_reported():
     tale = Tale()
     tale.put("a1")
     tale.oracle.writes["a1"].payload = b"\0a1\nfull"
@@ -265,7 +265,7 @@ def test_a_value_comes_back_byte_for_byte():
     assert tale.numbers() == ["I14", "I14"]
 
 
-def test_a_value_whose_name_is_damaged_is_a_phantom():
+def test_value_with_a_corrupt_id_is_a_phantom():
     tale = Tale()
     tale.put("a1")
     tale.oracle.shown(K, tale.oracle.payloads(K, [(0, b"\0a\xb1")], "here"), 5)
@@ -282,7 +282,7 @@ def test_a_deleted_value_that_is_back_at_rest_is_a_resurrection():
     assert tale.rest("a1", held=("d",)) == ["I3"]
 
 
-def test_a_value_written_beside_a_delete_may_stay():
+def test_write_concurrent_with_a_delete_may_survive():
     tale = Tale()
     tale.put("a1")
     seen = tale.read("a1")
@@ -291,7 +291,7 @@ def test_a_value_written_beside_a_delete_may_stay():
     assert tale.rest("b1", held=("d",)) == []
 
 
-def test_a_delete_of_unknown_outcome_that_did_not_happen_forbids_nothing():
+def test_unapplied_delete_with_unknown_outcome_lets_the_value_survive():
     tale = Tale()
     tale.put("a1")
     tale.put("d", tale.read("a1"), INFO, delete=True)
@@ -301,7 +301,7 @@ def test_a_delete_of_unknown_outcome_that_did_not_happen_forbids_nothing():
 # --- I4 ---------------------------------------------------------------------------------------
 
 
-def test_a_value_shown_beside_what_covers_it_is_a_false_conflict():
+def test_value_returned_with_its_successor_is_a_false_conflict():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     tale.read("a1", "b1")
@@ -323,7 +323,7 @@ def test_a_stale_read_alone_is_allowed():
     assert tale.numbers() == []
 
 
-def test_a_covered_value_is_not_there_at_rest():
+def test_superseded_value_present_at_rest_is_reported():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     assert tale.rest("a1", "b1") == ["I4"]
@@ -336,7 +336,7 @@ def test_one_value_shown_twice_is_a_false_conflict():
     assert tale.numbers() == ["I4"]
 
 
-def test_the_second_copy_of_a_retried_put_is_counted_and_not_judged():
+def test_duplicate_of_a_retried_put_is_counted_but_allowed():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     tale.retried("a1")
@@ -345,7 +345,7 @@ def test_the_second_copy_of_a_retried_put_is_counted_and_not_judged():
     assert tale.oracle.retry_siblings == 1
 
 
-def test_a_retry_excuses_nothing_where_no_message_is_lost():
+def test_retry_duplicate_is_reported_if_no_message_was_lost():
     tale = Tale(cuts=False)
     tale.put("b1", tale.put("a1"))
     tale.retried("a1")
@@ -353,8 +353,8 @@ def test_a_retry_excuses_nothing_where_no_message_is_lost():
     assert tale.numbers() == ["I4"]
 
 
-def test_a_retry_is_excused_from_when_on_a_host_works_unheard():
-    """Only then may its first attempt have been taken by somebody of whom no other owner knows."""
+def test_retry_duplicate_is_allowed_only_after_a_host_was_cut_off():
+    """Only then can a node have taken the first attempt without the other replicas knowing."""
     for since_ms, found in ((0, []), (30, ["I4"])):
         tale = Tale(cuts=False)
         tale.put("b1", tale.put("a1"))
@@ -364,8 +364,8 @@ def test_a_retry_is_excused_from_when_on_a_host_works_unheard():
         assert tale.numbers() == found
 
 
-def test_a_put_minted_anew_may_be_back_beside_what_replaced_it_and_nothing_else_is_excused():
-    """A peer took its dot for one that was used twice."""
+def test_reissued_put_may_reappear_but_not_be_doubled_or_lost():
+    """The put was reissued because a peer took its dot for a reused one."""
     for cuts, uids, found in ((True, "ab", []), (True, "aa", ["I4"]), (False, "ab", ["I4"])):
         tale = Tale(cuts)
         tale.put("b", tale.put("a"))
@@ -378,7 +378,7 @@ def test_a_put_minted_anew_may_be_back_beside_what_replaced_it_and_nothing_else_
     assert tale.rest() == ["I1"]
 
 
-def test_a_lone_writer_sees_its_last_write_alone():
+def test_single_writer_must_see_only_its_last_write():
     tale = Tale()
     tale.put("a2", tale.put("a1"))
     tale.oracle.lone_read(K, ["a2"], "a2", tale.now_ms)
@@ -387,7 +387,7 @@ def test_a_lone_writer_sees_its_last_write_alone():
     assert tale.numbers() == ["I4"]
 
 
-def test_a_lone_writer_may_meet_its_own_unknown_write():
+def test_single_writer_may_see_its_own_write_with_unknown_outcome():
     tale = Tale()
     tale.put("a1", status=INFO)
     tale.put("a2")
@@ -398,7 +398,7 @@ def test_a_lone_writer_may_meet_its_own_unknown_write():
 # --- I5, I9 -----------------------------------------------------------------------------------
 
 
-def test_nodes_that_answer_differently_have_not_converged():
+def test_nodes_returning_different_values_have_not_converged():
     tale = Tale()
     tale.put("a1")
     tale.put("b1")
@@ -414,32 +414,32 @@ def test_the_order_of_siblings_does_not_matter():
     assert tale.numbers() == []
 
 
-def test_owners_hold_equal_bytes():
+def test_replicas_with_different_bytes_are_reported():
     tale = Tale()
     rows = {"n1": {K: b"row"}, "n2": {K: b"row"}, "n3": {K: b"other"}}
     tale.oracle.rows_at_rest({"7": rows})
     assert tale.numbers() == ["I5"]
 
 
-def test_a_row_that_one_owner_lacks_is_a_difference():
+def test_row_missing_on_one_replica_is_reported():
     tale = Tale()
     tale.oracle.rows_at_rest({"7": {"n1": {}, "n2": {K: b"row"}}})
     assert tale.numbers() == ["I5"]
 
 
-def test_equal_owners_pass():
+def test_identical_replicas_pass():
     tale = Tale()
     tale.oracle.rows_at_rest({"7": {"n1": {K: b"row"}, "n2": {K: b"row"}}})
     assert tale.numbers() == []
 
 
-def test_a_row_away_from_its_owners_is_a_stray():
+def test_row_on_a_non_replica_is_reported():
     tale = Tale()
     tale.oracle.strays_at_rest({"n4": [K]})
     assert tale.numbers() == ["I5"]
 
 
-def test_a_hint_that_stays_is_reported():
+def test_undelivered_hint_is_reported():
     tale = Tale()
     tale.oracle.hints_at_rest({"n1": 0, "n2": 3})
     assert tale.numbers() == ["I9"]
@@ -448,7 +448,7 @@ def test_a_hint_that_stays_is_reported():
 # --- I6 ---------------------------------------------------------------------------------------
 
 
-def test_a_strict_read_shows_what_was_acknowledged_before_it():
+def test_strict_read_missing_an_acknowledged_write_is_reported():
     tale = Tale()
     tale.put("a1")
     tale.strict("a1")
@@ -456,7 +456,7 @@ def test_a_strict_read_shows_what_was_acknowledged_before_it():
     assert tale.numbers() == ["I6"]
 
 
-def test_a_strict_read_may_show_what_covers_it_instead():
+def test_strict_read_may_return_a_successor_instead():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     tale.strict("a1")
@@ -464,7 +464,7 @@ def test_a_strict_read_may_show_what_covers_it_instead():
     assert tale.numbers() == []
 
 
-def test_a_strict_read_that_began_earlier_may_miss_it():
+def test_strict_read_may_miss_a_write_acknowledged_after_it_began():
     tale = Tale()
     before_ms = tale.now_ms
     tale.put("a1")
@@ -480,7 +480,7 @@ def test_a_sloppy_write_may_be_missed():
     assert tale.numbers() == []
 
 
-def test_a_delete_under_way_excuses_a_strict_read():
+def test_in_flight_delete_allows_an_empty_strict_read():
     tale = Tale()
     tale.put("a1")
     tale.strict("a1")
@@ -496,14 +496,14 @@ def strictly_deleted() -> Tale:
     return tale
 
 
-def test_a_strict_read_shows_nothing_that_a_strict_delete_covers():
+def test_strict_read_of_a_strictly_deleted_value_is_reported():
     tale = strictly_deleted()
     tale.strict("d")
     tale.strict_read("a1")
     assert tale.numbers() == ["I3"]
 
 
-def test_a_strict_read_shows_nothing_that_a_strict_put_covers():
+def test_strict_read_of_a_strictly_overwritten_value_is_reported():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     tale.strict("b1")
@@ -517,14 +517,14 @@ def test_a_sloppy_delete_may_be_missed_by_a_strict_read():
     assert tale.numbers() == []
 
 
-def test_a_strict_read_that_began_before_the_delete_ended_may_miss_it():
+def test_strict_read_may_miss_a_delete_acknowledged_after_it_began():
     tale = strictly_deleted()
     tale.strict("d")
     tale.strict_read("a1", begun_ms=tale.now_ms - 5)
     assert tale.numbers() == []
 
 
-def test_a_session_does_not_fall_behind_what_one_node_has_shown_it():
+def test_non_monotonic_session_read_is_reported():
     tale = Tale()
     tale.put("a1")
     tale.put("b1")
@@ -535,7 +535,7 @@ def test_a_session_does_not_fall_behind_what_one_node_has_shown_it():
     assert tale.numbers() == ["I6"]
 
 
-def test_a_session_may_see_what_covers_it_instead():
+def test_session_read_may_return_a_successor_instead():
     tale = Tale()
     before = tale.put("a1")
     tale.put("b1", before)
@@ -543,7 +543,7 @@ def test_a_session_may_see_what_covers_it_instead():
     assert tale.numbers() == []
 
 
-def test_a_second_copy_may_disappear_from_a_session():
+def test_retry_duplicate_may_disappear_from_a_session():
     tale = Tale()
     tale.put("a1")
     tale.retried("a1")
@@ -554,7 +554,7 @@ def test_a_second_copy_may_disappear_from_a_session():
 # --- I8 -----------------------------------------------------------------------------------------
 
 
-def test_no_acknowledged_element_of_a_set_is_missing():
+def test_missing_acknowledged_set_element_is_reported():
     tale = Tale()
     tale.put("a1")
     tale.put("b1", status=INFO)
@@ -565,7 +565,7 @@ def test_no_acknowledged_element_of_a_set_is_missing():
     assert tale.numbers() == ["I8"]
 
 
-def test_an_element_that_asked_for_few_copies_may_go_with_a_disk():
+def test_low_w_set_element_may_be_lost_with_a_disk():
     tale = Tale()
     tale.put("a1")
     tale.oracle.writes["a1"].frail = True
@@ -576,7 +576,7 @@ def test_an_element_that_asked_for_few_copies_may_go_with_a_disk():
     assert tale.numbers() == ["I8"], "and no more now"
 
 
-def test_one_change_counts_once_whatever_was_tried_for_it():
+def test_change_applied_by_two_attempts_is_reported():
     tale = Tale()
     for uid in ("a1", "a2", "b1"):
         tale.put(uid)
@@ -598,7 +598,7 @@ def further(tale: Tale, uid: str, shown: list[str], doubtful: bool = False, flag
     tale.oracle.further(tale.oracle.writes[uid], covers, shown, doubtful, flags)
 
 
-def test_a_further_round_covers_what_it_was_shown():
+def test_later_round_of_a_put_supersedes_what_it_was_shown():
     tale = Tale()
     tale.put("a1")
     tale.begin("b1")
@@ -607,7 +607,7 @@ def test_a_further_round_covers_what_it_was_shown():
     assert tale.rest("a1", "b1") == ["I4"]
 
 
-def test_a_round_that_may_have_been_stored_before_covers_nothing_for_certain():
+def test_later_round_after_a_possibly_stored_one_may_or_may_not_supersede():
     for shown in (["b1"], ["a1", "b1"]):
         tale = Tale()
         tale.put("a1")
@@ -617,7 +617,7 @@ def test_a_round_that_may_have_been_stored_before_covers_nothing_for_certain():
         assert tale.rest(*shown) == []
 
 
-def test_siblings_stay_where_a_put_meets_them_that_nobody_has_read():
+def test_put_must_not_supersede_unread_siblings():
     for shown, broken in ((["a1", "a2", "b1"], []), (["a1", "b1"], ["I1"])):
         tale = Tale()
         tale.put("a1")
@@ -641,7 +641,7 @@ def test_an_acknowledgement_without_enough_disks_is_reported():
     assert tale.numbers() == ["I12"]
 
 
-def test_a_disk_that_holds_what_covers_a_write_has_had_it():
+def test_disk_holding_a_successor_counts_as_holding_the_write():
     tale = Tale()
     tale.put("b1", tale.put("a1"))
     tale.put("c1")

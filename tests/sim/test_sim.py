@@ -1,12 +1,12 @@
-"""The simulator: seeds that must be clean, and its own machinery. What it must find: `test_zoo`.
+"""The simulator: seeds that must pass, and its own machinery. `test_zoo` covers injected bugs.
 
-    python -m pytest tests/sim/test_sim.py --seed N          one seed, with its story when it fails
+    python -m pytest tests/sim/test_sim.py --seed N          one seed, with its timeline on failure
     python -m pytest tests/sim/test_sim.py --seeds 2000      the first 2000
-    python -m pytest tests/sim/test_sim.py --seeds 500..700  these
+    python -m pytest tests/sim/test_sim.py --seeds 500..700  a range
 
-Without either: the same 200 seeds every time, of which a plain run of all tests has the first 20,
-and 50 that nobody has run before, drawn from the day and the commit. A seed that fails is written
-up as a scenario before what it found is mended.
+Without these options, it runs 200 fixed seeds and 50 fresh ones derived from the date and the
+commit. A plain run of the whole suite includes only the first 20. Turn a failing seed into a
+regression test before fixing the bug.
 """
 
 from __future__ import annotations
@@ -53,19 +53,19 @@ from tests.support import ROOT
 
 
 def run(what: int | Draw) -> Report:
-    """A short run: campaigns have the long ones."""
+    """Run a short scenario. Campaigns run the long ones."""
     return simulation.run(draw(what) if isinstance(what, int) else what)
 
 
 QUICK, FIXED, FRESH = 20, 200, 50
-FRESH_FROM = 1_000_000  # fresh seeds are never among those that somebody looked at on purpose
+FRESH_FROM = 1_000_000  # keeps fresh seeds apart from those that are run by hand
 LIMITS = ("pending_ops_max", "pending_bytes_max", "siblings_max", "timeout_ms_max")
 JOBS = min(4, os.cpu_count() or 1)
 
 
-@cache  # asked for once more when the tests run, perhaps after midnight
+@cache  # called again when the tests run, perhaps after midnight
 def fresh_seeds() -> range:
-    """Seeds that change with the day and the commit, so that each run explores."""
+    """Return seeds that depend on the date and the commit, so that runs try new scenarios."""
     commit = subprocess.run(
         ["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False
     ).stdout
@@ -75,7 +75,7 @@ def fresh_seeds() -> range:
 
 
 def seeds_of(config: pytest.Config) -> list[int]:
-    """What the options ask for."""
+    """Return the seeds selected by the command-line options."""
     one, many = config.getoption("--seed"), config.getoption("--seeds")
     if one is not None:
         return [one]
@@ -95,7 +95,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="module")
 def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome]:
-    """What came of all the seeds, run in as many processes as there are cores."""
+    """Run all selected seeds in parallel processes and return their outcomes."""
     jobs = [Job(seed, "short", digest=False) for seed in reversed(seeds_of(request.config))]
     with Farm(JOBS) as farm:
         found = [each for each in farm.run(lambda: jobs.pop() if jobs else None) if each]
@@ -103,17 +103,17 @@ def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome]:
 
 
 @pytest.mark.timeout(900)
-def test_a_seed_keeps_every_promise(seed: int, outcomes: dict[int, Outcome]) -> None:
+def test_seed_violates_no_invariant(seed: int, outcomes: dict[int, Outcome]) -> None:
     outcome = outcomes[seed]
     assert not outcome.failure, f"seed {seed}: {outcome.reason}\n{outcome.story}"
 
 
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
-def test_the_seeds_of_a_run_reach_what_they_are_for(
+def test_seeds_cover_every_fault_and_most_rare_states(
     request: pytest.FixtureRequest, outcomes: dict[int, Outcome]
 ) -> None:
-    """Not one lucky seed but all together: each fault is played, each rare state is met."""
+    """Coverage is measured over all seeds of the run together."""
     if len(outcomes) < FIXED:
         pytest.skip("only the seeds of a whole run go everywhere")
     marks: dict[str, int] = {}
@@ -122,16 +122,17 @@ def test_the_seeds_of_a_run_reach_what_they_are_for(
             marks[what] = marks.get(what, 0) + count
     wanted = [f"fault {kind}" for kind in KINDS]
     assert [what for what in wanted if not marks.get(what)] == []
-    # The rarest are for campaigns of thousands of seeds.
+    # The rarest states need campaigns of thousands of seeds.
     assert len(missed(marks)) <= len(SOMETIMES) // 10, missed(marks)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_simulation_alone_runs_nine_tenths_of_the_lines_of_the_core() -> None:
+def test_simulation_covers_ninety_percent_of_the_core() -> None:
     draws = [in_turn(number) for number in range(60)]
     draws += [PROFILES[name](number) for name in ("returns", "clones") for number in range(8)]
-    made_for = {id(entry.near): entry for entry in zoo.ENTRIES.values()}  # a ring for each mistake
+    # One setup per injected bug.
+    made_for = {id(entry.near): entry for entry in zoo.ENTRIES.values()}
     draws += [entry.element(number) for number, entry in enumerate(made_for.values())]
     lines = core_lines()
     with lines:
@@ -144,8 +145,8 @@ def test_simulation_alone_runs_nine_tenths_of_the_lines_of_the_core() -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("number", range(6))
-def test_where_nothing_goes_wrong_every_operation_succeeds(number: int) -> None:
-    """No fault, no loss, no limit: nothing times out and nothing is refused."""
+def test_every_operation_succeeds_without_faults(number: int) -> None:
+    """Without faults, message loss or tight limits, nothing times out or is rejected."""
     drawn = draw(number)
     usual = {name: getattr(Config(), name) for name in LIMITS}
     habits = tuple(
@@ -165,7 +166,7 @@ def test_where_nothing_goes_wrong_every_operation_succeeds(number: int) -> None:
     assert report.retry_siblings == 0
 
 
-# --- The same seed is the same run (I16) ----------------------------------------------------------
+# --- Determinism (I16) ----------------------------------------------------------------------------
 
 DIGEST = (
     "import sys; from dynamo.sim.runs import profiles, simulation; "
@@ -175,7 +176,7 @@ DIGEST = (
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("number", [3, 7])
-def test_a_seed_runs_alike_in_every_process_whatever_its_hash_seed(number: int) -> None:
+def test_seed_gives_the_same_run_under_any_hash_seed(number: int) -> None:
     digests = [
         subprocess.run(
             [sys.executable, "-c", DIGEST, str(number)],
@@ -191,7 +192,7 @@ def test_a_seed_runs_alike_in_every_process_whatever_its_hash_seed(number: int) 
 
 
 @pytest.mark.thorough
-def test_another_seed_is_another_run() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert run(3).digest != run(4).digest
 
 
@@ -204,11 +205,11 @@ def still(**weather: Any) -> Network:
     return Network(random.Random(1), Weather(**{"delay_ms": 5, "jitter_ms": 0, **weather}))
 
 
-def test_a_calm_link_delivers_once_after_its_delay() -> None:
+def test_healthy_link_delivers_once_after_its_delay() -> None:
     assert still().send(100, "a", "b", FRAME) == [(105, "a", "b", FRAME)]
 
 
-def test_a_cut_link_loses_what_passes_and_only_in_its_direction() -> None:
+def test_cut_link_drops_frames_in_one_direction() -> None:
     network = still()
     network.cut(one_way(["a"], ["b"]), hold=False)
     assert network.send(100, "a", "b", FRAME) == []
@@ -217,14 +218,14 @@ def test_a_cut_link_loses_what_passes_and_only_in_its_direction() -> None:
     assert len(network.send(300, "a", "b", FRAME)) == 1
 
 
-def test_a_link_that_holds_delivers_the_past_when_it_is_mended() -> None:
+def test_holding_link_delivers_its_frames_when_restored() -> None:
     network = still()
     network.cut([("a", "b")], hold=True)
     assert network.send(100, "a", "b", FRAME) == []
     assert network.mend(900, [("a", "b")], hold=True) == [(905, "a", "b", FRAME)]
 
 
-def test_a_link_cut_twice_is_open_after_two_mends() -> None:
+def test_link_cut_twice_must_be_restored_twice() -> None:
     network = still()
     for _ in range(2):
         network.cut([("a", "b")], hold=True)
@@ -233,7 +234,7 @@ def test_a_link_cut_twice_is_open_after_two_mends() -> None:
     assert len(network.mend(300, [("a", "b")], hold=True)) == 1
 
 
-def test_healing_opens_every_link_and_lets_go_of_what_was_held() -> None:
+def test_heal_restores_all_links_and_releases_held_frames() -> None:
     network = still(loss=1.0)
     network.cut(across([["a"], ["b", "c"]]), hold=True)
     network.send(100, "a", "c", FRAME)
@@ -241,7 +242,7 @@ def test_healing_opens_every_link_and_lets_go_of_what_was_held() -> None:
     assert len(network.send(600, "a", "b", FRAME)) == 1
 
 
-def test_a_request_of_a_client_is_never_doubled() -> None:
+def test_client_request_is_never_duplicated() -> None:
     network = still(double=1.0, replay=1.0)
     assert len(network.send(100, "c0", "a", FRAME, again=False)) == 1
     assert len(network.send(100, "a", "b", FRAME)) == 2
@@ -257,7 +258,7 @@ CONFIG = Config(
 
 
 class Ring:
-    """A calm world of three nodes and one client, that has been up for a while."""
+    """A healthy simulated ring of three nodes and one client, after startup."""
 
     def __init__(self, **how: Any) -> None:
         network = Network(random.Random(1), Weather())
@@ -285,7 +286,7 @@ class Ring:
         return [n for n, host in self.world.hosts.items() if host.disk.get(OBJECTS, skey)]
 
 
-def test_a_put_is_acknowledged_and_stored_by_all_owners() -> None:
+def test_put_is_acknowledged_and_stored_on_all_replicas() -> None:
     cluster = Ring()
     op = cluster.put("n1")
     cluster.run(20)
@@ -294,7 +295,7 @@ def test_a_put_is_acknowledged_and_stored_by_all_owners() -> None:
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_a_step_that_dies_before_its_commit_leaves_only_what_went_ahead() -> None:
+def test_crash_before_commit_leaves_only_the_replicated_rows() -> None:
     cluster = Ring()
     cluster.world.doom("n1", BEFORE_COMMIT, 50)
     op = cluster.put("n1")
@@ -307,7 +308,7 @@ def test_a_step_that_dies_before_its_commit_leaves_only_what_went_ahead() -> Non
     assert cluster.world.hosts["n1"].node is not None
 
 
-def test_a_step_that_dies_after_its_commit_leaves_a_row_that_spreads_later() -> None:
+def test_crash_after_commit_leaves_a_row_that_replicates_later() -> None:
     cluster = Ring()
     cluster.world.doom("n1", AFTER_COMMIT, 50)
     op = cluster.put("n1")
@@ -318,7 +319,7 @@ def test_a_step_that_dies_after_its_commit_leaves_a_row_that_spreads_later() -> 
     assert cluster.held_by() == ["n1", "n2", "n3"]
 
 
-def test_a_step_that_dies_while_sending_reaches_some() -> None:
+def test_crash_while_sending_reaches_only_some_replicas() -> None:
     reached = []
     for split in range(8):
         cluster = Ring()
@@ -331,7 +332,7 @@ def test_a_step_that_dies_while_sending_reaches_some() -> None:
     assert max(reached) > 1
 
 
-def test_a_wiped_disk_comes_back_empty_and_is_filled_by_the_others() -> None:
+def test_wiped_disk_is_refilled_by_other_replicas() -> None:
     cluster = Ring()
     cluster.put("n1")
     cluster.run(20)
@@ -344,7 +345,7 @@ def test_a_wiped_disk_comes_back_empty_and_is_filled_by_the_others() -> None:
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_the_only_copy_of_a_row_is_recognised() -> None:
+def test_only_copy_detects_a_row_on_a_single_disk() -> None:
     cluster = Ring()
     cluster.world.doom("n1", AFTER_COMMIT, 5_000)
     cluster.put("n1")
@@ -353,9 +354,9 @@ def test_the_only_copy_of_a_row_is_recognised() -> None:
     assert not only_copy(cluster.world.hosts, "n2")
 
 
-def test_a_paused_node_does_not_carry_out_what_expired_meanwhile() -> None:
+def test_paused_node_drops_requests_that_expired_meanwhile() -> None:
     cluster = Ring()
-    cluster.ask(m.Get, (1, 0, 0), "n1")  # n1 has met the client: it can tell how old a frame is
+    cluster.ask(m.Get, (1, 0, 0), "n1")  # n1 needs an earlier frame to estimate a frame's age
     cluster.run(20)
     cluster.world.pause("n1")
     op = cluster.put("n1", timeout_ms=100)
@@ -366,7 +367,7 @@ def test_a_paused_node_does_not_carry_out_what_expired_meanwhile() -> None:
     assert cluster.held_by() == []
 
 
-def test_messages_that_travel_as_bytes_make_the_same_run() -> None:
+def test_encoding_frames_does_not_change_the_run() -> None:
     plain, encoded = (run(replace(draw(4), encode=encode)) for encode in (False, True))
     assert plain.ops == encoded.ops
     assert not plain.violations
@@ -388,10 +389,10 @@ def test_an_acknowledgement_is_checked_against_the_disks() -> None:
     assert [violation.number for violation in oracle.violations] == ["I12"]
 
 
-# --- Draws and schedules --------------------------------------------------------------------------
+# --- Scenarios and fault schedules ----------------------------------------------------------------
 
 
-def test_a_draw_depends_on_its_seed_alone() -> None:
+def test_scenario_depends_only_on_its_seed() -> None:
     assert draw(11) == draw(11)
     assert draw(11) != draw(12)
 
@@ -400,7 +401,7 @@ def test_one_seed_in_eight_encodes_its_frames() -> None:
     assert sum(draw(seed).encode for seed in range(80)) == 10
 
 
-def test_disks_are_lost_only_where_two_of_them_acknowledge() -> None:
+def test_disks_are_wiped_only_if_w_is_at_least_two() -> None:
     for seed in range(300):
         drawn = draw(seed)
         if "wipe" in drawn.kinds:
@@ -409,7 +410,7 @@ def test_disks_are_lost_only_where_two_of_them_acknowledge() -> None:
             assert (drawn.config.w or copies // 2 + 1) >= 2
 
 
-def test_a_schedule_is_made_before_anything_runs() -> None:
+def test_fault_schedule_is_deterministic_and_has_every_kind() -> None:
     def one() -> list[Any]:
         return schedule(random.Random(3), KINDS, ["n1", "n2", "n3"], ["c0"], 60_000, 100, 500)
 
@@ -417,7 +418,7 @@ def test_a_schedule_is_made_before_anything_runs() -> None:
     assert {fault.kind for fault in one()} == set(KINDS)
 
 
-def test_a_failing_seed_tells_its_draw_the_story_of_the_key_and_how_to_replay_it() -> None:
+def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
     with zoo.ENTRIES["nothing-superseded"].planted():
         seed, report = next((x, found) for x in range(20) if (found := run(x)).violations)
     story = report.story()
@@ -439,7 +440,7 @@ def test_a_violation_names_a_grouped_key_readably() -> None:
     assert str(Violation("I18", key, "is missed")) == "I18 ada/-3: is missed"
 
 
-def test_every_mistake_of_the_zoo_fits_the_functions_that_it_replaces() -> None:
+def test_every_injected_bug_matches_the_signatures_it_replaces() -> None:
     for entry in zoo.ENTRIES.values():
         with entry.planted():
             pass

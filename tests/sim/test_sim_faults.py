@@ -1,8 +1,8 @@
-"""What the simulator does to a ring: each fault does what it says, and stays within the limit.
+"""Simulated faults: each has its intended effect and stays within the data loss limits.
 
-A fault that does not bite is worse than none, because it is counted. So each kind is shown at
-work, with the state that it alone reaches: rot is found and set aside, a row that was forgotten
-comes back from the others, a host that was frozen is believed again.
+A fault without effect would still be counted as coverage. So each kind is shown to reach the state
+that only it produces: a corrupt record is quarantined, a lost row is restored from other replicas,
+and a frozen host's frames are accepted again.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SKEY = ring.storage_key(KEY, CONFIG.partitions)
 
 
 class Ring:
-    """A calm world of some nodes and one client, that has been up for a while."""
+    """A healthy simulated ring and one client, after startup."""
 
     def __init__(
         self, nodes: int = 3, weather: Weather | None = None, config: Config = CONFIG, **how: Any
@@ -59,7 +59,7 @@ class Ring:
         names = [f"n{i + 1}" for i in range(nodes)]
         network = Network(random.Random(1), weather or Weather())
         self.world = World(5, names, config, network, Oracle(), **how)
-        self.world.judges = []  # the client below tells nobody what it writes
+        self.world.judges = []  # this client does not report its writes to the oracle
         self.client = Caller("c0", self.world, random.Random(2))
         for name in names:
             self.world.start(name)
@@ -84,7 +84,7 @@ class Ring:
         return self.ask(m.Get, (r, 0, 0), node, KEY)
 
     def play(self, kind: str, host: str = "n1", for_ms: int = 50, **more: Any) -> Nemesis:
-        """One fault, now."""
+        """Inject one fault now."""
         nemesis = Nemesis(self.world, False, w=more.pop("w", 2))
         nemesis.add([Fault(self.world.now_ms, kind, host, for_ms, **more)])
         self.run(1)
@@ -102,7 +102,7 @@ class Ring:
         return node.stats
 
 
-# --- Every kind is drawn, played and counted ------------------------------------------------------
+# --- Every kind is generated, injected and counted ------------------------------------------------
 
 
 @cache
@@ -119,7 +119,7 @@ def of_one_kind(kind: str, seed: int) -> Report:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_kind_of_fault_is_played_and_alone_breaks_nothing(kind: str) -> None:
+def test_each_fault_kind_is_injected_and_violates_no_invariant(kind: str) -> None:
     for seed in range(4):
         report = of_one_kind(kind, seed)
         assert not report.violations, "\n" + report.story()
@@ -128,12 +128,12 @@ def test_each_kind_of_fault_is_played_and_alone_breaks_nothing(kind: str) -> Non
     pytest.fail(f"{kind} was never played")
 
 
-def test_a_schedule_names_every_kind_and_only_kinds() -> None:
+def test_schedule_contains_exactly_the_known_fault_kinds() -> None:
     found = schedule(random.Random(3), KINDS, ["n1", "n2", "n3"], ["c0"], 60_000, 50, 500)
     assert {fault.kind for fault in found} == set(KINDS)
 
 
-def test_a_draw_may_carry_its_faults_in_place_of_drawing_them() -> None:
+def test_scenario_can_list_its_faults_explicitly() -> None:
     given = (Fault(50, "kill", "n1", 100), Fault(70, "split", "n2", 100, (("n1",), ("n2", "n3"))))
     drawn = replace(short(2), faults=given, singly=False, broken=(), core_ms=0)
     assert faults_of(drawn) == given
@@ -147,12 +147,12 @@ def test_a_draw_may_carry_its_faults_in_place_of_drawing_them() -> None:
 
 
 def hears(links: list[tuple[str, str]], hosts: list[str]) -> dict[str, set[str]]:
-    """Whom each host still hears, itself included."""
+    """Return the hosts that each host can receive from, including itself."""
     return {a: {b for b in hosts if (b, a) not in links} for a in hosts}
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 6, 7])
-def test_in_a_ring_of_majorities_each_host_hears_one_and_no_two_hear_the_same(count: int) -> None:
+def test_ring_partition_gives_hosts_differing_majorities(count: int) -> None:
     hosts = [f"n{i}" for i in range(count)]
     (fault,) = schedule(random.Random(1), ("ring",), hosts, [], 101, 100, 50)[:1]
     heard = hears(links_of("ring", fault.groups), hosts)
@@ -160,7 +160,7 @@ def test_in_a_ring_of_majorities_each_host_hears_one_and_no_two_hear_the_same(co
     assert len({frozenset(names) for names in heard.values()}) > 1
 
 
-def test_the_sides_of_a_split_have_the_size_that_its_name_says() -> None:
+def test_partition_kinds_have_the_expected_side_sizes() -> None:
     hosts = [f"n{i}" for i in range(7)]
     sizes = {}
     for kind in ("isolate", "halves", "majority", "third"):
@@ -169,7 +169,7 @@ def test_the_sides_of_a_split_have_the_size_that_its_name_says() -> None:
     assert sizes == {"isolate": [1, 6], "halves": [3, 4], "majority": [4, 3], "third": [2, 5]}
 
 
-def test_a_bridge_hears_both_sides_which_do_not_hear_each_other() -> None:
+def test_bridge_host_reaches_both_sides_of_a_partition() -> None:
     hosts = [f"n{i}" for i in range(5)]
     (fault,) = schedule(random.Random(1), ("bridge",), hosts, [], 101, 100, 50)[:1]
     heard = hears(links_of("bridge", fault.groups), hosts)
@@ -177,7 +177,7 @@ def test_a_bridge_hears_both_sides_which_do_not_hear_each_other() -> None:
     assert sorted(len(names) for names in heard.values()) == [3, 3, 3, 3, 5]
 
 
-def test_a_link_that_is_cut_one_way_stays_cut_until_the_end() -> None:
+def test_one_way_partition_lasts_until_the_end() -> None:
     faults = schedule(random.Random(1), ("oneway",), ["n1", "n2", "n3"], [], 5_000, 500, 50)
     assert faults
     assert all(fault.at_ms + fault.for_ms == 5_000 for fault in faults)
@@ -188,7 +188,7 @@ def test_a_link_that_is_cut_one_way_stays_cut_until_the_end() -> None:
     assert len(send(0, "n2", "n1", ("n2", 0, 0, []))) == 1
 
 
-def test_a_link_that_flaps_is_cut_and_open_by_turns() -> None:
+def test_flapping_link_alternates_between_up_and_down() -> None:
     cluster = Ring()
     cluster.play("flap", for_ms=100, amount_ms=20, groups=(("n1",), ("n2", "n3")))
     states = []
@@ -199,7 +199,7 @@ def test_a_link_that_flaps_is_cut_and_open_by_turns() -> None:
     assert sum(a != b for a, b in pairwise(states)) > 6
 
 
-def test_a_swizzle_stops_the_links_of_hosts_one_by_one_and_opens_them_in_another_order() -> None:
+def test_swizzle_isolates_hosts_in_one_order_and_restores_them_in_another() -> None:
     cluster = Ring()
     cluster.play("swizzle", for_ms=60, groups=(("n1", "n2", "n3"), ("n2", "n3", "n1")))
     seen = []
@@ -216,7 +216,7 @@ def test_a_swizzle_stops_the_links_of_hosts_one_by_one_and_opens_them_in_another
 
 
 @pytest.mark.parametrize("shape", ["fixed", "even", "tail"])
-def test_delays_have_the_shape_that_the_weather_names(shape: str) -> None:
+def test_delays_follow_the_configured_distribution(shape: str) -> None:
     network = Network(random.Random(1), Weather(delay_ms=2, jitter_ms=10, shape=shape))
     found = sorted(network.send(0, "a", "b", ("a", 0, 0, []))[0][0] for _ in range(2_000))
     assert found[0] >= 2
@@ -229,7 +229,7 @@ def test_delays_have_the_shape_that_the_weather_names(shape: str) -> None:
         assert found[-1] > 300
 
 
-def test_a_corrupted_frame_is_dropped_and_counted_and_the_ring_goes_on() -> None:
+def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
     cluster = Ring(encode=True, weather=Weather(corrupt=0.2))
     for _ in range(10):
         cluster.put()
@@ -241,7 +241,7 @@ def test_a_corrupted_frame_is_dropped_and_counted_and_the_ring_goes_on() -> None
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_frames_that_do_not_travel_as_bytes_are_not_corrupted() -> None:
+def test_unencoded_frames_are_not_corrupted() -> None:
     network = Network(random.Random(1), Weather(corrupt=1.0))
     frame = Frame("a", 0, 0, [])
     assert network.send(0, "a", "b", frame)[0][3] == frame
@@ -250,7 +250,7 @@ def test_frames_that_do_not_travel_as_bytes_are_not_corrupted() -> None:
 # --- Processes and clocks -----------------------------------------------------------------------
 
 
-def test_a_crash_loop_gives_a_node_many_lives_and_a_start_counter_that_only_rises() -> None:
+def test_crash_loop_restarts_a_node_with_a_rising_boot_counter() -> None:
     cluster = Ring()
     boots = []
     cluster.play("loop", for_ms=400, amount_ms=50)
@@ -266,7 +266,7 @@ def test_a_crash_loop_gives_a_node_many_lives_and_a_start_counter_that_only_rise
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_a_frozen_host_finds_its_monotonic_clock_where_it_left_it() -> None:
+def test_monotonic_clock_stops_while_a_host_is_frozen() -> None:
     host = Host("n1", 1_000, 0)
     assert host.clock(50) == 1_050
     host.froze_ms = 50
@@ -275,8 +275,8 @@ def test_a_frozen_host_finds_its_monotonic_clock_where_it_left_it() -> None:
     assert host.clock(5_060) == 1_060
 
 
-def test_a_host_that_was_frozen_is_believed_again_after_a_while() -> None:
-    """Its frames look as old as it was frozen, and are dropped, until its clock is understood."""
+def test_frames_of_a_frozen_host_are_accepted_again_after_a_while() -> None:
+    """Its frames look too old and are dropped until peers adjust to its clock."""
     cluster = Ring()
     cluster.put()
     cluster.play("freeze", for_ms=3_000)
@@ -290,7 +290,7 @@ def test_a_host_that_was_frozen_is_believed_again_after_a_while() -> None:
 
 
 @pytest.mark.parametrize("ppm", [-100, -1, 0, 1, 100, 5_000])
-def test_a_clock_that_drifts_shows_a_time_when_it_is_due_and_not_before(ppm: int) -> None:
+def test_timer_on_a_drifting_clock_fires_exactly_when_due(ppm: int) -> None:
     host = Host("n1", 123_456, 0, ppm)
     for due in (200_000, 10_000_000, 123_456_789):
         at = host.when(due)
@@ -298,7 +298,7 @@ def test_a_clock_that_drifts_shows_a_time_when_it_is_due_and_not_before(ppm: int
         assert host.clock(at - 1) < due or at == 0
 
 
-def test_a_wall_clock_that_strobes_jumps_to_and_fro_and_ends_where_it_was_or_one_jump_off() -> None:
+def test_strobing_wall_clock_alternates_between_two_offsets() -> None:
     cluster = Ring()
     host = cluster.world.hosts["n1"]
     before = host.wall_ms
@@ -313,10 +313,10 @@ def test_a_wall_clock_that_strobes_jumps_to_and_fro_and_ends_where_it_was_or_one
 # --- Disks --------------------------------------------------------------------------------------
 
 
-def test_a_rotten_record_is_set_aside_and_comes_back_from_the_others() -> None:
+def test_corrupt_record_is_quarantined_and_restored_from_other_replicas() -> None:
     cluster = Ring()
     cluster.put()
-    for at in (3, CHECK_BYTES + 5):  # in its check, and in its body
+    for at in (3, CHECK_BYTES + 5):  # in the checksum, then in the body
         cluster.world.rot("n2", OBJECTS, SKEY, at, 1)
         assert not intact(SKEY, cluster.disk("n2").get(OBJECTS, SKEY) or b"")
         cluster.get("n2")
@@ -328,7 +328,7 @@ def test_a_rotten_record_is_set_aside_and_comes_back_from_the_others() -> None:
     cluster.world.hosts["n2"].node.check_rows()  # type: ignore[union-attr]
 
 
-def test_rot_that_nobody_reads_is_found_by_a_scrub() -> None:
+def test_scrub_finds_unread_corruption() -> None:
     cluster = Ring()
     cluster.put()
     cluster.world.rot("n3", OBJECTS, SKEY, 20, 4)
@@ -340,7 +340,7 @@ def test_rot_that_nobody_reads_is_found_by_a_scrub() -> None:
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_a_rotten_hint_is_set_aside_and_its_home_is_repaired_all_the_same() -> None:
+def test_target_of_a_corrupt_hint_is_still_repaired() -> None:
     cluster = Ring(nodes=4)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     (spare,) = [name for name in cluster.world.hosts if name not in owners]
@@ -356,8 +356,8 @@ def test_a_rotten_hint_is_set_aside_and_its_home_is_repaired_all_the_same() -> N
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_an_own_row_that_is_owed_and_rots_is_not_delivered_as_nothing() -> None:
-    """With no node beyond the owners the mark for the missing one points at the own row."""
+def test_hint_marker_for_a_corrupt_row_is_not_delivered_as_empty() -> None:
+    """Without a fallback node, the hint is a marker that refers to the node's own row."""
     cluster = Ring()
     cluster.world.kill("n3")
     cluster.run(300)
@@ -368,7 +368,7 @@ def test_an_own_row_that_is_owed_and_rots_is_not_delivered_as_nothing() -> None:
     cluster.world.rot("n1", OBJECTS, SKEY, 20, 1)
     cluster.get("n1", r=1)
     assert cluster.stats("n1")["records_corrupt"] == 1
-    cluster.disk("n1").delete(OBJECTS, SKEY)  # nor has the other owner brought it back
+    cluster.disk("n1").delete(OBJECTS, SKEY)  # undo any repair by the other replica
     node.replica.trees.clear()
     cluster.disk("n1").commit()
     cluster.world.start("n3")
@@ -380,7 +380,7 @@ def test_an_own_row_that_is_owed_and_rots_is_not_delivered_as_nothing() -> None:
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_a_forgotten_row_is_not_there_at_the_start_and_comes_back() -> None:
+def test_silently_lost_row_is_restored() -> None:
     cluster = Ring()
     cluster.put()
     cluster.play("forget", "n2")
@@ -390,7 +390,7 @@ def test_a_forgotten_row_is_not_there_at_the_start_and_comes_back() -> None:
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_a_power_cut_loses_what_was_not_synced_and_the_store_says_so() -> None:
+def test_power_failure_loses_unsynced_data_and_marks_the_store_unclean() -> None:
     cluster = Ring(durability="interval", interval_ms=10_000)
     cluster.put(key=ring.full_key(b"sim", b"before"))
     disk = cluster.disk("n2")
@@ -413,7 +413,7 @@ def test_a_power_cut_loses_what_was_not_synced_and_the_store_says_so() -> None:
     assert cluster.world.unsettled() == ("", "")
 
 
-def test_a_synced_put_survives_a_power_cut_at_durability_interval() -> None:
+def test_durable_put_survives_power_failure_with_interval_durability() -> None:
     cluster = Ring(durability="interval", interval_ms=10_000)
     cluster.put(flags=m.DURABLE)
     for name in cluster.world.hosts:
@@ -421,8 +421,8 @@ def test_a_synced_put_survives_a_power_cut_at_durability_interval() -> None:
     assert sum(cluster.holds(name) for name in cluster.world.hosts) >= 2
 
 
-def test_a_hint_that_was_delivered_and_erased_survives_the_power_cut_of_its_home() -> None:
-    """H1: of the synced copies that a durable put was promised, one was left."""
+def test_delivered_hint_survives_power_failure_of_its_target() -> None:
+    """H1 regression: a durable put was left with only one synced replica."""
     cluster = Ring(nodes=4, durability="interval", interval_ms=10_000)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     cluster.world.kill(owners[2])
@@ -435,7 +435,7 @@ def test_a_hint_that_was_delivered_and_erased_survives_the_power_cut_of_its_home
     assert cluster.holds(owners[2])
 
 
-def test_a_process_that_dies_loses_nothing_at_durability_interval_and_cannot_know_it() -> None:
+def test_crash_with_interval_durability_loses_nothing_but_is_unclean() -> None:
     cluster = Ring(durability="interval", interval_ms=10_000)
     cluster.put()
     cluster.world.kill("n2")
@@ -443,7 +443,7 @@ def test_a_process_that_dies_loses_nothing_at_durability_interval_and_cannot_kno
     assert cluster.disk("n2").unclean
 
 
-def test_a_row_that_cannot_be_read_ends_the_process_which_comes_back() -> None:
+def test_read_error_crashes_the_node_which_then_recovers() -> None:
     cluster = Ring()
     cluster.put()
     cluster.play("unreadable", "n2", for_ms=100)
@@ -454,7 +454,7 @@ def test_a_row_that_cannot_be_read_ends_the_process_which_comes_back() -> None:
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_a_failed_sync_ends_the_process_and_its_batch_is_there_or_not(kept: bool) -> None:
+def test_failed_fsync_crashes_the_node_and_may_lose_its_batch(kept: bool) -> None:
     cluster = Ring()
     cluster.play("fsync", "n1", for_ms=5_000, hold=kept)
     op = cluster.put("n1")
@@ -463,7 +463,7 @@ def test_a_failed_sync_ends_the_process_and_its_batch_is_there_or_not(kept: bool
     assert [cluster.holds(name) for name in ("n1", "n2", "n3")] == [kept, True, True], "sent ahead"
 
 
-def test_a_store_that_failed_stays_failed_until_its_process_is_gone() -> None:
+def test_failed_store_keeps_failing_until_restart() -> None:
     disk = Disk()
     disk.put(OBJECTS, b"k", b"v")
     disk.commit()
@@ -479,7 +479,7 @@ def test_a_store_that_failed_stays_failed_until_its_process_is_gone() -> None:
     assert disk.get(OBJECTS, b"k") == b"v"
 
 
-def test_a_full_disk_refuses_values_and_takes_deletes() -> None:
+def test_full_disk_rejects_puts_but_allows_reads_and_deletes() -> None:
     cluster = Ring()
     cluster.put()
     cluster.play("full", "n1", for_ms=800)
@@ -492,7 +492,7 @@ def test_a_full_disk_refuses_values_and_takes_deletes() -> None:
     assert cluster.put("n1").answer is not None
 
 
-def test_an_owner_whose_disk_is_full_takes_no_large_copy_and_another_stands_in() -> None:
+def test_replica_with_a_full_disk_misses_a_large_write_and_catches_up() -> None:
     cluster = Ring(nodes=4)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     cluster.play("full", owners[2], for_ms=400)
@@ -503,22 +503,22 @@ def test_an_owner_whose_disk_is_full_takes_no_large_copy_and_another_stands_in()
     assert cluster.world.unsettled() == ("", "")
 
 
-# --- The limit ------------------------------------------------------------------------------------
+# --- Data loss limits -----------------------------------------------------------------------------
 
 
-def test_as_many_disks_are_lost_unseen_as_an_acknowledged_write_can_spare() -> None:
+def test_simultaneous_disk_losses_are_limited_by_w() -> None:
     for w, allowed in ((1, 0), (2, 1), (3, 2)):
         cluster = Ring(nodes=5)
         cluster.put("n1")
         cluster.run(200)
         limits = Limits(cluster.world, w)
-        for name in ("n4", "n5"):  # not back yet, so that nobody may follow them
+        for name in ("n4", "n5"):  # the wiped node stays down, so it cannot catch up
             if limits.may_lose(name):
                 cluster.world.wipe(name)
         assert len(limits._lost) == (allowed if w > 1 else 1)
 
 
-def test_the_last_copy_is_never_lost() -> None:
+def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
     cluster = Ring()
     cluster.put()
     limits = Limits(cluster.world, 2)
@@ -531,7 +531,7 @@ def test_the_last_copy_is_never_lost() -> None:
     assert limits.may_lose("n2"), "n1 holds all of it again"
 
 
-def test_every_disk_may_rot_but_not_in_the_same_key() -> None:
+def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:
     cluster = Ring()
     keys = [ring.full_key(b"sim", b"%d" % i) for i in range(3)]
     for key in keys:
@@ -545,7 +545,7 @@ def test_every_disk_may_rot_but_not_in_the_same_key() -> None:
     assert not limits.may_lose("n2")
 
 
-def test_a_row_is_forgotten_only_where_all_other_owners_hold_it() -> None:
+def test_row_may_be_lost_only_if_all_other_replicas_have_it() -> None:
     cluster = Ring()
     cluster.world.doom("n1", "after commit", 5_000)
     cluster.put("n1")
@@ -556,7 +556,7 @@ def test_a_row_is_forgotten_only_where_all_other_owners_hold_it() -> None:
     assert Limits(cluster.world, 2).may_forget("n1", OBJECTS, SKEY)
 
 
-def test_an_old_copy_is_put_back_untold_only_where_nothing_was_minted_since() -> None:
+def test_silent_rollback_is_allowed_only_if_the_node_issued_no_dots_since() -> None:
     cluster = Ring()
     cluster.put("n1")
     snapshots = {name: cluster.disk(name).snapshot() for name in ("n1", "n2")}
@@ -567,11 +567,11 @@ def test_an_old_copy_is_put_back_untold_only_where_nothing_was_minted_since() ->
     assert limits.may_relapse("n2", snapshots["n2"])
 
 
-def test_people_give_up_all_copies_that_are_lost_where_too_few_are_left_to_move() -> None:
-    """One of two lost owners was removed, and the other is not yet: three of the four must agree.
+def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remains() -> None:
+    """Of two lost replicas, only one has been removed. A move needs three of the four.
 
-    If the other one passed for an owner that is left, only one would be given up, and the arc wait
-    for ever.
+    If the other were counted as alive, only one would be force-removed and the partition would wait
+    forever.
     """
     world = Ring(nodes=6, config=replace(CONFIG, n=4)).world
     first, second = world.table.owners(0)[:2]
@@ -592,7 +592,7 @@ def test_people_give_up_all_copies_that_are_lost_where_too_few_are_left_to_move(
 
 
 def with_forced(name: str) -> dict[str, int]:
-    """The marks of a few runs in which this point is forced as often as it may be."""
+    """Return the marks of a few runs that force this branch as often as allowed."""
     point, marks = force.POINTS[name], {}
     for seed in (1, 2, 3):
         drawn = short(seed)
@@ -610,15 +610,15 @@ def with_forced(name: str) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("name", [name for name in force.POINTS if name != "nothing small"])
-def test_a_forced_branch_is_taken_and_breaks_nothing(name: str) -> None:
+def test_forced_branch_is_taken_and_violates_no_invariant(name: str) -> None:
     assert with_forced(name)[f"forced {name}"] > 0
 
 
-def test_on_a_full_disk_no_object_is_small_enough_where_that_is_forced() -> None:
+def test_forcing_full_disks_to_reject_small_objects_violates_no_invariant() -> None:
     with_forced("nothing small")
 
 
-def test_nothing_stays_forced_after_a_run() -> None:
+def test_forced_branches_are_restored_after_a_run() -> None:
     def methods() -> list[Any]:
         return [getattr(point.owner, point.method) for point in force.POINTS.values()]
 
@@ -628,7 +628,7 @@ def test_nothing_stays_forced_after_a_run() -> None:
     assert methods() == before
 
 
-def test_chances_are_drawn_for_some_points_and_within_their_limits() -> None:
+def test_forcing_probabilities_cover_all_points_within_their_limits() -> None:
     drawn = [dict(force.draw_chances(random.Random(seed))) for seed in range(60)]
     assert {name for chances in drawn for name in chances} == set(force.POINTS)
     assert all(
@@ -638,7 +638,7 @@ def test_chances_are_drawn_for_some_points_and_within_their_limits() -> None:
     )
 
 
-# --- What stays broken for ever -------------------------------------------------------------------
+# --- Permanent failures ---------------------------------------------------------------------------
 
 
 def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
@@ -652,14 +652,14 @@ def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
 
 
 @pytest.mark.parametrize("how", ["dead", "paused", "deaf", "mute", "flapping"])
-def test_the_others_agree_and_serve_beside_a_host_that_stays_broken(how: str) -> None:
+def test_healthy_nodes_converge_and_serve_with_a_permanently_broken_host(how: str) -> None:
     report = run(with_broken(("n1", how)))
     assert not report.violations, "\n" + report.story()
     assert report.marks[f"broken for ever: {how}"] == 1
     assert report.marks["the core came to rest without the others"] == 1
 
 
-def test_a_core_that_cannot_come_to_rest_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_healthy_nodes_that_do_not_converge_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HintDelivery, "run", lambda self, now_ms, slowed=1.0: None)
     drawn = replace(
         with_broken(("n1", "dead")), seed=2, kinds=("kill",), every_ms=200, longest_ms=500
@@ -668,7 +668,7 @@ def test_a_core_that_cannot_come_to_rest_is_reported(monkeypatch: pytest.MonkeyP
     assert any("the core of" in violation.text for violation in found)
 
 
-def test_no_more_hosts_are_broken_than_every_arc_can_spare() -> None:
+def test_permanent_failures_leave_every_partition_enough_replicas() -> None:
     cluster = Ring(nodes=3)
     drawn = with_broken(("n1", "dead"), ("n2", "dead"), nodes=3)
     endure = Endure(drawn, cluster.world)
@@ -686,13 +686,13 @@ def test_no_more_hosts_are_broken_than_every_arc_can_spare() -> None:
 
 
 @pytest.mark.parametrize("profile", sorted(PROFILES))
-def test_a_draw_depends_on_its_seed_and_profile_alone(profile: str) -> None:
+def test_scenario_depends_only_on_its_seed_and_profile(profile: str) -> None:
     assert PROFILES[profile](11) == PROFILES[profile](11)
     assert PROFILES[profile](11) != PROFILES[profile](12)
     assert PROFILES[profile](11).profile == profile
 
 
-def test_seeds_of_the_default_profile_run_long_enough_and_use_everything_there_is() -> None:
+def test_default_profile_runs_long_enough_and_covers_all_faults_and_extremes() -> None:
     drawn = [PROFILES["default"](seed) for seed in range(400)]
     assert all(one.load_ms >= 20_000 for one in drawn)
     assert {one.nodes for one in drawn} == {3, 4, 5, 6, 7}
@@ -704,7 +704,7 @@ def test_seeds_of_the_default_profile_run_long_enough_and_use_everything_there_i
         assert {getattr(one.config, name) for one in drawn} >= set(values), name
 
 
-def test_what_disks_hold_is_lost_only_where_two_of_them_acknowledge() -> None:
+def test_data_loss_faults_require_w_of_at_least_two() -> None:
     for seed in range(300):
         drawn = PROFILES["default"](seed)
         if set(drawn.kinds) & set(LOSSES):

@@ -1,7 +1,7 @@
-"""Using the simulator: campaigns in several processes, replays, shrinking, regression files.
+"""Simulator tools: parallel campaigns, replay, shrinking and regression files.
 
-Most of these use a judge that is made up or a mistake that is planted: on the real code everything
-here would have nothing to show.
+Most tests use a fake judge or an injected bug, because correct code gives these tools nothing to
+report.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from dynamo.sim.runs.simulation import faults_of, run
 pytestmark = pytest.mark.thorough
 
 SEEDS = Path(__file__).parents[1] / "seeds"
-MISTAKE = "nothing-superseded"  # caught by the first seed that writes anything twice
+MISTAKE = "nothing-superseded"  # caught by the first seed that overwrites a value
 
 
-# --- Regression files: what was found once must stay mended ---------------------------------------
+# --- Regression files -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
-def test_a_draw_that_once_broke_a_promise_runs_as_its_file_foretells(file: Path) -> None:
+def test_regression_file_has_its_expected_outcome(file: Path) -> None:
     found = regress.read(file.read_text("utf-8"), file.name)
     outcome = performed(Job(found.draw.seed, draw=found.draw))
     assert found.as_expected(outcome.numbers), f"{found.sentence}\n{outcome.story}"
@@ -52,8 +52,8 @@ def test_a_draw_that_once_broke_a_promise_runs_as_its_file_foretells(file: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
-def test_a_regression_file_still_breaks_with_its_mistake_in_the_code(file: Path) -> None:
-    """If not, the run has become another one: shrink a seed that the zoo catches, anew."""
+def test_regression_file_still_fails_with_its_bug_injected(file: Path) -> None:
+    """If this fails, the run has changed: shrink a new seed that catches the bug."""
     found = regress.read(file.read_text("utf-8"), file.name)
     if found.plant:
         job = Job(found.draw.seed, draw=found.draw, plant=found.plant, story=False)
@@ -72,14 +72,14 @@ def a_regression(**changes: Any) -> Regression:
     return replace(first, **changes)
 
 
-def test_a_regression_file_gives_the_very_same_run() -> None:
+def test_regression_file_round_trip_gives_the_same_run() -> None:
     written = a_regression()
     read = regress.read(regress.write(written))
     assert read == written
     assert run(read.draw).digest == run(short(4)).digest
 
 
-def test_a_regression_file_reads_well() -> None:
+def test_regression_file_is_readable() -> None:
     lines = regress.write(a_regression()).splitlines()
     assert max(map(len, lines)) <= 100
     faults = [line for line in lines if '"kill"' in line or '"split"' in line]
@@ -99,7 +99,7 @@ def test_a_regression_file_reads_well() -> None:
         (lambda text: text.replace('"date"', '"day"'), "does not know"),
     ],
 )
-def test_a_file_that_is_none_is_refused_with_what_is_wrong(
+def test_invalid_regression_file_is_rejected_with_a_reason(
     change: Callable[[str], str], complaint: str
 ) -> None:
     text = regress.write(a_regression())
@@ -109,7 +109,7 @@ def test_a_file_that_is_none_is_refused_with_what_is_wrong(
     assert str(caught.value).startswith("a.json is")
 
 
-def test_a_file_says_whether_it_is_mended() -> None:
+def test_regression_file_can_expect_a_pass_or_a_violation() -> None:
     mended, open_ = a_regression(), a_regression(expected="I1")
     assert mended.as_expected([])
     assert not mended.as_expected(["I1"])
@@ -132,7 +132,7 @@ def shrunk(shrinker: Shrinker, judge: Callable[[Draw], Trial], tries: int = 3_00
 
 
 def weigh(drawn: Draw) -> int:
-    """Events as they might be: more of everything is more."""
+    """Return a fake event count that grows with the size of the scenario."""
     clients = [habit for habit in drawn.habits if habit is not None]
     acts = sum(habit.acts or 200 for habit in clients)
     return drawn.nodes * drawn.load_ms + acts + len(drawn.faults or faults_of(drawn))
@@ -143,7 +143,7 @@ def a_large_draw() -> Draw:
     return next(d for d in found if d.nodes >= 5 and len(d.habits) >= 5 and len(faults_of(d)) > 9)
 
 
-def test_what_a_failure_does_not_need_is_taken_away() -> None:
+def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
     drawn = a_large_draw()
     guilty = faults_of(drawn)[4]
 
@@ -168,7 +168,7 @@ def test_what_a_failure_does_not_need_is_taken_away() -> None:
     assert not best.encode
 
 
-def test_another_broken_promise_is_not_what_was_to_be_shrunk() -> None:
+def test_shrinking_rejects_candidates_that_violate_another_invariant() -> None:
     drawn = short(4)
 
     def judge(candidate: Draw) -> Trial:
@@ -179,7 +179,7 @@ def test_another_broken_promise_is_not_what_was_to_be_shrunk() -> None:
     assert shrinker.tried > 20
 
 
-def test_shrinking_may_be_stopped_at_any_time_with_what_there_is() -> None:
+def test_shrinking_stopped_early_keeps_its_progress() -> None:
     def judge(candidate: Draw) -> Trial:
         return Trial(("I1",), weigh(candidate))
 
@@ -189,7 +189,7 @@ def test_shrinking_may_be_stopped_at_any_time_with_what_there_is() -> None:
     assert 0 < shrinker.share < 0.9
 
 
-def test_a_real_failure_shrinks_to_a_tenth_of_its_events_and_reads_as_a_story() -> None:
+def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -> None:
     def judge(candidate: Draw) -> Trial:
         outcome = performed(Job(1, plant=MISTAKE, draw=candidate, story=False))
         return Trial(tuple(outcome.numbers), outcome.events, outcome.broke_ms)
@@ -205,7 +205,7 @@ def test_a_real_failure_shrinks_to_a_tenth_of_its_events_and_reads_as_a_story() 
     assert not performed(Job(1, draw=best)).failure, "without the mistake nothing is broken"
 
 
-# --- Sums and the verdict on a campaign -----------------------------------------------------------
+# --- Campaign totals and verdict ------------------------------------------------------------------
 
 
 def an_outcome(seed: int = 1, **changes: Any) -> Outcome:
@@ -223,7 +223,7 @@ def a_tally(seeds: int, *sometimes: str, demanding: bool = True, **changes: Any)
     return tally
 
 
-def test_the_sums_of_a_campaign() -> None:
+def test_campaign_totals() -> None:
     found = a_tally(180, "siblings seen", "never seen").plain()
     assert found["seeds"] == 180
     assert found["simulated_hours"] == 1.0
@@ -236,7 +236,7 @@ def test_the_sums_of_a_campaign() -> None:
     assert found["clean"]
 
 
-def test_many_seeds_that_reach_too_little_are_no_proof() -> None:
+def test_large_campaign_fails_if_it_reaches_too_few_rare_states() -> None:
     names = ["siblings seen", *(f"state {i}" for i in range(20))]
     few = a_tally(SOMETIMES_FROM - 1, *names)
     assert few.clean
@@ -257,7 +257,7 @@ def test_one_failed_seed_fails_the_campaign() -> None:
 
 # --- Many seeds in several processes --------------------------------------------------------------
 
-# Workers that behave badly in one way each, as the source of what they run before they serve.
+# Source code that a worker runs before serving, to make it misbehave in one way.
 HASH_ORDER = """
 from dynamo.core.node import Node
 real = Node.commit
@@ -293,7 +293,7 @@ def quick(seed: int, **how: Any) -> Job:
 
 
 @pytest.mark.net
-def test_a_seed_runs_alike_in_two_processes_with_other_hash_seeds() -> None:
+def test_seed_gives_the_same_run_in_workers_with_different_hash_seeds() -> None:
     with a_farm() as farm:
         assert len({worker.hash_seed for worker in farm.workers}) == 2
         found = outcomes(farm, *(quick(seed, twice=seed < 2) for seed in range(4)))
@@ -302,7 +302,7 @@ def test_a_seed_runs_alike_in_two_processes_with_other_hash_seeds() -> None:
 
 
 @pytest.mark.net
-def test_a_run_that_depends_on_the_order_of_hashes_is_found() -> None:
+def test_dependence_on_hash_order_is_detected() -> None:
     with a_farm(HASH_ORDER, jobs=1) as farm:
         found = farm.one(quick(1, twice=True))
     assert found.failure == DIFFERS
@@ -312,7 +312,7 @@ def test_a_run_that_depends_on_the_order_of_hashes_is_found() -> None:
 
 
 @pytest.mark.net
-def test_a_seed_that_hangs_fails_and_the_others_go_on() -> None:
+def test_hanging_seed_fails_and_the_others_continue() -> None:
     with a_farm(HANGS, limit_s=2.0) as farm:
         found = outcomes(farm, *map(quick, range(6)))
     assert [found[seed].failure for seed in range(6)] == ["", "", "", HUNG, "", ""]
@@ -321,7 +321,7 @@ def test_a_seed_that_hangs_fails_and_the_others_go_on() -> None:
 
 
 @pytest.mark.net
-def test_a_process_that_dies_fails_its_seed_with_its_last_words() -> None:
+def test_crashed_worker_fails_its_seed_with_its_last_output() -> None:
     with a_farm(DIES) as farm:
         found = outcomes(farm, *map(quick, range(6)))
     assert [found[seed].failure for seed in range(6)] == ["", "", "", CRASHED, "", ""]
@@ -329,7 +329,7 @@ def test_a_process_that_dies_fails_its_seed_with_its_last_words() -> None:
 
 
 @pytest.mark.net
-def test_a_simulator_that_raises_fails_the_seed_with_the_traceback() -> None:
+def test_simulator_exception_fails_the_seed_with_the_traceback() -> None:
     with a_farm(RAISES) as farm:
         found = outcomes(farm, *map(quick, range(2, 5)))
     assert found[3].failure == CRASHED
@@ -342,7 +342,7 @@ def children(parent: int) -> list[int]:
 
 
 def alive(pid: int) -> bool:
-    """Whether a process runs; one that waits to be collected by its parent does not."""
+    """Return whether a process is running. A zombie is not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -360,7 +360,7 @@ def wait_for(what: Callable[[], Any], limit_s: float = 20.0) -> Any:
 
 @pytest.fixture
 def campaign() -> Iterator[subprocess.Popen[str]]:
-    """A campaign from the command line, with both its workers at work."""
+    """A campaign started from the command line, with both workers running."""
     process = subprocess.Popen(
         [sys.executable, "-m", "dynamo", "sim", "run", "--minutes", "5", "--jobs", "2"],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0,
@@ -374,7 +374,9 @@ def campaign() -> Iterator[subprocess.Popen[str]]:
 @pytest.mark.net
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="looks processes up in /proc")
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_nothing_outlives_a_campaign(how: int, campaign: subprocess.Popen[str]) -> None:
+def test_workers_exit_when_the_campaign_is_interrupted_or_killed(
+    how: int, campaign: subprocess.Popen[str]
+) -> None:
     workers = children(campaign.pid)
     os.kill(campaign.pid, how)
     out, _ = campaign.communicate(timeout=20)
@@ -394,7 +396,7 @@ def called(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, st
 
 
 @pytest.mark.net
-def test_a_clean_campaign_says_what_it_did(capsys: pytest.CaptureFixture[str]) -> None:
+def test_clean_campaign_prints_a_json_summary(capsys: pytest.CaptureFixture[str]) -> None:
     args = ("run", "--seeds", "0..1", "--profile", "short", "--json")
     code, out, err = called(capsys, *args)
     found = json.loads(out)
@@ -409,7 +411,7 @@ def test_a_clean_campaign_says_what_it_did(capsys: pytest.CaptureFixture[str]) -
 
 
 @pytest.mark.net
-def test_a_failed_seed_is_printed_with_all_that_is_needed(
+def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     args = ("run", "--seeds", "0", "--profile", "short", "--plant", MISTAKE)
@@ -434,7 +436,7 @@ def test_a_failed_seed_is_printed_with_all_that_is_needed(
         (("replay", "3", "--profile", "short", "--key", "k77"), "they wrote"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_with_what_can(
+def test_invalid_arguments_are_rejected_with_a_suggestion(
     args: tuple[str, ...], complaint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, out, err = called(capsys, *args)
@@ -442,7 +444,9 @@ def test_what_cannot_be_meant_is_refused_with_what_can(
     assert complaint in err
 
 
-def test_a_replay_of_a_clean_seed_can_tell_of_any_key(capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_of_a_clean_seed_shows_the_history_of_a_key(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     code, out, _ = called(capsys, "replay", "3", "--profile", "short", "--key", "k0")
     assert code == 0
     assert "What happened to k0" in out
@@ -451,7 +455,7 @@ def test_a_replay_of_a_clean_seed_can_tell_of_any_key(capsys: pytest.CaptureFixt
 
 
 @pytest.mark.net
-def test_a_failing_seed_shrinks_to_a_file_that_fails_alike(
+def test_shrunk_file_reproduces_the_failure(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     file = tmp_path / "small.json"
@@ -475,14 +479,14 @@ def test_a_failing_seed_shrinks_to_a_file_that_fails_alike(
 
 
 @pytest.mark.net
-def test_there_is_nothing_to_shrink_in_a_clean_seed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_shrinking_a_clean_seed_fails(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, _ = called(capsys, "shrink", "3", "--profile", "short")
     assert code == 1
     assert "violates no invariant" in out
 
 
 @pytest.mark.net
-def test_the_zoo_reports_seeds_to_catch(capsys: pytest.CaptureFixture[str]) -> None:
+def test_zoo_reports_how_many_seeds_each_bug_took(capsys: pytest.CaptureFixture[str]) -> None:
     names = (MISTAKE, "only-the-new-value-replicated")
     code, out, _ = called(capsys, "zoo", *names, "--profile", "short", "--seeds", "20", "--json")
     found = json.loads(out)
@@ -496,7 +500,7 @@ def test_the_zoo_reports_seeds_to_catch(capsys: pytest.CaptureFixture[str]) -> N
 # --- Hunts and coverage ---------------------------------------------------------------------------
 
 
-def test_the_lowest_seed_that_failed_counts_however_many_processes_hunt() -> None:
+def test_hunt_reports_the_lowest_failing_seed_in_any_completion_order() -> None:
     hunt = Hunt((MISTAKE,), seeds_max=9)
     jobs = [hunt.more() for _ in range(3)]
     assert [job and job.seed for job in jobs] == [0, 1, 2]
@@ -508,7 +512,7 @@ def test_the_lowest_seed_that_failed_counts_however_many_processes_hunt() -> Non
     assert hunt.plain()["entries"][0]["by"] == "I3"
 
 
-def test_a_mistake_is_not_caught_by_what_it_does_not_break() -> None:
+def test_unrelated_violation_does_not_count_as_catching_a_bug() -> None:
     hunt = Hunt((MISTAKE,), seeds_max=2)
     misfit = [("N0", "", "TypeError in merge, line 1: takes 2 positional arguments")]
     for violations in ([("I15", "", "over a limit")], misfit):
@@ -518,7 +522,7 @@ def test_a_mistake_is_not_caught_by_what_it_does_not_break() -> None:
     assert hunt.caught == []
 
 
-def test_a_mistake_at_large_or_an_idle_promise_fails_the_zoo() -> None:
+def test_hunt_reports_uncaught_bugs_and_unexercised_invariants() -> None:
     hunt = Hunt((MISTAKE,), seeds_max=1)
     assert hunt.more() is not None
     hunt.add(an_outcome(0, plant=MISTAKE))
@@ -528,7 +532,7 @@ def test_a_mistake_at_large_or_an_idle_promise_fails_the_zoo() -> None:
     assert "I1" in everything.idle
 
 
-def test_the_promises_that_must_speak_first_are_those_that_runs_judge() -> None:
+def test_list_of_judged_invariants_matches_the_source() -> None:
     folder = Path(zoo.__file__).parent
     files = [file for file in folder.parent.rglob("*.py") if file.parent != folder]
     texts = [file.read_text("utf-8") for file in files if file.stem != "hunt"]
@@ -536,7 +540,7 @@ def test_the_promises_that_must_speak_first_are_those_that_runs_judge() -> None:
     assert found == set(JUDGED)
 
 
-def test_lines_are_counted_where_a_function_runs() -> None:
+def test_coverage_counts_only_lines_inside_functions() -> None:
     text = "import sys\nclass C:\n x = 1\n def f(self, a):\n  if a:\n   return 1\n  return 2\n"
     lines = Lines({"made-up.py": text})
     scope: dict[str, Any] = {}

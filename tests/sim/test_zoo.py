@@ -1,11 +1,10 @@
-"""The bug zoo: every mistake in it is seen, the first promise to break is one that it should break,
-and nothing of it is left in the code afterwards.
+"""Injected bugs (the zoo): each is caught by the right invariant and removed afterwards.
 
-    python -m pytest tests/sim/test_zoo.py              each mistake in its element
-    dynamo sim zoo                                  the same ones under ordinary seeds: a real hunt
+    python -m pytest tests/sim/test_zoo.py    each bug in a scenario tailored to it
+    dynamo sim zoo                            the same bugs under ordinary seeds
 
-No seed is known by heart here. Any change of the core shifts what seeds do; so each mistake has a
-ring that is made for it, in which at least one seed in ten sees it, and most see it at once.
+No seeds are hard-coded, because any change to the core changes what a seed does. Instead, each bug
+has a scenario in which at least one seed in ten catches it. Most are caught by the first seed.
 """
 
 from __future__ import annotations
@@ -35,24 +34,24 @@ from dynamo.sim.zoo import needs
 pytestmark = pytest.mark.thorough
 
 TRIED_MAX = 100  # seeds; one in ten would do
-# Which it takes many seeds to see: together as long as a third of all the others.
+# Bugs that need many seeds: together they take a third as long as all the others.
 RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put")
 USUAL = [name for name in zoo.ENTRIES if name not in RARE]
 SOUGHT = (*USUAL, *RARE)
-EVERY_PROMISE = "test_every_promise_that_is_judged_is_the_first_to_report_some_mistake"
+EVERY_PROMISE = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
 
 
-# --- Every mistake is seen ------------------------------------------------------------------------
+# --- Every bug is caught --------------------------------------------------------------------------
 
 
 @cache
 def clean(near: needs.Needs, seed: int) -> bool:
-    """Whether the code as it is keeps its promises: a seed that fails by itself proves nothing."""
+    """Return whether the seed passes without the bug. If not, its failure proves nothing."""
     return not run(near(short(seed)), tracing=False, brief=True).violations
 
 
 def seen(name: str) -> str:
-    """The promise that is seen broken first with this mistake in the code, "" for none."""
+    """Return the first invariant violated with this bug injected, or "" if it is not caught."""
     entry = zoo.ENTRIES[name]
     for seed in range(TRIED_MAX):
         number, text = zoo.provoke(entry, entry.element(seed))
@@ -63,12 +62,12 @@ def seen(name: str) -> str:
 
 @pytest.fixture(scope="module")
 def sightings(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]]:
-    """What `seen` says of each mistake that is asked for: looked for by all processors at once."""
+    """The result of `seen` for each selected bug, computed in parallel."""
     calls = [getattr(item, "callspec", None) for item in request.session.items]
     names = [call.params["name"] for call in calls if call and call.params.get("name") in SOUGHT]
     if any(item.name == EVERY_PROMISE for item in request.session.items):
         names = [*dict.fromkeys([*names, *USUAL])]
-    # A fresh interpreter each: a fork would share what this one has open.
+    # Spawn fresh interpreters: a fork would share this one's open files.
     with ProcessPoolExecutor(os.cpu_count(), mp_context=get_context("spawn")) as pool:
         yield {name: pool.submit(seen, name) for name in names}
         pool.shutdown(cancel_futures=True)
@@ -77,20 +76,20 @@ def sightings(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]
 @pytest.mark.parametrize(
     "name", [*USUAL, *(pytest.param(name, marks=pytest.mark.slow) for name in RARE)]
 )
-def test_a_mistake_is_seen_and_without_it_the_same_seed_is_clean(
+def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(
     name: str, sightings: dict[str, Future[str]]
 ) -> None:
     assert sightings[name].result(), f"not as it should be seen, in none of {TRIED_MAX} seeds"
 
 
-def test_where_arcs_move_all_the_time_they_do_arrive() -> None:
+def test_partition_moves_complete_in_the_contested_scenario() -> None:
     report = run(needs.CONTESTED(short(2)))
     assert not report.violations, report.story()
     assert report.marks["moves_switched"] > 0
     assert {name for name, _ in report.draw.forced if report.marks[f"forced {name}"]}
 
 
-def test_there_are_enough_mistakes_and_each_says_where_it_comes_from() -> None:
+def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
     assert len(zoo.ENTRIES) >= 30
     for entry in zoo.ENTRIES.values():
         assert entry.story.endswith("."), entry.name
@@ -98,13 +97,13 @@ def test_there_are_enough_mistakes_and_each_says_where_it_comes_from() -> None:
         assert entry.breaks, entry.name
 
 
-def test_every_promise_that_is_judged_is_the_first_to_report_some_mistake(
+def test_every_judged_invariant_is_the_first_to_catch_some_bug(
     sightings: dict[str, Future[str]],
 ) -> None:
     assert {*JUDGED, "N0"} <= {sightings[name].result() for name in USUAL}
 
 
-# --- Nothing is left of it ------------------------------------------------------------------------
+# --- Injected bugs are removed --------------------------------------------------------------------
 
 
 def modules() -> Iterator[ModuleType]:
@@ -122,7 +121,7 @@ def modules() -> Iterator[ModuleType]:
 
 
 def contents() -> dict[tuple[str, str], Any]:
-    """Every function, constant and class attribute that a mistake could have replaced."""
+    """Return every function, constant and class attribute that a bug could replace."""
     found: dict[tuple[str, str], Any] = {}
     for module in modules():
         for name, value in vars(module).items():
@@ -139,7 +138,7 @@ def changed(before: dict[tuple[str, str], Any]) -> list[tuple[str, str]]:
     return [key for key in {**before, **now} if before.get(key) is not now.get(key)]
 
 
-def test_a_mistake_changes_the_real_code_and_everything_is_put_back() -> None:
+def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
     for entry in zoo.ENTRIES.values():
         with entry.planted():
@@ -147,16 +146,16 @@ def test_a_mistake_changes_the_real_code_and_everything_is_put_back() -> None:
         assert changed(before) == [], entry.name
 
 
-def test_everything_is_put_back_when_the_run_raises() -> None:
+def test_injection_is_undone_when_the_run_raises() -> None:
     before = contents()
     with pytest.raises(ZeroDivisionError):
         with_planted(zoo.ENTRIES["names-counted-and-not-disks"], lambda: 1 // 0)
     assert changed(before) == []
 
 
-def test_one_thing_replaced_twice_comes_back_as_it_was_first() -> None:
+def test_attribute_replaced_twice_is_restored_to_the_original() -> None:
     class Real:
-        """What was there."""
+        """The class to patch."""
 
         @staticmethod
         def done() -> str:
@@ -171,14 +170,14 @@ def test_one_thing_replaced_twice_comes_back_as_it_was_first() -> None:
     assert Real.done() == "real"
 
 
-def test_what_is_inherited_is_not_left_behind_in_the_heir() -> None:
+def test_patching_an_inherited_attribute_leaves_nothing_on_the_subclass() -> None:
     class Parent:
-        """It has something."""
+        """Defines the attribute."""
 
         kept = 1
 
     class Heir(Parent):
-        """It has nothing of its own."""
+        """Inherits the attribute."""
 
     plant = zoo.Plant()
     plant.set(Heir, "kept", 2)
@@ -187,7 +186,7 @@ def test_what_is_inherited_is_not_left_behind_in_the_heir() -> None:
     assert "kept" not in vars(Heir)
 
 
-def test_a_mistake_that_does_not_fit_the_code_any_more_says_so() -> None:
+def test_patching_a_missing_attribute_raises() -> None:
     with pytest.raises(AttributeError, match="Fanout has no old_name"):
         zoo.Plant().set(Fanout, "old_name", None)
 
@@ -195,19 +194,19 @@ def test_a_mistake_that_does_not_fit_the_code_any_more_says_so() -> None:
 # --- Hunting --------------------------------------------------------------------------------------
 
 
-def test_a_hunt_counts_its_seeds_and_says_what_was_seen_first() -> None:
+def test_hunt_reports_the_seed_count_and_first_violation() -> None:
     catch = zoo.hunt(zoo.ENTRIES["nothing-superseded"], 5, 2, "short")
     assert catch is not None
     assert (catch.seeds, catch.number) == (catch.seed - 2 + 1, "I4")
     assert catch.text.startswith("I4 ")
 
 
-def test_a_hunt_that_sees_nothing_says_so() -> None:
+def test_hunt_without_a_violation_returns_none() -> None:
     harmless = zoo.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
     assert zoo.hunt(harmless, 2, 0, "short") is None
 
 
-def test_a_mistake_with_a_profile_of_its_own_is_hunted_there_whatever_is_asked_for() -> None:
+def test_bug_with_its_own_profile_overrides_the_requested_profile() -> None:
     entry = zoo.ENTRIES["one-step-flip"]
     assert entry.within("short") == entry.draw(3, "short").profile == "membership"
     assert zoo.ENTRIES["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
@@ -216,7 +215,7 @@ def test_a_mistake_with_a_profile_of_its_own_is_hunted_there_whatever_is_asked_f
     assert job.drawn() == entry.draw(0)
 
 
-def test_a_seed_that_fails_by_itself_proves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seed_that_fails_without_the_bug_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     entry = zoo.ENTRIES["refused-and-stored"]
     monkeypatch.setattr(
         zoo, "run", lambda draw, **how: with_planted(entry, lambda: run(draw, **how))
