@@ -1,15 +1,16 @@
-"""What becomes of a ring when the files of one node's store are damaged.
+"""A ring's behaviour when the files of one node's store are corrupt.
 
-    python -m tests.storage.test_corruption 1000           trials, and what came of them
-    python -m pytest tests/storage/test_corruption.py      some of each kind
+    python -m tests.storage.test_corruption 1000           run trials and print a summary
+    python -m pytest tests/storage/test_corruption.py      a few trials of each kind
 
-Three nodes of the real core, one of them over RocksDB, whose tables and log are as it has written
-them, and larger than its caches; the clock is virtual. A trial damages a file at rest, under the
-running node, or at rest before a start in the middle of which the process is killed. Then every key
-is asked for through every node, some are written, all rows are read, and the owners compare.
+Three real nodes run on a virtual clock. One uses RocksDB, with real tables and a real log that
+exceed its caches. A trial corrupts a file while the node is stopped, while it is running, or before
+a startup during which the process is killed. Then every key is read through every node, some keys
+are written, all rows are scrubbed, and anti-entropy runs.
 
-I14, in four parts: no reader ever gets other bytes than were put; no such bytes reach another node;
-what has a good copy is whole again everywhere in the end; what has none is named.
+The trials check four parts of I14: readers never get corrupt bytes; corrupt bytes never reach
+another node; a key with an intact replica is eventually repaired everywhere; and a key without one
+is reported.
 """
 
 from __future__ import annotations
@@ -47,15 +48,15 @@ pytestmark = pytest.mark.thorough
 HOWS = ("bit flipped", "page of zeros", "page of another place", "truncated", "record rotten")
 WHENS = ("stopped", "running", "killed again")
 KEYS = 300
-REWRITTEN = 40  # keys, in the middle of a trial
+REWRITTEN = 40  # keys overwritten during a trial
 PAGE = 4_096
-CACHE_BYTES = 64 << 10  # the least that RocksDB takes
+CACHE_BYTES = 64 << 10  # the minimum that RocksDB accepts
 CONFIG = {"partitions": 4, "exchange_ms": 200, "gossip_ms": 100}
 SOURCES = Path(database.__file__).parent
 
 
 class Guard:
-    """A node whose store may fail: its process would end then, and nothing of the step leaves."""
+    """Wraps a node so that a store failure acts like a process exit: it sends nothing more."""
 
     def __init__(self, node: Any) -> None:
         self.node = node
@@ -65,7 +66,7 @@ class Guard:
         return getattr(self.node, name)
 
     def check(self) -> None:
-        """Not after each step: it reads all rows."""
+        """Skip the per-step check, which reads all rows."""
 
     def step(self, *args: Any) -> list[Any]:
         if self.failed:
@@ -79,7 +80,7 @@ class Guard:
 
 
 class Ring(Hand):
-    """n1 has a directory, the others have memory."""
+    """n1 stores its data on disk, the other nodes in memory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -100,7 +101,7 @@ class Ring(Hand):
             self.start(name)
 
     def write(self, values: dict[str, str]) -> None:
-        """Put many keys, over whatever they have; through another node if one is silent."""
+        """Overwrite many keys, retrying through another node if one does not respond."""
         left = dict.fromkeys(values, (m.AUTO, b""))
         sent = {}
         for attempt in range(6):
@@ -124,13 +125,13 @@ class Ring(Hand):
 
 
 class Base:
-    """A ring that has taken all keys, and what kill -9 leaves of it."""
+    """A ring loaded with all keys, and its files as kill -9 would leave them."""
 
     def __init__(self, folder: Path) -> None:
         ring = Ring(folder / "written")
         ring.start_all()
         ring.run(40)
-        rng = random.Random("values")  # that do not shrink
+        rng = random.Random("values")  # incompressible
         self.truth = {f"key{i}": f"{i:06}/{rng.randbytes(700).hex()}" for i in range(KEYS)}
         ring.write(self.truth)
         ring.write({key: f"new{value}" for key, value in list(self.truth.items())[::3]})
@@ -138,7 +139,7 @@ class Base:
         self.path = folder / "base"
         tables: list[int] = []
         turn = 0
-        while len(tables) < 2:  # a compaction has just made one of all
+        while len(tables) < 2:  # a compaction may just have merged all tables
             turn += 1
             ring.write({key: f"{turn}/{value}" for key, value in list(self.truth.items())[::5]})
             ring.settle(300)
@@ -151,13 +152,13 @@ class Base:
 
 
 def copy_of_one_moment(path: Path, copy: Path) -> None:
-    """Copy a directory in which threads may be at work."""
+    """Take a consistent copy of a directory that background threads may be changing."""
 
     def listed() -> set[tuple[str, int]]:
         return {(found.name, found.stat().st_size) for found in os.scandir(path)}
 
     while True:
-        with suppress(OSError, shutil.Error):  # a file was there, and is not any more
+        with suppress(OSError, shutil.Error):  # a file was deleted during the copy
             before = listed()
             shutil.rmtree(copy, ignore_errors=True)
             shutil.copytree(path, copy)
@@ -166,13 +167,13 @@ def copy_of_one_moment(path: Path, copy: Path) -> None:
 
 
 class Killed(BaseException):
-    """The process has ended, whatever it would have caught."""
+    """Simulates process death; `except Exception` does not catch it."""
 
 
 class Kill:
-    """kill -9 at the first time that so many different lines of the store's code have been run.
+    """Simulate kill -9 once `after` distinct lines of the storage code have run.
 
-    The directory is left as it was in that moment: what is cleared up on the way out is not.
+    The directory is copied at that moment, so cleanup during unwinding has no effect.
     """
 
     def __init__(self, path: Path, after: int) -> None:
@@ -193,7 +194,7 @@ class Kill:
 
     def _call(self, frame: FrameType, event: str, arg: Any) -> Any:
         file = Path(frame.f_code.co_filename)
-        # Whether a bit has flipped is found in a million lines, none of which writes.
+        # The search for a flipped bit runs a million lines and writes nothing, so skip it.
         return self._line if file.parent == SOURCES and file.name != "flips.py" else None
 
     def _line(self, frame: FrameType, event: str, arg: Any) -> Any:
@@ -207,9 +208,9 @@ class Kill:
         return self._line
 
     def leave(self) -> Path:
-        """The directory as the process left it: another one, as what was raised may hold the first
-        for a while."""
-        rocks._stopped.clear()  # another process
+        """Return the directory as the process left it. After a kill this is a copy, because the
+        traceback may keep the original open for a while."""
+        rocks._stopped.clear()  # as in a new process
         if not self.where:
             return self._path
         shutil.rmtree(self._path, ignore_errors=True)  # an abandoned database may be compacting
@@ -217,7 +218,7 @@ class Kill:
 
 
 class Trial(Ring):
-    """One damage, and what the ring makes of it."""
+    """One corruption and the ring's recovery from it."""
 
     def __init__(self, base: Base, folder: Path, how: str, when: str, seed: int) -> None:
         super().__init__(folder / f"trial{seed}")
@@ -225,7 +226,7 @@ class Trial(Ring):
         self.rng = random.Random(f"{how}/{when}/{seed}")
         self.truth = dict(base.truth)
         self.wrong: list[str] = []
-        self.hopeless: list[str] = []  # keys damaged on all three
+        self.hopeless: list[str] = []  # keys corrupt on all three replicas
         self.outcome = "never noticed"
         self.what = ""
         shutil.copytree(base.path, self.path)
@@ -233,7 +234,7 @@ class Trial(Ring):
             self.stores[name].restore(rows)
 
     def play(self) -> None:
-        """Damage, use, heal, judge."""
+        """Corrupt the store, use the ring, let it repair itself, and check the result."""
         if self.when != "running" and self.how != "record rotten":
             self._damage()
         if self.when == "killed again":
@@ -267,11 +268,11 @@ class Trial(Ring):
         self.stores["n1"].close(clean=False)
         shutil.rmtree(self.path)
 
-    # --- what is broken ---------------------------------------------------------------------------
+    # --- faults -----------------------------------------------------------------------------------
 
     def _damage(self) -> None:
         files = [x for x in sorted(self.path.iterdir()) if x.is_file() and x.stat().st_size]
-        # As a rule where most bytes are: in tables and the log.
+        # Usually choose by size, which favours tables and the log.
         sizes = [path.stat().st_size for path in files]
         chosen = self.rng.choices(files, sizes if self.rng.random() < 0.8 else None)[0]
         size = chosen.stat().st_size
@@ -294,7 +295,7 @@ class Trial(Ring):
             file.write(page[: size - at])
 
     def _rot(self) -> None:
-        """Records change below every checksum of the engine; a few of them on all three nodes."""
+        """Corrupt records in a way that the engine's checksums miss, some on all three nodes."""
         for key in self.rng.sample(sorted(self.truth), 3):
             hit = ["n1", *self.rng.sample(["n2", "n3"], self.rng.randrange(3))]
             if len(hit) == 3:
@@ -326,7 +327,7 @@ class Trial(Ring):
         return True
 
     def _restart(self, why: str) -> None:
-        """As whoever watches over the process does; once must be enough."""
+        """Restart n1, as a supervisor would. One restart must be enough."""
         if self.outcome == "restarted":
             self.wrong.append(f"n1 fails again: {why}")
         self.outcome = "restarted"
@@ -334,7 +335,7 @@ class Trial(Ring):
         rocks._stopped.clear()
         self.start("n1")
 
-    # --- what is promised -------------------------------------------------------------------------
+    # --- checks -----------------------------------------------------------------------------------
 
     def _read_all(self) -> None:
         for via in self.names:
@@ -374,7 +375,7 @@ def _names(values: list[str]) -> list[str]:
 
 
 def trials(count: int, folder: Path) -> Iterator[Trial]:
-    """So many trials, of every kind in turn."""
+    """Run `count` trials, cycling through all kinds."""
     base = Base(folder)
     kinds = [(how, when) for how in HOWS for when in WHENS]
     for seed in range(count):
@@ -387,23 +388,23 @@ def trials(count: int, folder: Path) -> Iterator[Trial]:
 
 
 def hide_copies(patch: pytest.MonkeyPatch) -> None:
-    """Or they would be old in any case."""
+    """Disable detection of copied directories, which would mark every copy as stale."""
     patch.setattr(runs, "place_of", lambda path: [0, 0])
     patch.setattr(runs, "births_of", lambda path: [[0, 0], [0, 0]])
 
 
 def disguise(patch: pytest.MonkeyPatch) -> None:
-    """Make a copy of a small store behave as a large one that is no copy."""
+    """Make a copy of a small store behave like a large, original store."""
     hide_copies(patch)
     patch.setattr(database, "MEMTABLE_BYTES", CACHE_BYTES)
     patch.setattr(database, "BLOCK_CACHE_BYTES", CACHE_BYTES)
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # of killed ones
-def test_no_damage_to_files_is_returned_or_spread(
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from killed stores
+def test_corrupt_data_is_never_returned_or_replicated(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """I14."""
+    """Invariant I14."""
     disguise(monkeypatch)
     seen = Counter()
     for trial in trials(len(HOWS) * len(WHENS), tmp_path):
@@ -412,11 +413,11 @@ def test_no_damage_to_files_is_returned_or_spread(
     assert len(seen) > 1, "some of it must be noticed"
 
 
-# --- a store that is killed while it mends -------------------------------------------------------
+# --- a store that is killed during repair --------------------------------------------------------
 
 
 def cut(name: str, share: float) -> Callable[[Path], None]:
-    """Take the end off the largest file that is called so."""
+    """Return a function that truncates the largest file matching `name`."""
 
     def harm(path: Path) -> None:
         file = max(path.glob(name), key=lambda found: found.stat().st_size)
@@ -449,13 +450,13 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[damaged_store.R
         yield rows
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # of a killed one
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from killed stores
 @pytest.mark.parametrize(
     "harm",
     [cut("*.sst", 0.9), cut("MANIFEST-*", 0.4), blot_log],
     ids=["a table without its end", "a manifest without its end", "a page of the log"],
 )
-def test_who_is_killed_while_he_mends_knows_of_it_at_the_next_start(
+def test_repair_interrupted_by_a_kill_completes_at_the_next_start(
     killed: damaged_store.Rows, tmp_path: Path, harm: Callable[[Path], None]
 ) -> None:
     for after in range(20, 260, 30):
@@ -478,10 +479,10 @@ def test_who_is_killed_while_he_mends_knows_of_it_at_the_next_start(
             again.close()
 
 
-# --- single faults of mending ---------------------------------------------------------------------
+# --- repair regressions ---------------------------------------------------------------------------
 
 
-def test_a_read_may_begin_at_any_row_of_a_block_that_is_lost(
+def test_get_of_the_first_or_last_row_of_a_lost_block_reports_the_loss(
     killed: damaged_store.Rows, tmp_path: Path
 ) -> None:
     def damaged() -> tuple[Any, list[damaged_store.Loss]]:
@@ -501,7 +502,7 @@ def test_a_read_may_begin_at_any_row_of_a_block_that_is_lost(
         store.close()
 
 
-def test_a_table_without_its_end_keeps_the_rows_behind_a_damaged_page(
+def test_truncated_table_keeps_the_rows_after_a_corrupt_page(
     killed: damaged_store.Rows, tmp_path: Path
 ) -> None:
     path = killed.copy(tmp_path / "n1")
@@ -515,10 +516,10 @@ def test_a_table_without_its_end_keeps_the_rows_behind_a_damaged_page(
     store.close()
 
 
-def test_a_flipped_bit_in_the_only_block_of_a_table_does_not_outlast_a_repair(
+def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
     tmp_path: Path,
 ) -> None:
-    """The rows in which a store says whose it is lie in such tables, and have no check."""
+    """The store's identity rows are in such tables and have no checksum of their own."""
     path = tmp_path / "n1"
     store, _ = damaged_store.open_it(path)
     store.put(OBJECTS, b"key", b"value")
@@ -538,8 +539,8 @@ def test_a_flipped_bit_in_the_only_block_of_a_table_does_not_outlast_a_repair(
         again.close()
 
 
-def test_a_flipped_bit_in_rows_that_were_dropped_does_not_end_a_store(tmp_path: Path) -> None:
-    """A compaction meets it, and no read does."""
+def test_flipped_bit_in_deleted_rows_does_not_fail_the_store(tmp_path: Path) -> None:
+    """Only a compaction encounters it; no read does."""
     store, losses = damaged_store.open_it(tmp_path / "n1")
     for number in range(2_000):
         store.put(TREES, b"%04d" % number, random.Random(number).randbytes(50))
@@ -555,12 +556,12 @@ def test_a_flipped_bit_in_rows_that_were_dropped_does_not_end_a_store(tmp_path: 
     assert losses == []
 
 
-def test_a_flipped_bit_in_the_manifest_does_not_keep_a_store_from_mending(
+def test_flipped_bit_in_the_manifest_does_not_prevent_table_repair(
     killed: damaged_store.Rows, tmp_path: Path
 ) -> None:
     path = killed.copy(tmp_path / "n1")
     store, losses = damaged_store.open_it(path)
-    damaged_store.use(store)  # no compaction is to come that would replace what is damaged here
+    damaged_store.use(store)  # compact now, so that the table corrupted below is not replaced
     for manifest in path.glob("MANIFEST-*"):
         damaged_store.flip(manifest, 30)
     live = [path / table["name"].lstrip("/") for table in store._db.live_files()]
@@ -573,13 +574,13 @@ def test_a_flipped_bit_in_the_manifest_does_not_keep_a_store_from_mending(
 
 
 class Clients:
-    """Threads that write and read as long as the block lasts."""
+    """Threads that read and write for the duration of the `with` block."""
 
     def __init__(self, ring: Any, known: dict[str, int]) -> None:
         self._ring = ring
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=(at,)) for at in range(3)]
-        self.known = known  # key -> the latest value that was acknowledged, or may have been
+        self.known = known  # key -> the last acknowledged value
         self.wrong: list[str] = []
         self.done = 0
 
@@ -594,7 +595,7 @@ class Clients:
             thread.join()
 
     def _work(self, at: int) -> None:
-        """Each has keys of its own, so that it knows what is there."""
+        """Each thread has its own keys, so it knows their expected values."""
         rng = random.Random(at)
         mine = [key for number, key in enumerate(sorted(self.known)) if number % 3 == at]
         with self._ring.client(timeout=20, r=2, w=2) as kv:
@@ -613,7 +614,7 @@ class Clients:
 
 
 @pytest.mark.net
-def test_five_nodes_go_on_while_three_of_them_have_damaged_disks(tmp_path: Path) -> None:
+def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> None:
     path = tmp_path / "ring"
     known = {f"key{number}": 0 for number in range(3_000)}
     with dynamo.local(nodes=5, path=path) as ring, ring.client(timeout=30) as kv:
@@ -621,11 +622,11 @@ def test_five_nodes_go_on_while_three_of_them_have_damaged_disks(tmp_path: Path)
         ring.wait_converged(timeout=60)
     tables = []
     for name in ("n1", "n2", "n3"):
-        open_database(path / name / "data", False).database.close()  # the log becomes a table
+        open_database(path / name / "data", False).database.close()  # flushes the log to a table
         found = (path / name / "data").glob("*.sst")
         tables.append(max(found, key=lambda table: table.stat().st_size))
     damaged_store.flip(tables[0], 20_000)
-    damaged_store.blot(tables[1], 8_192, PAGE)  # rows are in one order on all: other ones are hit
+    damaged_store.blot(tables[1], 8_192, PAGE)  # another offset, so other keys are hit
     os.truncate(tables[2], tables[2].stat().st_size * 9 // 10)
     with dynamo.local(nodes=5, path=path) as ring:
         pids = {name: ring._process(name).pid for name in ring.nodes}
@@ -651,7 +652,7 @@ def test_five_nodes_go_on_while_three_of_them_have_damaged_disks(tmp_path: Path)
 
 
 def measure(count: int) -> int:
-    """Run trials and print a table of what came of them; how many broke a promise."""
+    """Run trials and print a summary table. Return how many violated I14."""
     table: dict[tuple[str, str], Counter[str]] = {}
     wrong = lost = 0
     logging.disable()

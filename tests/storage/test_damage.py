@@ -1,10 +1,10 @@
-"""Files of a store that are damaged: what can be read of them is served, and the rest is told.
+"""Corrupt store files: readable data is served, and lost ranges are reported.
 
     python -m pytest tests/storage/test_damage.py
     python -m pytest tests/storage/test_damage.py -m slow       400 of each kind
 
-Tables are those that RocksDB has written, and are read from the files: the caches are emptied by
-opening the store anew.
+The tables are written by RocksDB. Reopening the store empties its caches, so that reads go to the
+files.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.thorough
 
 @pytest.fixture(scope="module", autouse=True)
 def disguise() -> Iterator[None]:
-    """Let a copy pass for the directory itself, or it would be old in any case."""
+    """Disable detection of copied directories, which would mark every copy as stale."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(runs, "place_of", lambda path: [0, 0])
         patch.setattr(runs, "births_of", lambda path: [[0, 0], [0, 0]])
@@ -45,16 +45,16 @@ def rows(disguise: None, tmp_path_factory: pytest.TempPathFactory) -> Rows:
 # --- One flipped bit ------------------------------------------------------------------------------
 
 
-def test_the_bit_that_has_flipped_is_found_from_the_checksums() -> None:
+def test_flipped_bit_is_located_from_the_checksums() -> None:
     assert flipped_bit(0x1234_5678, 0x1234_5678 ^ 0x82F6_3B78, 10) == (9, 128)
     assert flipped_bit(0x1234_5678, 0x1234_5679, 10) is None
 
 
-def test_a_flipped_bit_in_a_table_costs_nothing(rows: Rows, tmp_path: Path) -> None:
+def test_flipped_bit_in_a_table_loses_no_data(rows: Rows, tmp_path: Path) -> None:
     rng = random.Random(1)
     size = tables(rows.path)[-1].stat().st_size
     places = [rng.randrange(size - 60) for _ in range(6)]
-    for at in (*places, size - 400, size - 1_000, size - 3_000):  # the last ones in its index
+    for at in (*places, size - 400, size - 1_000, size - 3_000):  # the last three are in the index
         path = rows.copy(tmp_path / "n1")
         flip(tables(path)[-1], at, 1 << rng.randrange(8))
         store, losses = open_it(path)
@@ -65,7 +65,7 @@ def test_a_flipped_bit_in_a_table_costs_nothing(rows: Rows, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST", "OPTIONS", "IDENTITY", "system"])
-def test_a_flipped_bit_in_any_other_file_costs_nothing(
+def test_flipped_bit_in_a_metadata_file_loses_no_data(
     rows: Rows, tmp_path: Path, name: str
 ) -> None:
     rng = random.Random(name)
@@ -79,7 +79,7 @@ def test_a_flipped_bit_in_any_other_file_costs_nothing(
         store.close()
 
 
-def test_a_flipped_bit_in_a_log_is_set_right_wherever_it_is(tmp_path: Path) -> None:
+def test_flipped_bit_anywhere_in_a_log_is_corrected(tmp_path: Path) -> None:
     store = RocksStore(tmp_path / "n1", "fsync", "ring", "n1")
     rng = random.Random(2)
     for number in range(60):
@@ -96,10 +96,10 @@ def test_a_flipped_bit_in_a_log_is_set_right_wherever_it_is(tmp_path: Path) -> N
         assert copy.read_bytes() == content
 
 
-# --- More than that -------------------------------------------------------------------------------
+# --- Larger corruption ----------------------------------------------------------------------------
 
 
-def test_a_block_that_cannot_be_read_costs_its_rows_and_is_told(rows: Rows, tmp_path: Path) -> None:
+def test_unreadable_block_loses_only_its_rows_and_is_reported(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
     blot(tables(path)[-1], 100_000)
     store, losses = open_it(path)
@@ -117,7 +117,7 @@ def test_a_block_that_cannot_be_read_costs_its_rows_and_is_told(rows: Rows, tmp_
     store.close()
 
 
-def test_a_compaction_that_meets_damage_first_fails_no_commit(rows: Rows, tmp_path: Path) -> None:
+def test_corruption_found_by_a_compaction_does_not_fail_commits(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
     blot(tables(path)[-1], 100_000)
     store, losses = open_it(path)
@@ -127,7 +127,7 @@ def test_a_compaction_that_meets_damage_first_fails_no_commit(rows: Rows, tmp_pa
     store.close()
 
 
-def test_a_loss_is_told_again_until_a_commit_has_followed(rows: Rows, tmp_path: Path) -> None:
+def test_loss_is_reported_again_until_the_next_commit(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
     blot(tables(path)[-1], 100_000)
     store, losses = open_it(path)
@@ -142,8 +142,8 @@ def test_a_loss_is_told_again_until_a_commit_has_followed(rows: Rows, tmp_path: 
     store.close()
 
 
-def test_an_older_row_does_not_take_the_place_of_a_lost_one(rows: Rows, tmp_path: Path) -> None:
-    """The smaller table has the latest rows, and says what was deleted."""
+def test_lost_row_does_not_uncover_an_older_version(rows: Rows, tmp_path: Path) -> None:
+    """The smaller table has the newest rows and the deletions."""
     for at in range(2_000, tables(rows.path)[0].stat().st_size * 3 // 4, 18_000):
         path = rows.copy(tmp_path / "n1")
         blot(tables(path)[0], at)
@@ -153,10 +153,10 @@ def test_an_older_row_does_not_take_the_place_of_a_lost_one(rows: Rows, tmp_path
         store.close()
 
 
-def test_a_table_of_an_earlier_version_is_mended_too(
+def test_table_from_an_earlier_release_is_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its checksums are XXH3, which do not tell where a bit has flipped."""
+    """Its XXH3 checksums cannot locate a flipped bit."""
     options = database._table_options
     usual = database.BlockBasedOptions
 
@@ -176,7 +176,7 @@ def test_a_table_of_an_earlier_version_is_mended_too(
     store.close()
 
 
-def test_what_the_store_knows_of_itself_ends_a_run_and_is_known_to_the_next(
+def test_corrupt_metadata_fails_the_store_and_makes_the_next_start_unclean(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "n1"
@@ -198,9 +198,7 @@ def test_what_the_store_knows_of_itself_ends_a_run_and_is_known_to_the_next(
 
 
 @pytest.mark.parametrize("share", [0.5, 0.9, 0.999])
-def test_a_table_without_its_end_keeps_the_rows_that_are_left(
-    rows: Rows, tmp_path: Path, share: float
-) -> None:
+def test_truncated_table_keeps_its_remaining_rows(rows: Rows, tmp_path: Path, share: float) -> None:
     path = rows.copy(tmp_path / "n1")
     table = tables(path)[-1]
     with table.open("r+b") as handle:
@@ -213,12 +211,10 @@ def test_a_table_without_its_end_keeps_the_rows_that_are_left(
 
 
 @pytest.mark.parametrize("share", [0.0, 0.4, 0.99])
-def test_a_manifest_without_its_end_costs_no_table(
-    rows: Rows, tmp_path: Path, share: float
-) -> None:
+def test_truncated_manifest_loses_no_table(rows: Rows, tmp_path: Path, share: float) -> None:
     for killed in (False, True):
         path = rows.copy(tmp_path / "n1")
-        if killed:  # then the log has rows, newer than all tables
+        if killed:  # the log then has rows newer than all tables
             store, _ = open_it(path)
             store.put(OBJECTS, b"new", b"1")
             store.commit()
@@ -236,7 +232,7 @@ def test_a_manifest_without_its_end_costs_no_table(
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST", "OPTIONS", "IDENTITY", "system"])
-def test_a_missing_file_costs_no_row(rows: Rows, tmp_path: Path, name: str) -> None:
+def test_missing_metadata_file_loses_no_rows(rows: Rows, tmp_path: Path, name: str) -> None:
     path = rows.copy(tmp_path / "n1")
     (file,) = path.glob(f"{name}*")
     file.unlink()
@@ -245,7 +241,7 @@ def test_a_missing_file_costs_no_row(rows: Rows, tmp_path: Path, name: str) -> N
     store.close()
 
 
-def test_a_missing_table_costs_its_rows(rows: Rows, tmp_path: Path) -> None:
+def test_missing_table_loses_only_its_rows(rows: Rows, tmp_path: Path) -> None:
     path = rows.copy(tmp_path / "n1")
     tables(path)[0].unlink()
     store, losses = open_it(path)
@@ -254,7 +250,7 @@ def test_a_missing_table_costs_its_rows(rows: Rows, tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_process_that_dies_while_it_mends_has_changed_nothing(
+def test_crash_during_table_repair_loses_no_further_rows(
     rows: Rows, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = rows.copy(tmp_path / "n1")
@@ -275,7 +271,7 @@ def test_a_process_that_dies_while_it_mends_has_changed_nothing(
     store.close()
 
 
-def test_a_damaged_row_of_hints_is_told_by_its_space(tmp_path: Path) -> None:
+def test_lost_hints_are_reported_under_the_hints_space(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     store, _ = open_it(path)
     for number in range(2_000):
@@ -289,11 +285,11 @@ def test_a_damaged_row_of_hints_is_told_by_its_space(tmp_path: Path) -> None:
     store.close()
 
 
-# --- Anything, anywhere ---------------------------------------------------------------------------
+# --- Random corruption ----------------------------------------------------------------------------
 
 
 def harm(path: Path, rng: random.Random, how: str) -> str:
-    """Damage one file, as a rule one with rows, as in a large store nearly all bytes are."""
+    """Corrupt one file, usually a table, because tables make up most of a large store."""
     files = [file for file in sorted(path.iterdir()) if file.is_file() and file.stat().st_size]
     chosen = rng.choice(tables(path) if rng.random() < 0.6 else files)
     size = chosen.stat().st_size
@@ -323,12 +319,14 @@ def try_any(rows: Rows, path: Path, how: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("how", ["flip", "blot", "cut"])
-def test_a_store_opens_after_any_damage(rows: Rows, tmp_path: Path, how: str) -> None:
+def test_store_opens_after_random_corruption(rows: Rows, tmp_path: Path, how: str) -> None:
     try_any(rows, tmp_path / "n1", how, 7)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("how", ["flip", "blot", "cut"])
-def test_a_store_opens_after_any_damage_at_length(rows: Rows, tmp_path: Path, how: str) -> None:
+def test_store_opens_after_random_corruption_in_many_trials(
+    rows: Rows, tmp_path: Path, how: str
+) -> None:
     try_any(rows, tmp_path / "n1", how, 400)

@@ -1,6 +1,6 @@
-"""Real stores on file systems that fail, fill up and are mounted again.
+"""Real stores on file systems that fail, fill up and are remounted.
 
-Each disk is a file of the test's own, mounted where no other process sees it.
+Each disk is an image file, mounted in a private mount namespace.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from tests.support.hand import Hand, value_id
 pytestmark = pytest.mark.thorough
 
 LOOP_MAJOR = 7
-SHUTDOWN, WITHOUT_LOG = 0x8004587D, 2  # FS_IOC_SHUTDOWN of the kernel, and its "no log flush"
+SHUTDOWN, WITHOUT_LOG = 0x8004587D, 2  # the kernel's FS_IOC_SHUTDOWN and its "no log flush"
 
 
 class Disk:
@@ -51,7 +51,7 @@ class Disk:
         self.image, self.place = image, image.with_suffix("")
         self.place.mkdir()
         alone = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; exec cat"]
-        # It ends with this process, and the mounts and loop devices end with it.
+        # The holder exits with this process, which releases the mounts and loop devices.
         self.holder = subprocess.Popen(alone, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self.holder.stdout is not None
         if not self.holder.stdout.readline():
@@ -76,7 +76,7 @@ class Disk:
         return self.run("umount", self.place)
 
     def shut_down(self) -> None:
-        """All writes fail from now on, and what no sync has covered is gone."""
+        """Make all further writes fail, and discard unsynced data."""
         file = os.open(self.data.parent, os.O_RDONLY)
         try:
             device = os.fstat(file).st_dev
@@ -103,12 +103,12 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
 
 
 def reopen(path: Path) -> Any:
-    """As a new process would."""
+    """Open the store as a new process would."""
     rocks._stopped.clear()
     return open_store(path, "fsync", "ring", "n1")
 
 
-# --- What was written ahead, and is gone ----------------------------------------------------------
+# --- Losing unsynced writes -----------------------------------------------------------------------
 
 AHEAD = """
 import sys
@@ -144,7 +144,7 @@ def found_after(path: Path) -> tuple[bool, bool, list[bytes]]:
         store.close()
 
 
-def test_a_file_system_that_was_shut_down_and_mounted_again_lacks_what_was_written_ahead(
+def test_remount_after_file_system_shutdown_reports_lost_unsynced_writes(
     disk: Disk,
 ) -> None:
     kill_ahead_of_a_sync(disk.data, disk.shut_down)
@@ -153,20 +153,20 @@ def test_a_file_system_that_was_shut_down_and_mounted_again_lacks_what_was_writt
     assert found_after(disk.data) == (True, False, [b"confirmed"])
 
 
-def test_a_killed_process_costs_nothing_where_the_file_system_stayed_up(disk: Disk) -> None:
+def test_killed_process_loses_nothing_if_the_file_system_stayed_up(disk: Disk) -> None:
     kill_ahead_of_a_sync(disk.data)
     assert found_after(disk.data) == (False, False, [b"ahead", b"confirmed"])
 
 
-def test_a_new_mount_of_a_file_system_that_stayed_up_costs_nothing(disk: Disk) -> None:
-    """As each start of a container has, and each one under systemd."""
+def test_bind_mount_is_not_mistaken_for_a_remount(disk: Disk) -> None:
+    """Containers and systemd create such a mount at every start."""
     kill_ahead_of_a_sync(disk.data)
     assert disk.run("mount", "--bind", disk.place, disk.place)
     assert found_after(disk.data) == (False, False, [b"ahead", b"confirmed"])
 
 
 def fail_to_commit(path: Path) -> None:
-    """On a disk that does not keep the file that says so."""
+    """Fail a commit on a disk that also loses the failure marker file."""
     store = reopen(path)
     store.put(OBJECTS, b"a", b"1")
     store.write()
@@ -178,20 +178,22 @@ def fail_to_commit(path: Path) -> None:
     (path / runs.FAILED).unlink()
 
 
-def test_a_failure_is_remembered_off_the_disk_until_the_store_knows_of_it(
+def test_failure_is_noted_off_the_disk_until_the_store_records_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failures, "NOTES", tmp_path)
     fail_to_commit(tmp_path / "n1")
     assert len(list(tmp_path.glob(failures.PREFIX + "*"))) == 1
-    for _ in range(2):  # nothing was written, so nothing was concluded
+    for _ in range(2):  # nothing is committed, so the second open reports it again
         store = reopen(tmp_path / "n1")
         assert (store.outrun, store.unclean) == (True, False)
         assert not list(tmp_path.glob(failures.PREFIX + "*"))
         store.close(clean=False)
 
 
-def test_what_is_remembered_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_failure_notes_is_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(failures, "NOTES", tmp_path)
     runs = [{"run": f"{number}", "mount": ""} for number in range(failures.NOTES_MAX + 10)]
     for number, run in enumerate(runs):
@@ -204,7 +206,9 @@ def test_what_is_remembered_stays_small(tmp_path: Path, monkeypatch: pytest.Monk
     assert not failures.may_lack(runs[0], tmp_path)
 
 
-def test_a_kernel_that_tells_no_mounts_leaves_no_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     found = []
     for before, now in [("5", "5"), ("5", "6"), ("", "6"), ("5", ""), ("", "")]:
         monkeypatch.setattr(failures, "_mounted", lambda path, now=now: now)
@@ -214,7 +218,7 @@ def test_a_kernel_that_tells_no_mounts_leaves_no_doubt(monkeypatch: pytest.Monke
 
 
 def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Hand:
-    """Of a put that A mints, b hears and A's disk does not; the next one b does not hear."""
+    """A put through a reaches b but not a's own disk. b then misses the next put."""
     stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
     monkeypatch.setattr("tests.support.hand.MemoryStore", lambda: next(stores))
     hand = Hand(exchange_ms=1_000_000)
@@ -241,7 +245,7 @@ def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) 
     return hand
 
 
-def test_no_dot_is_used_twice_after_a_disk_has_failed(
+def test_dot_is_not_reused_after_a_disk_failure(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
@@ -266,7 +270,7 @@ def value_of(number: int) -> bytes:
 
 
 def put_rows(store: Any, numbers: range) -> None:
-    """One commit for each."""
+    """Write each row in its own commit."""
     for number in numbers:
         store.put(OBJECTS, b"%06d" % number, value_of(number))
         store.commit()
@@ -284,7 +288,7 @@ def check_rows(store: Any, count: int) -> None:
 
 
 def fill_up(disk: Disk, leave: int) -> Path:
-    """What another program has written."""
+    """Fill the disk with another file, leaving `leave` bytes free."""
     rest = disk.data.parent / "rest"
     with rest.open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(rest).free - leave)
@@ -299,7 +303,7 @@ def await_compaction(store: Any) -> None:
         time.sleep(0.1)
 
 
-def test_a_disk_that_fills_up_during_a_compaction_refuses_puts_and_nothing_else(
+def test_store_survives_a_disk_filling_up_during_compaction(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
@@ -311,7 +315,7 @@ def test_a_disk_that_fills_up_during_a_compaction_refuses_puts_and_nothing_else(
     assert store._db.property_int_value("rocksdb.background-errors")
     assert not store.free_ok()
     check_rows(store, 600)
-    put_rows(store, range(600, 620))  # what a node notes for itself, and deletes
+    put_rows(store, range(600, 620))  # small commits, as for metadata and deletes, still work
 
     rest.unlink()
     assert store.free_ok()
@@ -325,13 +329,13 @@ def test_a_disk_that_fills_up_during_a_compaction_refuses_puts_and_nothing_else(
     store.close()
 
 
-def test_a_disk_that_is_full_for_a_moment_ends_nothing(
+def test_briefly_full_disk_does_not_fail_the_store(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = []
 
     def let_go(error: Exception, path: Path) -> bool:
-        """As a compaction does that has filled the disk."""
+        """Free the space, as a failed compaction does."""
         refused.append(error)
         rest.unlink()
         return is_over(error, path)
@@ -351,7 +355,7 @@ def test_a_disk_that_is_full_for_a_moment_ends_nothing(
     store.close()
 
 
-def test_a_disk_that_stays_full_ends_the_store_with_all_that_was_confirmed(
+def test_permanently_full_disk_fails_the_store_without_losing_commits(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "MEMTABLE_BYTES", 1 << 20)
@@ -369,9 +373,9 @@ def test_a_disk_that_stays_full_ends_the_store_with_all_that_was_confirmed(
     store.close()
 
 
-# --- A disk that fails under the tables alone -----------------------------------------------------
+# --- I/O errors on table files only ---------------------------------------------------------------
 
-# Each is started with the name of a node's file last, as the library that fails disks wants it.
+# The fault injection library requires the node's configuration file as the last argument.
 SMALL = f"""
 import sys
 from pathlib import Path
@@ -404,16 +408,16 @@ BROKEN = "the disk reported an I/O error"
 
 
 def fail_tables(place: Path, how: str) -> None:
-    """Every write to a table fails from now on, or every read of one; or none."""
+    """Make table I/O fail from now on. `how` is "write", "read" or "" for neither."""
     errors = [errno.EIO if how == kind else 0 for kind in ("write", "read")]
     file = place / "faults"
-    with open(file, "r+b" if file.exists() else "wb") as held:  # it is mapped, and never empty
+    with open(file, "r+b" if file.exists() else "wb") as held:  # mapped: never truncate it
         held.write(struct.pack("7q", 0, 0, -1, 0, 0, *errors))
 
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The directory of a node; the tables in it can fail."""
+    """A node directory whose table files can be made to fail."""
     shim = build_shim(tmp_path)
     if shim is None:
         pytest.skip("needs a C compiler")
@@ -423,7 +427,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("how", ["write", "read"])
-def test_a_disk_that_fails_during_a_compaction_ends_the_store_with_all_that_was_confirmed(
+def test_io_error_during_compaction_fails_the_store_without_losing_commits(
     place: Path, how: str
 ) -> None:
     command = [sys.executable, "-c", COMPACTS, how, str(place / "node.toml")]
@@ -437,7 +441,7 @@ def test_a_disk_that_fails_during_a_compaction_ends_the_store_with_all_that_was_
 
 
 class Node:
-    """A real one, with tables that are soon full."""
+    """A real node with a small memtable, so that it writes tables early."""
 
     def __init__(self, place: Path, data: Path) -> None:
         client, peer = free_ports(2)
@@ -462,7 +466,7 @@ class Node:
 
 
 @pytest.mark.net
-def test_a_node_whose_tables_fail_ends_with_a_sentence_and_comes_back_with_all_that_it_took(
+def test_node_exits_with_a_message_on_io_errors_and_restarts_with_all_data(
     place: Path,
 ) -> None:
     node = Node(place, place / "data")
@@ -485,13 +489,13 @@ def test_a_node_whose_tables_fail_ends_with_a_sentence_and_comes_back_with_all_t
 
 
 @pytest.mark.net
-def test_a_full_disk_refuses_puts_and_takes_them_again_from_the_same_process(
+def test_node_rejects_puts_on_a_full_disk_and_recovers_without_a_restart(
     disk: Disk, tmp_path: Path
 ) -> None:
     with Node(tmp_path, disk.data).serving() as (process, kv):
         kv["tea"], kv["jam"] = 1, 2
         rest = fill_up(disk, leave=1 << 20)
-        kv.delete("jam")  # the room is looked up once per batch
+        kv.delete("jam")  # free space is checked once per batch
         with pytest.raises(dynamo.DiskFull, match="n1 is short of disk space; reads and deletes"):
             kv["tea"] = 3
         assert kv["tea"] == 1
@@ -529,7 +533,7 @@ sys.stdin.read()
 """
 
 
-def test_a_log_with_a_hole_is_read_up_to_it_after_the_disk_has_failed(disk: Disk) -> None:
+def test_log_is_replayed_up_to_a_hole_after_a_disk_failure(disk: Disk) -> None:
     kill_ahead_of_a_sync(disk.data, disk.shut_down, LEAVES_A_HOLE)
     assert disk.unmount()
     assert disk.mount()
@@ -538,8 +542,8 @@ def test_a_log_with_a_hole_is_read_up_to_it_after_the_disk_has_failed(disk: Disk
     assert found_after(disk.data) == (True, True, [b"confirmed"])
 
 
-def test_a_log_that_a_failed_sync_has_spoilt_is_read_up_to_there(tmp_path: Path) -> None:
-    """The system gives up pages that it could not write, and goes on with those behind them."""
+def test_log_corrupted_by_a_failed_sync_is_replayed_up_to_the_corruption(tmp_path: Path) -> None:
+    """The kernel drops pages that it could not write and continues with later ones."""
     path = tmp_path / "n1"
     kill_ahead_of_a_sync(path)
     (log,) = path.glob("*.log")

@@ -1,7 +1,7 @@
-"""One contract, two engines: whatever holds for the memory engine holds on disk.
+"""The store contract, tested on both the memory and the RocksDB engine.
 
-The crash that a test plays with `die` is a close without a word: uncommitted rows are gone, and
-no note of a good end is left. Real processes die in test_storage_crash.py.
+`die` simulates a crash with an unclean close: uncommitted rows are lost, and no clean shutdown is
+recorded. test_storage_crash.py kills real processes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dynamo.storage.directory import open_database
 
 
 class Disk:
-    """One engine and its place, so that a test can crash and reopen without knowing which."""
+    """A store and its directory, so that a test can crash and reopen either engine."""
 
     def __init__(self, engine: str, path: Path) -> None:
         self.engine = engine
@@ -49,7 +49,7 @@ class Disk:
         return open_store(self.path, self.engine, "ring", "n1")
 
     def die(self) -> Store:
-        """The process dies and its node starts again on the same disk."""
+        """Simulate a crash and reopen the store on the same disk."""
         self.store.close(clean=False)
         return self._again()
 
@@ -72,7 +72,7 @@ class Disk:
 
 
 def break_database(store: Any, *calls: str) -> None:
-    """Let `calls` of the database fail as RocksDB does when the disk returns an error."""
+    """Make the database methods in `calls` fail as RocksDB does on an I/O error."""
 
     class Broken:
         def __init__(self, below: Any) -> None:
@@ -126,7 +126,7 @@ def test_a_read_sees_the_open_batch(disk: Disk) -> None:
     assert store.get(OBJECTS, b"a") is None
 
 
-def test_a_space_does_not_see_its_neighbours(disk: Disk) -> None:
+def test_spaces_are_isolated_from_each_other(disk: Disk) -> None:
     for space in spaces.ALL:
         disk.store.put(space, b"\xff\xff", bytes([space]))
         disk.store.put(space, b"", b"empty key")
@@ -139,7 +139,7 @@ def test_a_space_does_not_see_its_neighbours(disk: Disk) -> None:
     assert all(len(rows(disk.store, space)) == 2 for space in spaces.ALL if space != HINTS)
 
 
-def test_an_empty_value_is_a_value(disk: Disk) -> None:
+def test_empty_value_is_distinct_from_a_missing_key(disk: Disk) -> None:
     disk.store.put(IDS, b"id", b"")
     assert disk.store.get(IDS, b"id") == b""
     disk.store.commit()
@@ -147,12 +147,12 @@ def test_an_empty_value_is_a_value(disk: Disk) -> None:
     assert rows(disk.store, IDS) == [(b"id", b"")]
 
 
-def test_bytes_that_could_still_change_are_refused(disk: Disk) -> None:
+def test_mutable_bytes_are_rejected(disk: Disk) -> None:
     with pytest.raises(AssertionError):
         disk.store.put(OBJECTS, b"a", bytearray(b"1"))  # type: ignore[arg-type]
 
 
-def test_a_crash_takes_the_open_batch_and_nothing_else(disk: Disk) -> None:
+def test_crash_loses_only_the_open_batch(disk: Disk) -> None:
     fill(disk.store, b"a", b"b", b"c")
     disk.store.commit()
     disk.store.put(OBJECTS, b"a", b"new")
@@ -171,7 +171,7 @@ def test_a_clean_close_keeps_the_open_batch(disk: Disk) -> None:
     assert rows(store) == [(b"a", b"=a")]
 
 
-def test_closing_twice_is_harmless_and_a_closed_store_says_so(disk: Disk) -> None:
+def test_close_is_idempotent_and_later_calls_raise(disk: Disk) -> None:
     unfinished = disk.store.scan(OBJECTS)
     disk.store.close()
     disk.store.close()
@@ -196,7 +196,7 @@ def every_call(store: Store) -> list[Callable[[], Any]]:
 # --- Scans and ranges ----------------------------------------------------------------------------
 
 
-def test_a_scan_lays_the_open_batch_over_the_disk_in_byte_order(disk: Disk) -> None:
+def test_scan_merges_the_open_batch_with_committed_rows_in_byte_order(disk: Disk) -> None:
     fill(disk.store, b"b", b"d", b"f", b"\xff")
     disk.store.commit()
     fill(disk.store, b"a", b"e", b"g")
@@ -220,7 +220,7 @@ def test_a_scan_of_many_pages_misses_and_repeats_nothing(disk: Disk) -> None:
     assert keys(disk.store, limit=PAGE_ROWS + 1) == names[: PAGE_ROWS + 1]
 
 
-def test_a_scan_ends_at_its_end_whatever_memory_was_reused_meanwhile(disk: Disk) -> None:
+def test_scan_end_bound_survives_memory_reuse(disk: Disk) -> None:
     names = [b"%05d" % number for number in range(50)]
     fill(disk.store, *names)
     disk.store.commit()
@@ -228,7 +228,7 @@ def test_a_scan_ends_at_its_end_whatever_memory_was_reused_meanwhile(disk: Disk)
         found = []
         for key, _ in disk.store.scan(OBJECTS, end=b"%05d" % count):
             found.append(key)
-            bytes(bytearray(b"\0%05d" % (99 - count)))  # as long as the bound, and collected
+            bytes(bytearray(b"\0%05d" % (99 - count)))  # may reuse the memory of the bound
         assert found == names[:count]
 
 
@@ -257,7 +257,7 @@ def test_a_scan_may_delete_what_it_visits(disk: Disk) -> None:
     assert rows(disk.store) == []
 
 
-def test_a_dropped_range_is_gone_at_once_and_may_be_written_again(disk: Disk) -> None:
+def test_deleted_range_disappears_immediately_and_can_be_rewritten(disk: Disk) -> None:
     fill(disk.store, b"a", b"b", b"c", b"d")
     disk.store.commit()
     disk.store.put(OBJECTS, b"bb", b"in the batch, before the drop")
@@ -273,7 +273,7 @@ def test_a_dropped_range_is_gone_at_once_and_may_be_written_again(disk: Disk) ->
     assert len(rows(disk.store)) == 3
 
 
-def test_the_last_arc_can_be_dropped_though_no_key_follows_it(disk: Disk) -> None:
+def test_open_ended_range_delete_removes_the_last_partition(disk: Disk) -> None:
     fill(disk.store, b"\xff\xfe", b"\xff\xff", b"\xff\xff\xff\xff")
     disk.store.delete_range(OBJECTS, b"\xff\xff", None)
     assert keys(disk.store) == [b"\xff\xfe"]
@@ -285,7 +285,7 @@ def test_the_last_arc_can_be_dropped_though_no_key_follows_it(disk: Disk) -> Non
 
 
 class Model:
-    """What a store is, without any cleverness: what is committed, and what the process sees."""
+    """A naive store: one dict of committed rows and one of visible rows."""
 
     def __init__(self) -> None:
         self.committed: dict[tuple[int, bytes], bytes] = {}
@@ -352,7 +352,7 @@ def some_key(rng: random.Random) -> bytes:
 # --- A commit that fails -------------------------------------------------------------------------
 
 
-def test_the_first_failed_commit_ends_the_store(disk: Disk) -> None:
+def test_failed_commit_makes_all_later_calls_fail(disk: Disk) -> None:
     fill(disk.store, b"a")
     disk.store.commit()
     fill(disk.store, b"b")
@@ -362,10 +362,10 @@ def test_the_first_failed_commit_ends_the_store(disk: Disk) -> None:
     for call in every_call(disk.store):
         with pytest.raises(StoreFailed):
             call()
-    disk.store.close()  # quiet: the first error is the one to report
+    disk.store.close()  # does not raise: the first error is the one to report
 
 
-def test_a_failed_directory_stays_closed_to_this_process(tmp_path: Path) -> None:
+def test_failed_store_cannot_be_reopened_in_the_same_process(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     break_database(store, "write")
     store.put(OBJECTS, b"a", b"1")
@@ -376,7 +376,7 @@ def test_a_failed_directory_stays_closed_to_this_process(tmp_path: Path) -> None
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 
 
-def test_a_clean_close_that_cannot_write_says_so(tmp_path: Path) -> None:
+def test_close_raises_if_its_final_write_fails(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     break_database(store, "write")
     store.put(OBJECTS, b"a", b"1")
@@ -384,7 +384,7 @@ def test_a_clean_close_that_cannot_write_says_so(tmp_path: Path) -> None:
         store.close()
 
 
-def test_an_unreadable_key_is_not_an_absent_key(tmp_path: Path) -> None:
+def test_read_error_fails_the_store_instead_of_returning_none(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     break_database(store, "get")
     with pytest.raises(StoreFailed):
@@ -397,7 +397,7 @@ def test_an_unreadable_key_is_not_an_absent_key(tmp_path: Path) -> None:
 # --- Opening -------------------------------------------------------------------------------------
 
 
-def test_a_store_is_new_once(disk: Disk) -> None:
+def test_store_is_not_fresh_when_reopened_after_a_commit(disk: Disk) -> None:
     assert (disk.store.fresh, disk.store.unclean) == (True, False)
     fill(disk.store, b"a")
     disk.store.commit()
@@ -406,7 +406,7 @@ def test_a_store_is_new_once(disk: Disk) -> None:
     assert (store.fresh, store.unclean) == (False, False)
 
 
-def test_a_store_that_never_committed_is_still_new(disk: Disk) -> None:
+def test_store_that_never_committed_stays_fresh(disk: Disk) -> None:
     store = disk.die()
     assert store.fresh
     store = disk.restart()
@@ -416,7 +416,7 @@ def test_a_store_that_never_committed_is_still_new(disk: Disk) -> None:
     assert not disk.restart().fresh
 
 
-def test_a_wiped_directory_is_new_again(tmp_path: Path) -> None:
+def test_wiped_directory_is_fresh_again(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     store = open_store(path, "fsync", "ring", "n1")
     store.put(OBJECTS, b"a", b"1")
@@ -428,7 +428,7 @@ def test_a_wiped_directory_is_new_again(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_missing_parents_are_created_for_this_user_only(tmp_path: Path) -> None:
+def test_directory_is_created_with_parents_and_mode_700(tmp_path: Path) -> None:
     path = tmp_path / "data" / "ring" / "n1"
     open_store(path, "fsync", "ring", "n1").close()
     assert path.stat().st_mode & 0o777 == 0o700
@@ -447,7 +447,7 @@ def test_the_directory_of_another_node_is_refused(
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
     with pytest.raises(StoreMismatch, match=said):
         open_store(tmp_path / "n1", "fsync", cluster, node)
-    open_store(tmp_path / "n1", "fsync", "ring", "n1").close()  # and it is left unlocked
+    open_store(tmp_path / "n1", "fsync", "ring", "n1").close()  # the refusal left it unlocked
 
 
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
@@ -472,7 +472,7 @@ def test_the_database_of_another_program_is_refused(tmp_path: Path, raw: bool) -
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
 
 
-def test_a_directory_opens_once(tmp_path: Path) -> None:
+def test_open_directory_is_locked(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     with pytest.raises(StoreLocked, match=f"process {os.getpid()}"):
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
@@ -489,7 +489,7 @@ def test_an_unfinished_scan_does_not_keep_the_directory_locked(tmp_path: Path) -
     open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
 
 
-def test_a_file_in_place_of_the_directory_is_explained(tmp_path: Path) -> None:
+def test_file_in_place_of_the_directory_gives_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "n1").write_text("a file")
     with pytest.raises(StoreError, match="is a file"):
         open_store(tmp_path / "n1", "fsync", "ring", "n1")
@@ -497,7 +497,7 @@ def test_a_file_in_place_of_the_directory_is_explained(tmp_path: Path) -> None:
         open_store(tmp_path / "n1" / "below", "fsync", "ring", "n1")
 
 
-def test_a_directory_without_permission_is_explained(
+def test_directory_without_permission_gives_a_clear_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "access", lambda *_: False)  # root may write anywhere
@@ -506,7 +506,7 @@ def test_a_directory_without_permission_is_explained(
 
 
 @pytest.mark.parametrize("died_after", ["mkdir", "rocksdict-config.json", "MANIFEST", "first row"])
-def test_a_creation_that_died_half_way_opens_again(tmp_path: Path, died_after: str) -> None:
+def test_store_opens_after_an_interrupted_creation(tmp_path: Path, died_after: str) -> None:
     path = tmp_path / "n1"
     path.mkdir()
     if died_after != "mkdir":
@@ -529,7 +529,7 @@ def test_a_creation_that_died_half_way_opens_again(tmp_path: Path, died_after: s
     store.close()
 
 
-def test_what_no_store_can_be_opened_with_is_a_value_error(tmp_path: Path) -> None:
+def test_invalid_durability_arguments_raise_value_error(tmp_path: Path) -> None:
     for path, durability in ((tmp_path, "sometimes"), (None, "fsync"), (tmp_path, "interval")):
         with pytest.raises(ValueError, match="durability"):
             open_store(path, durability, "ring", "n1")
@@ -551,7 +551,7 @@ def open_interval(path: Path, clock: Clock) -> Any:
 
 
 def count_syncs(store: Any) -> list[str]:
-    """Names every sync and plain write that reaches the database from now on."""
+    """Return a list that records every sync and write to the database from now on."""
     seen: list[str] = []
 
     class Watched:
@@ -573,16 +573,16 @@ def count_syncs(store: Any) -> list[str]:
     return seen
 
 
-def test_an_interval_store_syncs_once_per_interval_and_when_told(tmp_path: Path) -> None:
+def test_interval_store_syncs_once_per_interval_and_on_request(tmp_path: Path) -> None:
     clock = Clock()
     store = open_interval(tmp_path / "n1", clock)
     seen = count_syncs(store)
     story = [
-        (0.0, True, False, "sync"),  # the last sync is ages ago
+        (0.0, True, False, "sync"),  # the last sync was long ago
         (0.5, True, False, "write"),
         (0.4, False, False, None),  # nothing new, nothing due
-        (0.2, False, False, "flush"),  # the row of 0.6 s ago is due although nothing follows it
-        (5.0, False, False, None),  # all is synced
+        (0.2, False, False, "flush"),  # the row written 0.6 s ago is due, even without a new write
+        (5.0, False, False, None),  # everything is synced
         (0.0, True, False, "sync"),
         (0.1, True, True, "sync"),
         (0.5, True, False, "write"),
@@ -598,7 +598,7 @@ def test_an_interval_store_syncs_once_per_interval_and_when_told(tmp_path: Path)
     store.close()
 
 
-def test_an_fsync_store_syncs_each_batch_and_nothing_else(tmp_path: Path) -> None:
+def test_fsync_store_syncs_every_non_empty_batch(tmp_path: Path) -> None:
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     seen = count_syncs(store)
     store.commit()
@@ -619,7 +619,7 @@ def test_an_fsync_store_syncs_each_batch_and_nothing_else(tmp_path: Path) -> Non
         ("fsync", False, False),
     ],
 )
-def test_only_an_unsynced_run_that_broke_off_leaves_doubt(
+def test_only_a_crash_with_interval_durability_is_unclean(
     tmp_path: Path, durability: str, clean: bool, unclean: bool
 ) -> None:
     store = open_store(tmp_path / "n1", durability, "ring", "n1", monotonic=Clock())
@@ -631,14 +631,14 @@ def test_only_an_unsynced_run_that_broke_off_leaves_doubt(
     store.close()
 
 
-def test_doubt_outlives_crashes_until_the_node_has_acted_on_it(tmp_path: Path) -> None:
+def test_unclean_flag_persists_until_the_next_write(tmp_path: Path) -> None:
     store = open_interval(tmp_path / "n1", Clock())
     fill(store, b"a")
     store.commit()
     store.close(clean=False)
     for clean in (False, True):
         store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-        store.commit()  # nothing was written, so nothing was concluded
+        store.commit()  # an empty commit does not clear the flag
         store.close(clean=clean)
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     assert store.unclean
@@ -651,7 +651,7 @@ def test_doubt_outlives_crashes_until_the_node_has_acted_on_it(tmp_path: Path) -
 
 
 def a_broken_run(path: Path) -> None:
-    """One that handed a batch to the system and ended before the disk had confirmed it."""
+    """Write a batch to the operating system, and crash before it is synced."""
     store = open_store(path, "fsync", "ring", "n1")
     fill(store, b"a")
     assert store.write()
@@ -659,7 +659,7 @@ def a_broken_run(path: Path) -> None:
     store.close(clean=False)
 
 
-def test_what_was_written_and_not_confirmed_is_in_doubt_once_the_system_has_ended(
+def test_unsynced_write_is_suspect_only_after_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a_broken_run(tmp_path / "n1")
@@ -671,7 +671,7 @@ def test_what_was_written_and_not_confirmed_is_in_doubt_once_the_system_has_ende
     for clean in (False, True):
         store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
         assert (store.outrun, store.unclean) == (True, False)
-        store.close(clean=clean)  # nothing was written, so nothing was concluded
+        store.close(clean=clean)  # without a write, the flag persists
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     store.put(META, b"actors", b"renamed")
     store.commit()
@@ -681,7 +681,7 @@ def test_what_was_written_and_not_confirmed_is_in_doubt_once_the_system_has_ende
     store.close()
 
 
-def test_a_disk_that_failed_leaves_the_same_doubt(tmp_path: Path) -> None:
+def test_unsynced_write_is_suspect_after_a_disk_failure(tmp_path: Path) -> None:
     a_broken_run(tmp_path / "n1")
     (tmp_path / "n1" / runs.FAILED).touch()
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
@@ -692,7 +692,7 @@ def test_a_disk_that_failed_leaves_the_same_doubt(tmp_path: Path) -> None:
     store.close()
 
 
-def test_only_a_store_that_waits_for_its_disk_writes_ahead(tmp_path: Path) -> None:
+def test_only_an_fsync_store_writes_ahead_of_its_commit(tmp_path: Path) -> None:
     store = open_interval(tmp_path / "n1", Clock())
     fill(store, b"a")
     assert not store.write()
@@ -700,7 +700,7 @@ def test_only_a_store_that_waits_for_its_disk_writes_ahead(tmp_path: Path) -> No
     assert not MemoryStore().write()
 
 
-# --- The disk around it --------------------------------------------------------------------------
+# --- Encoding, disk space and files --------------------------------------------------------------
 
 
 def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -714,13 +714,13 @@ def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     store.commit()
     assert rows(store) == [(b"a", b"=a")]
     assert store.get(OBJECTS, b"a") == b"=a"
-    assert store._db.get(b"\0a") == b"=a"  # the bytes on disk are the bytes given, no more
+    assert store._db.get(b"\0a") == b"=a"  # stored verbatim
     with pytest.raises(ValueError, match="raw mode"):
         store._db.put(b"a", {"not": "bytes"})
     store.close()
 
 
-def test_a_disk_below_its_reserve_is_noticed_and_recovers(
+def test_free_space_below_the_reserve_is_detected_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = 1_025 << 20
@@ -744,7 +744,7 @@ def test_a_disk_below_its_reserve_is_noticed_and_recovers(
     store.close()
 
 
-def test_the_reserve_of_a_small_disk_is_a_share_of_it_and_a_disk_that_is_gone_has_no_room(
+def test_reserve_scales_down_on_a_small_disk_and_a_missing_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = 51 << 20
@@ -766,13 +766,13 @@ def test_the_reserve_of_a_small_disk_is_a_share_of_it_and_a_disk_that_is_gone_ha
     store.close()
 
 
-def test_reopening_often_does_not_heap_up_log_files(tmp_path: Path) -> None:
+def test_reopening_does_not_accumulate_log_files(tmp_path: Path) -> None:
     for _ in range(8):
         open_store(tmp_path / "n1", "fsync", "ring", "n1").close()
     assert len(list((tmp_path / "n1").glob("LOG*"))) <= 3
 
 
-def test_settings_reach_a_store_that_was_created_with_others(tmp_path: Path) -> None:
+def test_current_settings_apply_to_an_existing_database(tmp_path: Path) -> None:
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.set_write_buffer_size(1 << 20)
@@ -786,7 +786,7 @@ def test_settings_reach_a_store_that_was_created_with_others(tmp_path: Path) -> 
 # --- The memory engine, as the simulator uses it -------------------------------------------------
 
 
-def test_an_old_copy_of_the_disk_comes_back() -> None:
+def test_memory_store_restores_a_snapshot_repeatedly() -> None:
     store = MemoryStore()
     fill(store, b"a")
     store.commit()
@@ -803,14 +803,14 @@ def test_an_old_copy_of_the_disk_comes_back() -> None:
         store.commit()
 
 
-def test_a_full_disk_is_the_simulators_to_say() -> None:
+def test_memory_store_can_simulate_a_full_disk() -> None:
     store = MemoryStore()
     assert store.free_ok()
     store.disk_full = True
     assert not store.free_ok()
 
 
-def test_a_failed_store_opens_after_its_process_died() -> None:
+def test_failed_memory_store_works_again_after_a_crash() -> None:
     store = MemoryStore()
     fill(store, b"a")
     store.disk_fails = True
@@ -823,7 +823,7 @@ def test_a_failed_store_opens_after_its_process_died() -> None:
     store.commit()
 
 
-def test_a_space_that_is_never_scanned_does_not_remember_every_key_it_had() -> None:
+def test_unscanned_space_does_not_accumulate_deleted_keys() -> None:
     store = MemoryStore()
     for number in range(10_000):
         store.put(IDS, b"%d" % number, b"")
@@ -834,7 +834,7 @@ def test_a_space_that_is_never_scanned_does_not_remember_every_key_it_had() -> N
     assert len(rows(store, IDS)) == 100
 
 
-def test_a_copy_that_was_put_back_knows_that_it_may_be_old(tmp_path: Path) -> None:
+def test_restored_copy_of_a_directory_opens_unclean(tmp_path: Path) -> None:
     path, copy = tmp_path / "n1", tmp_path / "copy"
     store = open_store(path, "fsync", "ring", "n1")
     fill(store, b"a")
@@ -859,7 +859,7 @@ def test_a_copy_that_was_put_back_knows_that_it_may_be_old(tmp_path: Path) -> No
 
 
 def run(path: Path, *names: bytes) -> bool:
-    """One run over a directory that stores these rows; whether it began in doubt."""
+    """Open the store, write these rows and close it. Return whether it opened unclean."""
     store = open_store(path, "fsync", "ring", "n1")
     doubted = store.unclean
     fill(store, b"a", *names)
@@ -888,7 +888,9 @@ def move(path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", [own_again, close_to_others, link, move])
-def test_what_leaves_the_files_in_their_place_makes_no_copy(tmp_path: Path, change: Any) -> None:
+def test_chown_chmod_link_and_rename_are_not_mistaken_for_a_copy(
+    tmp_path: Path, change: Any
+) -> None:
     path = tmp_path / "n1"
     run(path)
     before = (path / "place").stat().st_ctime_ns
@@ -897,7 +899,7 @@ def test_what_leaves_the_files_in_their_place_makes_no_copy(tmp_path: Path, chan
     assert not run(path)
 
 
-def test_a_directory_that_was_moved_is_no_copy(tmp_path: Path) -> None:
+def test_moved_directory_is_not_mistaken_for_a_copy(tmp_path: Path) -> None:
     run(tmp_path / "n1")
     (tmp_path / "n1").rename(tmp_path / "n2")
     assert not run(tmp_path / "n2")
@@ -912,7 +914,7 @@ def copy_as_cp_r(path: Path, copy: Path) -> None:
 
 
 def copy_as_rsync(path: Path, copy: Path) -> None:
-    """Each file under another name first, and then in its place."""
+    """Copy each file to a temporary name and then rename it, as rsync does."""
     copy.mkdir()
     for file in path.iterdir():
         shutil.copy2(file, copy / f".{file.name}.part")
@@ -920,7 +922,7 @@ def copy_as_rsync(path: Path, copy: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [shutil.copytree, copy_as_cp_r, copy_as_rsync, copy_by_links])
-def test_a_copy_is_one_however_it_was_made_and_in_whose_place_it_is(
+def test_copy_is_detected_with_any_copy_method_even_at_the_original_path(
     tmp_path: Path, how: Any
 ) -> None:
     path, copy = tmp_path / "n1", tmp_path / "copy"
@@ -934,14 +936,14 @@ def test_a_copy_is_one_however_it_was_made_and_in_whose_place_it_is(
 
 
 def noted(path: Path) -> dict[str, Any]:
-    """What the last run over a directory has left about itself."""
+    """Return the run record that the last process left in the store."""
     database = open_database(path, False)[0]
     found = json.loads(database[rocks._RUN])
     database.close()
     return found
 
 
-def test_a_run_of_an_earlier_version_is_compared_as_that_version_did(tmp_path: Path) -> None:
+def test_run_record_of_an_earlier_release_is_checked_by_inode_and_ctime(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     run(path)
     found = noted(path)
@@ -957,7 +959,7 @@ def test_a_run_of_an_earlier_version_is_compared_as_that_version_did(tmp_path: P
     assert not run(path)
 
 
-def test_where_no_birth_is_told_the_inode_decides(
+def test_copy_detection_uses_inodes_without_birth_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "n1"
@@ -975,11 +977,11 @@ def test_where_no_birth_is_told_the_inode_decides(
     assert run(path)
 
 
-# --- rows that a damaged disk has lost -----------------------------------------------------------
+# --- Rows lost to corruption ---------------------------------------------------------------------
 
 
 class Listener:
-    """A node as far as losses concern it."""
+    """Records the losses that a store reports."""
 
     def __init__(self, store: MemoryStore) -> None:
         self.heard: list[tuple[int, bytes, bytes | None]] = []
@@ -1000,7 +1002,7 @@ def keys_of(store: MemoryStore) -> bytes:
 
 
 @pytest.mark.parametrize("read", ["get", "scan", "compact"])
-def test_whoever_meets_damage_hears_of_it_before_the_answer(read):
+def test_loss_is_reported_before_the_call_that_finds_it_returns(read):
     store = damaged_store()
     listener = Listener(store)
     assert store.get(OBJECTS, b"1") == b"value 1"
@@ -1016,9 +1018,9 @@ def test_whoever_meets_damage_hears_of_it_before_the_answer(read):
     assert len(listener.heard) == 1
 
 
-def test_a_loss_is_told_again_until_a_commit_has_followed():
+def test_loss_is_reported_again_until_the_next_commit():
     store = damaged_store()
-    assert store.get(OBJECTS, b"3") is None  # nobody listens yet
+    assert store.get(OBJECTS, b"3") is None  # no listener yet
     store.commit()
     assert Listener(store).heard == [(OBJECTS, b"2", b"5")]
     store.crash()
@@ -1032,7 +1034,7 @@ def test_a_loss_is_told_again_until_a_commit_has_followed():
     assert Listener(store).heard == []
 
 
-def test_what_is_written_over_damage_stays_and_nothing_older_comes_back():
+def test_writes_over_a_damaged_range_survive_and_old_rows_stay_lost():
     store = damaged_store()
     listener = Listener(store)
     store.put(OBJECTS, b"2", b"new")

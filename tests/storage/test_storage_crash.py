@@ -1,7 +1,7 @@
-"""Real processes on a real disk, killed at the worst moment.
+"""Crash recovery, with real processes killed on a real disk.
 
-The writer below puts numbered rows in batches and prints a number once its commit returned. What
-was printed must be there afterwards; of a batch that was cut off, all rows or none.
+The writer below puts numbered rows in batches and prints each number after its commit returns.
+Every printed batch must survive, and an interrupted batch must be complete or absent.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def start(path: Path, durability: str, act: str) -> subprocess.Popen[str]:
 
 
 def kill(process: subprocess.Popen[str]) -> list[str]:
-    """End `process` by SIGKILL; what it had printed and nobody has read yet."""
+    """Kill `process` with SIGKILL and return its unread output."""
     process.send_signal(signal.SIGKILL)
     return process.communicate()[0].splitlines()
 
@@ -78,7 +78,7 @@ def read_until(process: subprocess.Popen[str], last: str) -> list[str]:
 
 
 def check_rows(store: Any, confirmed: list[int]) -> set[int]:
-    """Every confirmed batch is there, every batch is whole; the numbers found."""
+    """Check that confirmed batches exist and all are complete. Return the batch numbers."""
     found: dict[int, int] = {}
     for key, value in store.scan(OBJECTS):
         number = int(key.split(b"-")[0])
@@ -91,7 +91,7 @@ def check_rows(store: Any, confirmed: list[int]) -> set[int]:
 
 
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
-def test_killed_between_put_and_commit_the_batch_is_gone(tmp_path: Path, durability: str) -> None:
+def test_kill_before_commit_loses_the_batch(tmp_path: Path, durability: str) -> None:
     process = start(tmp_path / "n1", durability, "stop-before")
     confirmed = [int(line) for line in read_until(process, "open")[:-1]]
     assert kill(process) == []
@@ -102,7 +102,7 @@ def test_killed_between_put_and_commit_the_batch_is_gone(tmp_path: Path, durabil
 
 
 @pytest.mark.parametrize("durability", ["fsync", "interval"])
-def test_killed_after_a_commit_the_batch_is_there(tmp_path: Path, durability: str) -> None:
+def test_kill_after_commit_keeps_the_batch(tmp_path: Path, durability: str) -> None:
     process = start(tmp_path / "n1", durability, "stop-after")
     confirmed = [int(line) for line in read_until(process, "5")]
     assert kill(process) == []
@@ -111,7 +111,7 @@ def test_killed_after_a_commit_the_batch_is_there(tmp_path: Path, durability: st
     store.close()
 
 
-def test_killed_at_any_moment_again_and_again_nothing_confirmed_is_lost(tmp_path: Path) -> None:
+def test_repeated_kills_at_random_moments_lose_no_commit(tmp_path: Path) -> None:
     rng, confirmed = random.Random(3), []
     for _ in range(4):
         process = start(tmp_path / "n1", "fsync", "run")
@@ -129,7 +129,7 @@ def read_until_any(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
-def test_a_disk_that_refuses_the_log_stops_the_store_and_keeps_what_was_confirmed(
+def test_log_write_error_fails_the_store_without_losing_commits(
     tmp_path: Path,
 ) -> None:
     process = start(tmp_path / "n1", "fsync", "limited")
@@ -143,7 +143,7 @@ def test_a_disk_that_refuses_the_log_stops_the_store_and_keeps_what_was_confirme
     store.close()
 
 
-def test_a_second_process_is_refused_and_told_which_one_is_in_the_way(tmp_path: Path) -> None:
+def test_second_process_is_refused_with_the_pid_of_the_lock_holder(tmp_path: Path) -> None:
     process = start(tmp_path / "n1", "fsync", "hold")
     read_until(process, "held")
     with pytest.raises(StoreLocked, match=f"process {process.pid}"):
@@ -156,7 +156,7 @@ def test_a_second_process_is_refused_and_told_which_one_is_in_the_way(tmp_path: 
 
 
 def killed_log(path: Path) -> Path:
-    """The log of a store whose process died with six batches in it."""
+    """Return the log of a store that was killed after six batches."""
     process = start(path, "fsync", "stop-after")
     read_until(process, "5")
     kill(process)
@@ -174,7 +174,7 @@ def test_a_torn_last_batch_is_dropped_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6, 0.98])
-def test_a_flipped_bit_within_the_log_is_set_right(tmp_path: Path, share: float) -> None:
+def test_flipped_bit_in_the_log_is_corrected(tmp_path: Path, share: float) -> None:
     log = killed_log(tmp_path / "n1")
     content = bytearray(log.read_bytes())
     content[int(len(content) * share)] ^= 1
@@ -186,7 +186,7 @@ def test_a_flipped_bit_within_the_log_is_set_right(tmp_path: Path, share: float)
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6])
-def test_a_damaged_log_is_read_without_what_is_damaged(tmp_path: Path, share: float) -> None:
+def test_corrupt_log_is_replayed_without_its_corrupt_batches(tmp_path: Path, share: float) -> None:
     path = tmp_path / "n1"
     log = killed_log(path)
     content = bytearray(log.read_bytes())
@@ -201,10 +201,8 @@ def test_a_damaged_log_is_read_without_what_is_damaged(tmp_path: Path, share: fl
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6])
-def test_a_log_with_holes_is_read_up_to_them_if_the_machine_has_ended_since(
-    tmp_path: Path, share: float
-) -> None:
-    """Pages that no sync had covered may be missing anywhere, and that is no fault of the disk."""
+def test_log_is_replayed_up_to_a_hole_after_a_reboot(tmp_path: Path, share: float) -> None:
+    """After a power failure any unsynced page may be missing, even on a healthy disk."""
     path = tmp_path / "n1"
     log = killed_log(path)
     content = bytearray(log.read_bytes())
