@@ -1,4 +1,4 @@
-"""A copied node beside its original, and a disk that is not mounted, as operators see them."""
+"""What operators see when a cloned node runs next to its original, or a disk is not mounted."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.commands import run_json, run_text
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 
 KEYS = [f"k{number}" for number in range(20)]
-# `dynamo`, but that a process is taken to be gone after a second without a word.
+# The `dynamo` command, except that a duplicate counts as gone after one second of silence.
 IMPATIENT = """
 import sys
 from dynamo.core.safety import duplicates
@@ -33,17 +33,17 @@ sys.exit(main(sys.argv[1:]))
 
 
 def words(capsys, *argv: str, code: int = exits.OK) -> str:
-    """What a command prints, in one line."""
+    """Return a command's output as one line."""
     return " ".join(run_text(capsys, *argv, code=code)[0].split())
 
 
 def await_line(log: Path, words: str) -> None:
-    """Until a process has logged this."""
+    """Wait until the log contains `words`."""
     assert until(lambda: words in log.read_text(), 30), log.read_text()
 
 
 def copy_of(ring: Ring, name: str) -> Path:
-    """A copy of a node's directory, taken while it is stopped, with ports of its own; its file."""
+    """Copy a stopped node's directory and assign new ports. Return the configuration file."""
     target = ring.path / f"{name}-copy"
     ring.stop(name)
     shutil.copytree(ring.path / name, target)
@@ -60,7 +60,7 @@ def copy_of(ring: Ring, name: str) -> Path:
 
 @contextmanager
 def started(file: Path) -> Iterator[tuple[str, subprocess.Popen[str]]]:
-    """The process of a node; its address."""
+    """Run a node process. Yield its address and the process."""
     with open(file.with_name("copy.log"), "a") as log:
         process = subprocess.Popen(
             [sys.executable, "-c", IMPATIENT, "node", "start", "-c", str(file)],
@@ -74,7 +74,7 @@ def started(file: Path) -> Iterator[tuple[str, subprocess.Popen[str]]]:
         process.communicate()
 
 
-def test_a_copy_beside_its_original_serves_nobody_and_everybody_says_so(tmp_path, capsys):
+def test_clone_next_to_its_original_refuses_requests_and_is_reported(tmp_path, capsys):
     folder = tmp_path / "ring"
     with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
         kv.put_many(dict.fromkeys(KEYS, "real"))
@@ -103,7 +103,7 @@ def test_a_copy_beside_its_original_serves_nobody_and_everybody_says_so(tmp_path
         assert [node["address"] for node in ring.status()["nodes"]][2] == original
 
 
-def test_a_copy_ends_when_its_original_is_gone_and_takes_the_place_if_it_is_started_again(tmp_path):
+def test_clone_exits_when_its_original_dies_and_replaces_it_after_a_restart(tmp_path):
     folder = tmp_path / "ring"
     with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
         kv.put_many(dict.fromkeys(KEYS, "real"))
@@ -118,7 +118,7 @@ def test_a_copy_ends_when_its_original_is_gone_and_takes_the_place_if_it_is_star
         assert kv.get("k2") == "new"
 
 
-def test_a_disk_that_is_not_mounted_is_noticed(tmp_path, capsys):
+def test_unmounted_data_disk_is_reported(tmp_path, capsys):
     folder = tmp_path / "ring"
     with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
         kv.put_many(dict.fromkeys(KEYS, "real"))

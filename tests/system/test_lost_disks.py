@@ -1,17 +1,15 @@
-"""Nodes lose their disks under load: all of it, or what they wrote of late.
+"""Nodes lose all or the most recent part of their data, under load.
 
-    python -m tests.system.test_lost_disks 10
-        so many rounds of each kind, and their figures
+    python -m tests.system.test_lost_disks 10             10 rounds of each kind, with results
     python -m pytest tests/system/test_lost_disks.py      one round
     python -m pytest tests/system/test_lost_disks.py -m slow
 
-Five real nodes. Each round one of them is killed, its directory is emptied or replaced by an older
-copy of itself, and it is started again, while clients read, modify, delete and create anew. What is
-promised: no acknowledged write is lost, nothing that was deleted returns, and in the end all owners
-hold the same bytes.
+The ring has five real nodes. In each round, one is killed, its directory is emptied or replaced
+with an older copy, and it is restarted. Meanwhile clients read, modify, delete and recreate keys.
+No acknowledged write may be lost, no deleted value may return, and all replicas must converge.
 
-Each key has one writer, so what a read may show is known exactly: what was acknowledged last. After
-an answer "unknown" the key is left to rest, with two possible states.
+Each key has one writer, so a read must return the last acknowledged value. After a write with an
+unknown outcome, the key has two possible states and is not written again.
 """
 
 from __future__ import annotations
@@ -39,18 +37,18 @@ pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
 KINDS = ("wiped", "an older copy", "an older copy, untold")
 WORKERS, KEYS = 4, 12
 REST_S = 60.0
-AGE_S = 3.0  # of a copy; lives beat once a second here
+AGE_S = 3.0  # age of the copy; rollback heartbeats are sent once a second here
 ABSENT = "absent"
 
 
 class Load:
-    """Threads that write to keys of their own, and know what must be there."""
+    """Threads that write their own keys and track the expected values."""
 
     def __init__(self, ring: Ring) -> None:
         self.ring = ring
         self.wrong: list[str] = []
         self.writes = self.deletes = self.unknown = 0
-        # key -> the states it may be in: one, or two after an answer "unknown"
+        # key -> its possible states: one, or two after an unknown outcome
         self.may_be: dict[str, list[Any]] = {}
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=(n,)) for n in range(WORKERS)]
@@ -87,7 +85,7 @@ class Load:
                     names[at] = f"{stem}:{int(generation) + 1}"
 
     def _one(self, kv: dynamo.Client, key: str, count: int, delete: bool) -> bool:
-        """Read a key and write over it, or delete it; False if what came of that is unknown."""
+        """Read a key, then overwrite or delete it. Return False if the outcome is unknown."""
         known = self.may_be.setdefault(key, [ABSENT])
         try:
             entry = kv.read(key)
@@ -118,17 +116,17 @@ class Load:
             self.wrong.append(f"{what}, {when}: {key} is {found}, and must be {allowed}")
 
     def check(self) -> None:
-        """Every key, from all of its owners."""
+        """Check every key on all of its replicas."""
         with self.ring.client(timeout=10.0) as kv:
             for key, allowed in self.may_be.items():
                 self._judge(key, kv.read(key, r="all").siblings, allowed, "in the end")
 
 
-# --- What happens to disks ------------------------------------------------------------------------
+# --- Disk faults ----------------------------------------------------------------------------------
 
 
 def older_copy(ring: Ring, name: str, folder: Path) -> Path:
-    """A copy of a node's directory of one moment, as a snapshot of its volume would be."""
+    """Take a consistent copy of a node's directory, like a volume snapshot."""
     shutil.rmtree(folder, ignore_errors=True)
     note, why = Admin().backup(ring._process(name).client, str(folder), 30.0)
     assert note, why
@@ -136,7 +134,7 @@ def older_copy(ring: Ring, name: str, folder: Path) -> Path:
 
 
 def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
-    """Kill a node, and start it over what is left of its disk."""
+    """Kill a node, and restart it with an empty or restored directory."""
     data = ring.path / name / "data"
     ring.kill(name)
     shutil.rmtree(data)
@@ -148,7 +146,7 @@ def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
 
 
 def pass_for_the_same(data: Path) -> None:
-    """Let a copy say that it lies where it always did, as a volume that went back in time does."""
+    """Make a copy look like the original directory, as a rolled-back volume does."""
     store = open_database(data, False)[0]
     run = json.loads(store[rocks._RUN])
     store[rocks._RUN] = json.dumps(run | {"place": runs.place_of(data)}).encode()
@@ -156,7 +154,7 @@ def pass_for_the_same(data: Path) -> None:
 
 
 def rounds(count: int, kind: str, folder: Path) -> str:
-    """So many rounds of one kind; what the load was, and how long nodes took to be whole again."""
+    """Run `count` rounds of one kind. Return a summary of the load and the recovery times."""
     rng = random.Random(f"{kind}/{count}")
     took: list[float] = []
     noticed = 0
@@ -186,14 +184,14 @@ def rounds(count: int, kind: str, folder: Path) -> str:
     )
 
 
-def test_an_older_copy_of_a_disk_costs_no_write(tmp_path: Path) -> None:
+def test_restoring_an_old_disk_loses_no_write(tmp_path: Path) -> None:
     print(rounds(1, KINDS[2], tmp_path))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", KINDS)
-def test_ten_disks_lost_one_after_the_other_cost_no_write(kind: str, tmp_path: Path) -> None:
+def test_ten_consecutive_disk_losses_lose_no_write(kind: str, tmp_path: Path) -> None:
     print(rounds(10, kind, tmp_path), flush=True)
 
 

@@ -1,6 +1,7 @@
-"""A ring with keys on four machines: network namespaces, each with an address of its own.
+"""A ring with authentication on four machines, simulated by network namespaces.
 
-Needs root, and changes nothing outside the namespaces that it makes: `pytest -m slow`.
+These tests need root and change nothing outside their own namespaces. Run them with `pytest -m
+slow`.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ NET = "10.213.7"
 
 
 class Machines:
-    """Namespaces around a switch, which is one, too; commands of people run there."""
+    """Namespaces connected by a switch. Operator commands run in the switch's namespace."""
 
     def __init__(self, directory: Path, count: int) -> None:
         self.directory = directory
         self.tag = f"dy{os.getpid()}"
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
-        self.names = [f"{self.tag}-{at}" for at in range(count + 1)]  # the first one is the switch
+        self.names = [f"{self.tag}-{at}" for at in range(count + 1)]  # the first is the switch
         switch = self.names[0]
         for name in self.names:
             ip("netns", "add", name)
@@ -56,7 +57,7 @@ class Machines:
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
 
     def start(self, number: int) -> None:
-        """Start the node on its machine, as `config init` says: from a copy of three files."""
+        """Start a node from a copy of its three files, as `config init` instructs."""
         name = f"n{number}"
         home = self.directory / f"machine{number}"
         home.mkdir(exist_ok=True)
@@ -74,7 +75,7 @@ class Machines:
         node.wait()
 
     def renumber(self, number: int, back: bool = False) -> None:
-        """Give a machine an address with 10 more at its end."""
+        """Add 10 to the last byte of a machine's address, or undo that."""
         ends = (number + 10, number) if back else (number, number + 10)
         for verb, end in zip(("del", "add"), ends, strict=True):
             ip("-n", self.names[number], "addr", verb, f"{NET}.{end}/24", "dev", "eth0")
@@ -82,7 +83,7 @@ class Machines:
     def run(
         self, *argv: str, key: str = "ring/admin.key", code: int = 0, at: tuple[int, ...] = (1, 3)
     ) -> str:
-        """What a command says, run by a person on a machine of the same network."""
+        """Run an operator's command on the same network and return its output."""
         seeds = ",".join(f"{NET}.{number}:7001" for number in at)
         more = {"DYNAMO_URL": f"dynamo://{seeds}?timeout=5s", "DYNAMO_KEY": key}
         done = subprocess.run(
@@ -123,7 +124,9 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     found.close()
 
 
-def test_a_ring_on_four_machines(machines: Machines, tmp_path: Path) -> None:
+def test_authentication_join_and_removal_on_four_machines(
+    machines: Machines, tmp_path: Path
+) -> None:
     hosts = f"{NET}.1,{NET}.2,{NET}.3"
     said = machines.run("config", "init", "ring", "--hosts", hosts, key="")
     assert f"scp -p ring/n2.toml ring/n2.key ring/cluster.secret {NET}.2:" in said
@@ -133,7 +136,7 @@ def test_a_ring_on_four_machines(machines: Machines, tmp_path: Path) -> None:
     machines.run("put", "greeting", "hello")
     assert machines.run("get", "greeting").strip() == "hello"
 
-    # Strangers: no key, and a key that the ring does not know.
+    # Unauthorized clients: one without an access key, and one with an unknown key.
     assert "If the ring requires authentication" in machines.run("get", "greeting", key="", code=3)
     server = read_client_key(tmp_path / "ring" / "admin.key").server
     write_key(tmp_path / "stranger.key", "admin", new_pair(), server)
@@ -155,7 +158,7 @@ def test_a_ring_on_four_machines(machines: Machines, tmp_path: Path) -> None:
     machines.run("tasks", "--wait")
     assert machines.owners() == {"n1", "n2", "n3", "n4"}
 
-    # One breaks, is removed, and comes back as if nothing had happened.
+    # One node fails, is removed, and restarts with its old data.
     machines.kill("n2")
     machines.run("cluster", "remove", "n2", "--yes")
     machines.run("cluster", "plan")
@@ -170,8 +173,8 @@ def test_a_ring_on_four_machines(machines: Machines, tmp_path: Path) -> None:
     assert "revoked" in machines.run("keys", "list")
 
 
-def test_all_machines_get_new_addresses(machines: Machines, tmp_path: Path) -> None:
-    """First one by one, then, back again, all at once."""
+def test_ring_survives_new_addresses_for_all_machines(machines: Machines, tmp_path: Path) -> None:
+    """The addresses change one at a time, and then all change back at once."""
     machines.run("config", "init", "ring", "--hosts", f"{NET}.1,{NET}.2,{NET}.3")
     for number in (1, 2, 3):
         machines.start(number)
@@ -206,7 +209,7 @@ with dynamo.connect(timeout=20) as kv:
 """
 
 
-def test_a_client_whose_machine_vanishes_leaves_no_connection(machines: Machines) -> None:
+def test_connection_of_a_vanished_client_is_closed(machines: Machines) -> None:
     machines.run("config", "init", "ring", "--hosts", f"{NET}.1", key="")
     (machines.directory / "ring" / "dynamo.toml").rename(machines.directory / "ring" / "n1.toml")
     machines.start(1)

@@ -1,8 +1,8 @@
-"""Rings of real processes that grow, shrink and lose nodes under load, and lose nothing else.
+"""Rings of real processes grow, shrink and lose nodes under load without losing data.
 
-The first part is the recipe of riak_kv#1754: five nodes, few keys, many clients that read, modify
-and write at R=W=2; two nodes join, then two leave; no other fault. It lost acknowledged writes in
-almost every run. (There: a vnode gave away its data while its owner still coordinated.)
+The first part reproduces riak_kv#1754: five nodes, few keys, and many read-modify-write clients at
+R=W=2. Two nodes join and two leave, with no other faults. Riak lost acknowledged writes in almost
+every run, because a vnode handed off its data while still coordinating.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def soon(condition: Callable[[], Any], seconds: float = REST_S) -> bool:
 
 
 def ask(ring: Ring, what: str, names: list[str] | None = None) -> dict[str, dict[str, Any]]:
-    """STATUS of nodes that run; on a busy machine one may need more than one question."""
+    """Return the STATUS of running nodes, retrying those that are slow to respond."""
     left = dict.fromkeys(names or ring.nodes)
     answers: dict[str, dict[str, Any]] = {}
     until = time.monotonic() + REST_S
@@ -58,7 +58,7 @@ def ask(ring: Ring, what: str, names: list[str] | None = None) -> dict[str, dict
 
 
 def owners(ring: Ring) -> list[tuple[str, ...]]:
-    """The owners of each arc, as whoever knows the latest ring has them."""
+    """Return the replicas of each partition, according to the most up-to-date node."""
     answers = ring._asking.ask(ring._addresses(ring.nodes), m.Ring(REQ, 2_000, 0), 2.0)
     return latest_owners(list(answers.values()))
 
@@ -72,7 +72,7 @@ def leaves(*names: str) -> list[dict[str, str]]:
 
 
 def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:
-    """Arcs of which nodes hold rows and that they do not own."""
+    """Return, for each node, the partitions that it has rows of but does not own."""
     table = owners(ring)
     return {
         name: [arc for arc in map(int, answer["roots"]) if name not in table[arc]]
@@ -82,7 +82,7 @@ def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:
 
 
 def check_whole(ring: Ring, names: list[str] | None = None) -> None:
-    """One ring on all nodes, at rest, every copy equal, and nothing where it does not belong."""
+    """Check that all nodes agree on a stable ring, replicas are equal, and no rows are orphaned."""
     assert soon(lambda: len(set(hashes(ring._asking, ring._addresses(ring.nodes)).values())) == 1)
     tables = [(x["registers"], x["goals"]) for x in ask(ring, "table").values()]
     assert len(tables) == len(ring.nodes)
@@ -96,10 +96,10 @@ def check_whole(ring: Ring, names: list[str] | None = None) -> None:
     assert ring.status()["hints"] == 0
 
 
-# --- The judgement of the load ----------------------------------------------------------------
+# --- The load's checker -----------------------------------------------------------------------
 
 
-def test_values_of_which_one_writer_had_seen_the_other_are_no_siblings() -> None:
+def test_checker_detects_false_siblings() -> None:
     first, second, third = ["a", []], ["b", ["a"]], ["c", ["a"]]
     assert false_siblings("k", [second, third]) == []
     assert false_siblings("k", [first, second]) == ["k has a beside b, whose writer had seen it"]
@@ -111,7 +111,7 @@ def test_values_of_which_one_writer_had_seen_the_other_are_no_siblings() -> None
 
 
 def two_join_two_leave(ring: Ring, number: int, rng: random.Random, kill: bool = False) -> str:
-    """One round; the ring has five nodes before and after it."""
+    """Run one round. The ring has five nodes before and after."""
     keys = [f"round {number} key {at}" for at in range(10)]
     kills: list[str] = []
     with Load(ring, keys) as load:
@@ -135,7 +135,7 @@ def two_join_two_leave(ring: Ring, number: int, rng: random.Random, kill: bool =
 def killed_now_and_then(
     ring: Ring, names: list[str], rng: random.Random, kills: list[str]
 ) -> Iterator[None]:
-    """kill -9 one of `names` at random moments, and start it again, until the block ends."""
+    """Repeatedly kill -9 and restart one of `names` at random moments during the block."""
     over = threading.Event()
     errors: list[BaseException] = []
 
@@ -148,13 +148,13 @@ def killed_now_and_then(
                 time.sleep(rng.uniform(0.0, 0.5))
                 ring.start(name)
                 if rng.random() < 0.3:
-                    over.wait(2)  # and now and then it is given the time to get somewhere
+                    over.wait(2)  # occasionally let it make progress
         except BaseException as error:
             errors.append(error)
 
     thread = threading.Thread(target=work)
     thread.start()
-    killing = time.monotonic() + 8.0  # afterwards the change has to come to its end
+    killing = time.monotonic() + 8.0  # then let the change finish
     stopper = threading.Timer(killing - time.monotonic(), over.set)
     stopper.start()
     try:
@@ -174,14 +174,14 @@ def test_two_nodes_join_and_two_leave_and_no_write_is_lost() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kill", [False, True], ids=["undisturbed", "newcomers killed"])
-def test_twenty_rounds_of_two_that_join_and_two_that_leave(kill: bool) -> None:
+def test_twenty_rounds_of_two_joins_and_two_leaves_lose_no_write(kill: bool) -> None:
     rng = random.Random(f"1754 {kill}")
-    with local(nodes=5, partitions=256, transfer_arcs=1) as ring:  # slowly: more to meet
+    with local(nodes=5, partitions=256, transfer_arcs=1) as ring:  # slow moves expose more races
         for number in range(20):
             print(number, two_join_two_leave(ring, number, rng, kill), flush=True)
 
 
-def test_a_newcomer_that_is_killed_while_it_copies_goes_on_where_it_was() -> None:
+def test_join_completes_while_the_joining_nodes_are_repeatedly_killed() -> None:
     with local(nodes=5, partitions=256, transfer_arcs=1) as ring:
         print(two_join_two_leave(ring, 1, random.Random(5), kill=True))
 
@@ -196,7 +196,7 @@ def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
         asyncio.run(store(ring, cities))
         rows = Counter(arc_of(full_key(b"default", key.encode()), partitions) for key in cities)
         with Load(ring, [f"live {at}" for at in range(20)], 10, 0.02, cities) as load:
-            # Five nodes have the zones 2, 2, 1; with these they are 3, 3, 2.
+            # The five nodes are spread 2, 2, 1 over the zones; with these it is 3, 3, 2.
             newcomers = [ring.add_node(zone=zone) for zone in ("west", "east", "north")]
             before, had = owners(ring), copied(ring)
             plan = ring.change(joins(*newcomers), CHANGE_S)
@@ -221,7 +221,7 @@ async def store(ring: Ring, cities: dict[str, Any]) -> None:
 
 
 async def read_back(ring: Ring, cities: dict[str, Any]) -> None:
-    """Every city from all of its owners."""
+    """Read every city from all of its replicas."""
     async with ring.async_client() as kv:
         for batch in records.batches(cities, 1_000):
             found = await kv.get_many(batch, r="all", timeout=10, raise_on_error=True)
@@ -229,7 +229,7 @@ async def read_back(ring: Ring, cities: dict[str, Any]) -> None:
 
 
 def copied(ring: Ring) -> dict[str, tuple[int, int]]:
-    """Rows and bytes that moves have brought to each node since it was started."""
+    """Return the rows and bytes that each node has received through moves since it started."""
     stats = {name: answer["stats"] for name, answer in ask(ring, "status").items()}
     assert sorted(stats) == sorted(ring.nodes)
     return {name: (x.get("copied_rows", 0), x.get("copied_bytes", 0)) for name, x in stats.items()}
@@ -243,12 +243,12 @@ def check_figures(
     had: dict[str, tuple[int, int]],
     kept: dict[str, list[int]] | None = None,
 ) -> int:
-    """Hold one change against what it should take; the bytes that travelled.
+    """Check the cost of one change and return the bytes transferred.
 
-    Loads are the shares, rounded; replicas that moved at most 1.2 times the least possible; rows
-    that travelled those of the replicas that moved, once each. `rows`: how many each arc has;
-    `had`: what `copied` said before. `kept`: arcs whose rows nodes had not let go of yet; whoever
-    gets one of these back takes in what has changed.
+    Each node must hold its rounded share. At most 1.2 times the minimum number of replicas may
+    move, and each of their rows must be transferred once. `rows` is the row count of each
+    partition, and `had` is the earlier result of `copied`. `kept` lists partitions whose rows a
+    former replica had not dropped yet; if it gets one back, only the changes are transferred.
     """
     (answer,) = ask(ring, "members", ring.nodes[:1]).values()
     inside = [member for member in answer["members"] if member["status"] == "in"]
@@ -272,7 +272,7 @@ def check_figures(
         f"travelled, {due:,} had to ({spared:,} of them may have been there), {size:,} bytes; "
         f"loads {sorted(loads.values())}"
     )
-    # Beyond these there are the few keys of the load, written while they travel.
+    # The margin covers the load's few keys, which are written during the transfer.
     assert 0.99 * (due - spared) <= came <= 1.01 * due + 20 * len(members)
     return size
 
@@ -287,17 +287,17 @@ def test_a_ring_of_all_cities_grows_from_five_to_eight_and_shrinks_to_four() -> 
     five_to_eight_to_four(records.load(34_000).cities, 256)
 
 
-# --- A node that was removed while it was away ------------------------------------------------
+# --- A node that was removed while unreachable ------------------------------------------------
 
 
 @pytest.mark.parametrize("disk", ["with its disk", "without its disk"])
-def test_a_node_that_was_away_and_removed_is_told_so_and_owns_nothing(disk: str) -> None:
+def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
     keys = [f"k{at}" for at in range(40)]
     with local(nodes=5) as ring, ring.client() as kv:
         kv.put_many(dict.fromkeys(keys, "before"), raise_on_error=True)
         ring.partition({"n5"})
         told = alone(ring, "n5", keys)
-        with pytest.raises(ChangeFailed, match="leave"):  # the verb for a node that lives
+        with pytest.raises(ChangeFailed, match="leave"):  # a running node must leave instead
             ring.remove("n4")
         assert soon(lambda: ring._ask_status(["n1"], 2.0)["n1"]["peers"]["n5"] == "down")
         ring.remove("n5", timeout=CHANGE_S)
@@ -324,11 +324,11 @@ def test_a_node_that_was_away_and_removed_is_told_so_and_owns_nothing(disk: str)
 
 
 def alone(ring: Ring, name: str, keys: list[str]) -> dict[str, str]:
-    """Write at a node that reaches nobody, with w=1: what it acknowledged, by key."""
+    """Write to an isolated node with w=1. Return the acknowledged values by key."""
     told = {}
     with ring.client(via=name, timeout=3) as kv:
         for key in keys:
-            with suppress(dynamo.OperationError):  # refused: that is an answer, too
+            with suppress(dynamo.OperationError):  # a rejection is acceptable
                 kv.put(key, f"{key} on its side", w=1, context=None)
                 told[key] = f"{key} on its side"
     table = owners(ring)
@@ -343,8 +343,8 @@ def closed(ring: Ring, name: str) -> str:
 # --- Clients -----------------------------------------------------------------------------------
 
 
-def test_a_client_outlives_every_node_that_it_knew(tmp_path: Path) -> None:
-    """The whole ring is replaced, node by node, under a client that was told of one."""
+def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> None:
+    """The client is given one address, and the whole ring is replaced node by node."""
     with (
         local(nodes=3, path=tmp_path, durability="interval") as ring,
         dynamo.connect(ring.url_of("n1"), timeout=10) as kv,
@@ -365,8 +365,8 @@ def test_a_client_outlives_every_node_that_it_knew(tmp_path: Path) -> None:
         assert len(kv.get_many([f"k{at}" for at in range(100)]).found) == 100
 
 
-def test_a_ring_on_a_path_grows_again_after_it_has_shrunk(tmp_path: Path) -> None:
-    """A node that has left keeps its name for ever; it was given to the next one."""
+def test_persistent_local_ring_can_grow_after_shrinking(tmp_path: Path) -> None:
+    """Regression: the next new node was given the name of the node that had left."""
     with local(nodes=3, path=tmp_path, durability="interval") as ring:
         newcomer = ring.add_node()
         ring.change([{"verb": "join", "node": newcomer}, {"verb": "leave", "node": "n1"}], CHANGE_S)
@@ -376,12 +376,12 @@ def test_a_ring_on_a_path_grows_again_after_it_has_shrunk(tmp_path: Path) -> Non
         ring.change(joins("n5"), CHANGE_S)
         kv["k"] = 1
         ring.kill("n3")
-        ring.remove("n3", timeout=CHANGE_S)  # at once: the others may not have noticed yet
+        ring.remove("n3", timeout=CHANGE_S)  # before the others may have noticed
         assert kv["k"] == 1
         assert ring.nodes == ["n2", "n4", "n5"]
 
 
-def test_scans_that_go_on_while_arcs_move_give_every_key_once() -> None:
+def test_scans_during_partition_moves_return_every_key_once() -> None:
     keys = {f"k{at}" for at in range(1_500)}
     over = threading.Event()
     found: list[list[str]] = []

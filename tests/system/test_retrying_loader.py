@@ -14,7 +14,7 @@ import dynamo
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900)]
 
 BATCH = 1000
-KILLS = {11_000: "n2", 22_000: "n4"}  # by the batch that they interrupt
+KILLS = {11_000: "n2", 22_000: "n4"}  # keyed by the batch that they interrupt
 
 
 @pytest.mark.slow
