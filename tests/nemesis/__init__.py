@@ -1,21 +1,21 @@
-"""Real nodes and real clients under every fault, judged by what the clients saw.
+"""Fault injection with real nodes and clients, checked against the clients' history.
 
     python -m tests.nemesis list
     python -m tests.nemesis run --minutes 2 --seed 7 --mix kill,partition
-    python -m tests.nemesis judge DIRECTORY      a run that was kept, judged again
-    python -m tests.nemesis.twins --minutes 60   a ring, and one made from its backup, side by side
+    python -m tests.nemesis judge DIRECTORY      check a saved run again
+    python -m tests.nemesis.twins --minutes 60   a ring and a clone restored from its backup
 
-    mixes     what may go wrong together, and the schedule that a seed makes of it
-    faults    how each thing is done to a process, a disk, a clock or a link
-    machines  the ring of `dynamo.local`, its links led through `links`, a proxy for each pair
-    load      the clients, processes of their own; `history` is what they write down
-    verdict   plays a history to the oracle of the simulator, which judges it
-    run       one run from start to verdict, and nothing left behind
+    mixes     combinations of faults, and the schedule generated from a seed
+    faults    how each fault is applied to a process, disk, clock or link
+    machines  a `dynamo.local` ring whose connections go through the proxies in `links`
+    load      the client processes; `history` is the format of their records
+    verdict   checks a history with the simulator's oracle
+    run       one run, from startup to verdict and cleanup
 
-The simulator finds what is wrong with the protocol, a thousand times faster. This is for what it
-replaces: sockets, processes, RocksDB, the kernel, and the two drivers of the client.
+The simulator finds protocol bugs much faster. These tests cover the parts that it replaces:
+sockets, processes, RocksDB, the kernel and the client's two drivers.
 """
 
 from dynamo.sources import prefer
 
-prefer()  # the judges belong to the simulator; the nodes may be compiled all the same
+prefer()  # the oracle is part of the simulator; the nodes may still be compiled

@@ -1,4 +1,4 @@
-"""`python -m tests.nemesis`: see the package."""
+"""Inject faults into a ring of real nodes and check the clients' history."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def summary(results: list[Result], runs: int) -> list[str]:
-    """What came of several runs together."""
+    """Return the combined results of several runs."""
     verdicts = Counter(result.verdict for result in results)
     told = ", ".join(f"{verdicts[name]} {name}" for name in ("valid", "invalid", "unknown"))
     counts = sum((result.counts for result in results), Counter[str]())
@@ -103,7 +103,7 @@ def _tell(result: Result, when: str) -> int:
 
 
 def table(counts: Counter[str]) -> list[str]:
-    """Requests by kind and outcome, then what went wrong."""
+    """Return a table of requests by kind and outcome, followed by fault counts."""
     lines = [f"{'requests':20}{'ok':>8}{'nothing done':>15}{'unknown':>10}"]
     for kind in ("get", "put", "delete", "update"):
         ok, fail, info = (counts[f"{kind} {status}"] for status in ("ok", "fail", "info"))

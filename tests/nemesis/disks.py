@@ -1,4 +1,4 @@
-"""What the stores of a ring hold that has stopped at rest, held against what was promised."""
+"""Checks of the stores that a converged ring leaves behind after it has stopped."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ Rows = dict[bytes, bytes]  # storage key -> record
 
 
 def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None:
-    """Owners hold equal rows, nobody else holds any, and none is damaged (I5, I14).
+    """Check that replicas are equal, no other node has rows, and none is corrupt (I5, I14).
 
-    Rows without a value are left out: they are cleared away one after the other, even at rest.
+    Tombstone-only rows are skipped, because collection continues while the ring is idle.
     """
     names = sorted({name for those in owners for name in those})
     held = {}

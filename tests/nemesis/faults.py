@@ -1,8 +1,8 @@
-"""What goes wrong: one class each, that begins something with real processes and ends it again.
+"""The faults. Each class starts and ends one kind of fault on real processes.
 
-A fault chooses whom it hits when it begins, by its own generator, from those that are there. Disks
-lose things one at a time, and only straight after all owners were found equal: so what was written
-since is on at least one disk that is whole, which is all that W = 2 promises.
+A fault picks its targets when it begins, using its own random generator. Only one disk loses data
+at a time, and only just after all replicas have converged. Every later write is then on at least
+one intact disk, which is all that W = 2 guarantees.
 """
 
 from __future__ import annotations
@@ -22,46 +22,46 @@ import dynamo
 from .history import Loss, now_us
 from .machines import Machines
 
-CONVERGED_S = 1.0  # for owners to become equal, before a disk may lose something; then again
+CONVERGED_S = 1.0  # time per attempt to see replicas converge before a disk loses data
 PAGE = 4_096
 YEAR_NS = 365 * 86_400 * 10**9
 
 
 class Impossible(Exception):
-    """Not now; why."""
+    """The fault cannot start now. The message gives the reason."""
 
 
 class NotYet(Impossible):
-    """As soon as other faults are over."""
+    """The fault can start once other faults have ended."""
 
 
 class Fault:
-    """One of its kind is made for each time that it happens."""
+    """One occurrence of a fault."""
 
-    kind: ClassVar[str] = ""  # of the totals
+    kind: ClassVar[str] = ""  # its category in the totals
     lasts_s: ClassVar[tuple[float, float]] = (0.5, 5.0)
     every_s: ClassVar[float] = 4.0  # on average
-    shim: ClassVar[bool] = False  # whether it needs one
+    shim: ClassVar[bool] = False  # whether it needs the preloaded shim
 
     def __init__(self, machines: Machines, losses: list[Loss], rng: random.Random) -> None:
         self.machines = machines
         self.losses = losses
         self.rng = rng
-        self.name = ""  # of the node that it hits
+        self.name = ""  # the target node
 
     def begin(self) -> str:
-        """Let it happen; what was done, in words. Raises Impossible."""
+        """Start the fault and return a description. Raises Impossible."""
         raise AssertionError("each fault has its own")
 
     def end(self) -> None:
-        """All that this has brought about is over. Whoever is down is started by others then."""
+        """Undo the fault. The caller restarts nodes that are down."""
 
     def holds(self, name: str) -> bool:
-        """Whether a node is to stay down, if it is, as long as this lasts."""
+        """Return whether a node that is down must stay down while this fault lasts."""
         return name == self.name
 
     def choose(self) -> str:
-        """A node that is up."""
+        """Choose a running node as the target."""
         up = self.machines.up
         if not up:
             raise Impossible("no node is up")
@@ -73,7 +73,7 @@ class Fault:
 
 
 class Kill(Fault):
-    """kill -9 of one node, started again after a while"""
+    """kill -9 one node, and restart it after a while"""
 
     kind = "kills"
 
@@ -83,7 +83,7 @@ class Kill(Fault):
 
 
 class Crash(Fault):
-    """kill -9 of all nodes at once"""
+    """kill -9 all nodes at once"""
 
     kind = "kills"
     lasts_s = (0.1, 1.0)
@@ -99,7 +99,7 @@ class Crash(Fault):
 
 
 class Restart(Fault):
-    """a node is stopped as an operator does it, and started again"""
+    """stop a node gracefully, and restart it"""
 
     kind = "restarts"
 
@@ -109,7 +109,7 @@ class Restart(Fault):
 
 
 class Pause(Fault):
-    """SIGSTOP of one node, for longer than the others wait for it"""
+    """pause one node with SIGSTOP, for up to 8 seconds"""
 
     kind = "pauses"
     lasts_s = (0.2, 8.0)
@@ -125,7 +125,7 @@ class Pause(Fault):
 
 
 class Freeze(Pause):
-    """a virtual machine stands still, and its clocks with it: they are behind for ever after"""
+    """suspend a virtual machine, which leaves its clocks permanently behind"""
 
     shim = True
 
@@ -147,7 +147,7 @@ class Freeze(Pause):
 
 
 class Partition(Fault):
-    """nodes, and clients with them, are cut into parts: two, a ring of majorities, or a bridge"""
+    """partition nodes and clients: two sides, a ring of majorities, or a bridge"""
 
     kind = "partitions"
     lasts_s = (1.0, 10.0)
@@ -156,7 +156,8 @@ class Partition(Fault):
         names = self.rng.sample(self.machines.nodes, len(self.machines.nodes))
         shape = self.rng.choice(("one", "halves", "bridge", "ring"))
         pairs = cut(names, shape)
-        away = names[: self.rng.choice((0, 0, len(names) // 2))]  # for the first client process
+        # Also cut off from the first client process.
+        away = names[: self.rng.choice((0, 0, len(names) // 2))]
         ways = [self.machines.way(a, b) for pair in pairs for a, b in (pair, pair[::-1])]
         ways += [self.machines.from_clients(name)[0] for name in away]
         self.machines.impair(self, ways, there=False, back=False)
@@ -167,20 +168,20 @@ class Partition(Fault):
 
 
 def cut(names: list[str], shape: str) -> list[tuple[str, str]]:
-    """Pairs of nodes that cannot speak with each other."""
+    """Return the pairs of nodes that cannot reach each other."""
     half = len(names) // 2
     if shape == "one":
         return [(names[0], other) for other in names[1:]]
-    if shape == "ring":  # each has a majority of its own
+    if shape == "ring":  # each node sees a different majority
         near = {(at, (at + 1) % len(names)) for at in range(len(names))}
         pairs = combinations(range(len(names)), 2)
         return [(names[a], names[b]) for a, b in pairs if not {(a, b), (b, a)} & near]
-    rest = names[half + 1 :] if shape == "bridge" else names[half:]  # one sees both sides
+    rest = names[half + 1 :] if shape == "bridge" else names[half:]  # one node sees both sides
     return [(a, b) for a in names[:half] for b in rest]
 
 
 class OneWay(Partition):
-    """a node hears nobody, or nobody hears it"""
+    """one-way partition: a node cannot receive, or cannot send"""
 
     def begin(self) -> str:
         name, deaf = self.choose(), self.rng.random() < 0.5
@@ -191,7 +192,7 @@ class OneWay(Partition):
 
 
 class Slow(Partition):
-    """the links of a node are slow, or narrow"""
+    """add latency to a node's links, or limit their bandwidth"""
 
     kind = "links spoilt"
 
@@ -204,7 +205,7 @@ class Slow(Partition):
 
 
 class Flips(Partition):
-    """now and then a byte that nodes send each other is another one when it arrives"""
+    """occasionally flip a bit in the traffic between nodes"""
 
     kind = "links spoilt"
 
@@ -216,7 +217,7 @@ class Flips(Partition):
 
 
 class Breaks(Fault):
-    """connections break: by a reset, or so that only one end knows"""
+    """reset connections, or leave them half-open"""
 
     kind = "links spoilt"
     every_s = 1.0
@@ -230,7 +231,7 @@ class Breaks(Fault):
 
 
 class Replay(Breaks):
-    """what was sent at some time is sent once more, greeting and all"""
+    """replay the start of an earlier connection, including its handshake"""
 
     verbs = ("replay",)
 
@@ -239,7 +240,7 @@ class Replay(Breaks):
 
 
 class Clock(Fault):
-    """the wall clock of a node jumps, by up to ten years, and back"""
+    """move a node's wall clock by up to ten years, and back"""
 
     kind = "clock jumps"
     shim = True
@@ -255,7 +256,7 @@ class Clock(Fault):
 
 
 class Sync(Clock):
-    """fsync fails on one node, which has to end, and is started again"""
+    """fail fsync on one node, which must exit and is then restarted"""
 
     kind = "disk faults"
     lasts_s = (0.5, 3.0)
@@ -271,7 +272,7 @@ class Sync(Clock):
 
 
 class Stall(Clock):
-    """each fsync of a node takes longer, by up to a second"""
+    """delay each fsync of a node by up to a second"""
 
     kind = "disk faults"
 
@@ -282,7 +283,7 @@ class Stall(Clock):
 
 
 class Full(Sync):
-    """the disk of a node is nearly full, or has no room at all"""
+    """make a node's disk nearly or completely full"""
 
     lasts_s = (1.0, 6.0)
 
@@ -294,7 +295,7 @@ class Full(Sync):
 
 
 class Wipe(Fault):
-    """a node loses its disk, one at a time, and comes back empty"""
+    """wipe the disk of one node at a time"""
 
     kind = "disk faults"
     lasts_s = (0.1, 2.0)
@@ -308,12 +309,12 @@ class Wipe(Fault):
         return f"{type(self).__name__.lower()} the disk of {self.name}"
 
     def spoil(self, data: Path) -> None:
-        """Take away what the store is to lose."""
+        """Destroy the data that the store is to lose."""
         self.machines.wipe(self.name)
 
 
 class Rot(Wipe):
-    """a file of a node that is down is damaged: a bit, a page, or its end"""
+    """corrupt a file of a stopped node: flip a bit, zero a page or truncate it"""
 
     def spoil(self, data: Path) -> None:
         self.machines.harmed(self.name)
@@ -321,7 +322,7 @@ class Rot(Wipe):
 
 
 class Spots(Wipe):
-    """pages go blank in tables, logs and manifests of a node, as it runs or after its end"""
+    """zero pages in the tables, logs and manifests of a running or stopped node"""
 
     lasts_s = (0.5, 4.0)
 
@@ -343,13 +344,13 @@ class Spots(Wipe):
         return not self._runs and name == self.name
 
     def end(self) -> None:
-        """What was in the caches of the node hides the damage."""
+        """Kill the node, because its caches hide the corruption."""
         if self._runs and self.machines.process(self.name).running:
             self.machines.kill(self.name)
 
 
 class Bits(Fault):
-    """single bits flip in tables, logs and manifests of all nodes, which costs nothing"""
+    """flip single bits in the tables, logs and manifests of all nodes; no data may be lost"""
 
     kind = "disk faults"
     every_s = 3.0
@@ -359,7 +360,7 @@ class Bits(Fault):
         for name in self.machines.nodes:
             files = rows_of(self.machines.data(name))
             files = [file for file in files if (name, file.name) not in self.machines.flipped]
-            if files:  # two in one block would be more than a flipped bit
+            if files:  # one per file: two flips in a block cannot be corrected
                 chosen = self.rng.choice(files)
                 self.machines.flipped.add((name, chosen.name))
                 flip(chosen, self.rng)
@@ -370,7 +371,7 @@ class Bits(Fault):
 
 
 class Rewind(Wipe):
-    """the disk of a node goes back to a copy that was made while it served"""
+    """roll a node's disk back to a copy taken while it was running"""
 
     every_s = 6.0
 
@@ -392,7 +393,7 @@ class Rewind(Wipe):
 
 
 class Canary(Wipe):
-    """three disks are lost at once, more than is promised to be survived: a run must fail"""
+    """wipe three disks at once, which exceeds the guarantees: the run must fail"""
 
     def begin(self) -> str:
         await_equal(self.machines)
@@ -404,7 +405,7 @@ class Canary(Wipe):
 
 
 def damage(data: Path, rng: random.Random) -> None:
-    """Flip a bit, blank a page, or cut off the end, in one file of rows."""
+    """Flip a bit, zero a page or truncate the end of one table or log."""
     files = [path for path in sorted(data.iterdir()) if path.suffix in (".sst", ".log")]
     chosen = rng.choice([path for path in files if path.stat().st_size] or files)
     content = bytearray(chosen.read_bytes())
@@ -420,10 +421,10 @@ def damage(data: Path, rng: random.Random) -> None:
 
 
 def rows_of(data: Path) -> list[Path]:
-    """The files of a store without which it is not whole."""
+    """Return the non-empty tables, logs and manifests of a store."""
     found = []
     for file in sorted(data.glob("*")):
-        with suppress(FileNotFoundError):  # a node that runs removes them, too
+        with suppress(FileNotFoundError):  # a running node may delete the file
             if file.name.startswith("MANIFEST-") or file.suffix in (".sst", ".log"):
                 found += [file] * (file.stat().st_size > 0)
     return found
@@ -438,7 +439,7 @@ def flip(file: Path, rng: random.Random) -> None:
 
 
 def blank(data: Path, rng: random.Random) -> str:
-    """Blank a page of a file that may be in use; its name."""
+    """Zero one page of a file that may be in use. Return the file's name."""
     file = rng.choice(rows_of(data))
     with suppress(FileNotFoundError), file.open("r+b", buffering=0) as opened:
         size = file.stat().st_size
@@ -448,10 +449,10 @@ def blank(data: Path, rng: random.Random) -> str:
 
 
 def await_equal(machines: Machines) -> None:
-    """Return when all owners hold the same, know it, and will go on to own it. Raises NotYet.
+    """Return if all replicas are equal and synced, and no change is pending. Raises NotYet.
 
-    Without this a disk may be lost before the one that went back has compared everything: two of
-    three copies, which is more than W = 2 survives.
+    Otherwise a disk could be lost before a rolled-back one has caught up. That loses two of three
+    replicas, which is more than W = 2 survives.
     """
     if len(machines.up) < len(machines.nodes):
         raise NotYet("a node is down")

@@ -1,8 +1,8 @@
-"""What clients did: one JSON line per call when it begins, and one more when it has ended.
+"""The clients' history: one JSON line when a call begins, and another when it ends.
 
-Times are microseconds of the clock that all processes of a machine share. A write is known by its
-`uid`, the first line of its value, and `over` names the newest writes that its context covers, as
-its client has seen them; what those cover in turn follows.
+Times are in microseconds on the machine's monotonic clock. A write is identified by its `uid`, the
+first line of its value. `over` lists the newest writes that its context covers, as seen by its
+client; older writes are covered transitively.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from zlib import crc32
 import msgspec
 
 GET, PUT, DELETE, UPDATE = "get", "put", "delete", "update"
-ALONE = "alone"  # nobody else writes to the key
+ALONE = "alone"  # the key has a single writer
 LOYAL = "loyal"  # the call belongs to a session of its user
 LARGE_BYTES = 100_000
-DAMAGED = "!"  # before a uid whose value had other bytes than were put
+DAMAGED = "!"  # prefix for the uid of a corrupt value
 
 
 class Step(msgspec.Struct, omit_defaults=True):
-    """One request, however often it was sent. A call takes none, one or several."""
+    """One request, including its retries. A call consists of zero or more requests."""
 
     kind: str
     key: str
@@ -30,13 +30,13 @@ class Step(msgspec.Struct, omit_defaults=True):
     status: str = ""  # as in `dynamo.sim.promises.history`
     uid: str = ""
     over: list[str] = []
-    unread: bool = False  # it replaces what it met just before, but for siblings: these stay
+    unread: bool = False  # it replaces the value that it just found, but leaves siblings
     shows: list[str] = []
-    voices: int = 0  # nodes that speak in the answer
+    voices: int = 0  # nodes that contributed to the response
     attempts: int = 1
-    twice: bool = False  # more than one node may have made it
-    strict: bool = False  # as many owners as a quorum were asked for
-    frail: bool = False  # fewer copies than survive the loss of a disk
+    twice: bool = False  # more than one node may have applied it
+    strict: bool = False  # it required a quorum of real replicas
+    frail: bool = False  # W is too low to survive the loss of a disk
     error: str = ""
 
 
@@ -53,13 +53,13 @@ class Call(msgspec.Struct, omit_defaults=True):
     steps: list[Step] = []
     error: str = ""
     habit: str = ""  # ALONE, LOYAL
-    amount: int = 0  # what a counter is changed by; of a set 1 for in, -1 for out
+    amount: int = 0  # a counter's increment; for a set, 1 to add and -1 to remove
     element: str = ""
     found: int | list[str] | None = None  # a counter's value, a set's elements, a scan's keys
 
 
 class View(msgspec.Struct):
-    """What a node showed of a key at rest, when it was to ask all owners."""
+    """What a node returned for a key at rest, reading from all replicas."""
 
     key: str
     node: str
@@ -67,7 +67,7 @@ class View(msgspec.Struct):
 
 
 class Loss(msgspec.Struct):
-    """A disk lost something by a fault."""
+    """A fault destroyed data on a disk."""
 
     node: str
     at_us: int
@@ -78,9 +78,9 @@ def now_us() -> int:
 
 
 def text_of(uid: str) -> str:
-    """The value of a write: its name, and as many further bytes as the name says.
+    """Return the value of a write: its uid, followed by padding derived from the uid.
 
-    Most are short; one in a hundred holds up the frames behind it where a link is slow.
+    Most values are short. One in a hundred is large enough to delay other frames on a slow link.
     """
     chance = crc32(uid.encode())
     size = LARGE_BYTES if chance % 100 == 0 else chance % 256
@@ -88,13 +88,13 @@ def text_of(uid: str) -> str:
 
 
 def uid_of(text: str) -> str:
-    """Which write a value is of; marked where it is not the value that was put."""
+    """Return the uid of a value, prefixed with DAMAGED if the value is corrupt."""
     uid = text.split("\n", 1)[0]
     return uid if text == text_of(uid) else DAMAGED + uid
 
 
 def read_calls(directory: Path) -> list[Call]:
-    """All calls of a run, each as it was last written down, in the order in which they began."""
+    """Return the last record of every call in a run, ordered by start time."""
     calls: dict[tuple[str, int], Call] = {}
     for file in sorted(directory.glob("history-*.jsonl")):
         for line in file.read_bytes().splitlines():

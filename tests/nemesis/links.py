@@ -1,15 +1,15 @@
-"""A proxy for every pair: 127.1.S.1:P leads source S to port P, as well as it is told to.
+"""A faulty TCP proxy for every pair: 127.1.S.1:P connects source S to port P.
 
-A process of its own, so that nobody else's work delays a frame. It takes one JSON line per command
-on its input, answers each with a line when it is done, and ends with its input:
+It runs as a separate process, so that other work does not delay frames. It reads one JSON command
+per line from standard input, prints a line when each is done, and exits when its input ends:
 
-    {"verb": "open", "ports": [7001]}              lead all sources there
+    {"verb": "open", "ports": [7001]}              proxy all sources to these ports
     {"verb": "set", "links": [[3, 7001]], "how": {"there": false}}
-    {"verb": "break", "links": [[3, 7001]]}        all connections, as by a reset
-    {"verb": "forsake", "links": [[3, 7001]]}      the far end is gone, and nobody says so
-    {"verb": "replay", "links": [[3, 7001]]}       what was once sent there, sent again
+    {"verb": "break", "links": [[3, 7001]]}        reset all connections
+    {"verb": "forsake", "links": [[3, 7001]]}      close only the far end of each connection
+    {"verb": "replay", "links": [[3, 7001]]}       resend earlier traffic
 
-Bytes that a cut holds back are not lost: they arrive when it ends, as TCP has it.
+Bytes held back by a network partition arrive when it heals, as with TCP.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from typing import Any
 
 import msgspec
 
-SOURCES_MAX = 60  # nodes, of which each is a source
-SOURCES = (*range(1, SOURCES_MAX + 1), 201, 202)  # nodes, processes of clients
+SOURCES_MAX = 60  # each node is a source
+SOURCES = (*range(1, SOURCES_MAX + 1), 201, 202)  # nodes, then client processes
 CHUNK_BYTES = 1 << 16
-TAPE_BYTES = 1 << 18  # of each link, for `replay`
+TAPE_BYTES = 1 << 18  # recorded per link, for `replay`
 REPLAY_S = 1.0
-RESET = struct.pack("ii", 1, 0)  # SO_LINGER: a reset in place of an end
+RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close with a reset
 
 
 class How(msgspec.Struct):
-    """How well a link works."""
+    """The condition of a link."""
 
-    there: bool = True  # whether bytes get through to the port, and back from it
+    there: bool = True  # whether bytes reach the port; `back` is the other direction
     back: bool = True
-    delay_ms: int = 0  # up to twice of it
+    delay_ms: int = 0  # on average; at most twice this
     bytes_per_s: int = 0  # 0: no limit
-    flips: float = 0.0  # chance that a chunk has a byte changed
+    flips: float = 0.0  # probability of a flipped bit in a chunk
 
 
 class Command(msgspec.Struct):
@@ -51,16 +51,16 @@ class Command(msgspec.Struct):
 
 
 class Link:
-    """The way of one source to one port."""
+    """The link from one source to one port."""
 
     def __init__(self, source: int, port: int) -> None:
         self._port = port
         self._rng = random.Random(f"{source}/{port}")
         self._how = How()
         self._changed = asyncio.Event()
-        self._ends: dict[asyncio.StreamWriter, asyncio.StreamWriter] = {}  # of source, of port
+        self._ends: dict[asyncio.StreamWriter, asyncio.StreamWriter] = {}  # near end -> far end
         self._forsaken: list[asyncio.StreamWriter] = []
-        self._tape = b""  # how a connection once began
+        self._tape = b""  # the start of an earlier connection
 
     def set(self, how: How) -> None:
         self._how = how
@@ -68,7 +68,7 @@ class Link:
         self._changed = asyncio.Event()
 
     async def lead(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Carry one connection, until either side ends it."""
+        """Proxy one connection until either side closes it."""
         try:
             far, to_port = await asyncio.open_connection("127.0.0.1", self._port)
         except OSError:
@@ -100,7 +100,7 @@ class Link:
                 await writer.drain()
 
     async def _suffer(self, data: bytes, way: str) -> bytes:
-        """What becomes of some bytes on their way."""
+        """Apply the link's delay, rate limit, corruption and partition to a chunk."""
         if self._how.delay_ms:
             await asyncio.sleep(self._rng.random() * 2 * self._how.delay_ms / 1000)
         if self._how.bytes_per_s:
@@ -118,13 +118,13 @@ class Link:
                 _reset(end)
 
     def forsake(self) -> None:
-        """Close the far ends alone: the source hears nothing more, and no end either."""
+        """Close only the far ends, leaving the source with half-open connections."""
         for near in list(self._ends):
             _reset(self._ends.pop(near))
             self._forsaken.append(near)
 
     async def replay(self) -> None:
-        """Send once more what a connection began with, old greetings and old frames."""
+        """Resend the start of an earlier connection, with its handshake and frames."""
         with suppress(OSError):
             _, writer = await asyncio.open_connection("127.0.0.1", self._port)
             writer.write(self._tape)
@@ -140,7 +140,7 @@ def _reset(writer: asyncio.StreamWriter) -> None:
 
 
 class Links:
-    """All of them, and the commands."""
+    """All links, and the commands that control them."""
 
     def __init__(self) -> None:
         self._links: dict[tuple[int, int], Link] = {}
@@ -167,7 +167,7 @@ class Links:
 
 async def serve() -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each link listens
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each link has a listening socket
     links = Links()
     reader = asyncio.StreamReader()
     loop: Any = asyncio.get_running_loop()

@@ -2,8 +2,8 @@
 
     python -m tests.nemesis.load '{"name": "t", "kind": "threads", "url": "dynamo://...", ...}'
 
-What users do is written once and runs on both kinds of client: an `async def` is driven by asyncio,
-or by a thread, where nothing that it awaits ever waits.
+The workload is written once, as coroutines, for both kinds of client. Either asyncio runs them, or
+a thread does, in which case nothing that they await ever suspends.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ import dynamo
 from .history import ALONE, LOYAL, text_of
 from .notes import Notes, watch
 
-KEYS = 24  # that everybody writes to
-MERGED = 3  # counters, and as many sets
+KEYS = 24  # shared by all users
+MERGED = 3  # number of counters, and of sets
 AMOUNT_MAX = 999
 TIMEOUT_S = 2.0
 SCAN_S = 60.0
@@ -36,7 +36,7 @@ LEVELS: tuple[dict[str, Any], ...] = ({}, {}, {}, {}, STRICT, {"r": 1, "w": 1}, 
 
 
 class Load(msgspec.Struct):
-    """What one process of clients is to do."""
+    """The settings of one client process."""
 
     name: str
     kind: str  # threads, tasks
@@ -44,11 +44,11 @@ class Load(msgspec.Struct):
     seed: str
     directory: str
     users: int = 6
-    pause_s: float = 0.03  # between two things that a user does, on average
+    pause_s: float = 0.03  # average pause between a user's actions
 
 
 class User:
-    """Somebody who does one thing after another."""
+    """A simulated user that performs one action at a time."""
 
     def __init__(self, load: Load, number: int, kv: Any, notes: Notes) -> None:
         self._who = f"{load.name}{number}"
@@ -69,20 +69,20 @@ class User:
         (chosen,) = self._rng.choices(list(self._acts), list(self._acts.values()))
         await chosen()
 
-    # --- what there is to do ----------------------------------------------------------------------
+    # --- actions ----------------------------------------------------------------------------------
 
     async def read(self) -> None:
         await self._read(self._key())
 
     async def put(self) -> None:
-        """Whatever is there, as a plain `kv[key] = value` does it."""
+        """Overwrite the current value, as `kv[key] = value` does."""
         await self._put(self._view(), self._key())
 
     async def blind(self) -> None:
         await self._put(self._view(), self._key(), context=None)
 
     async def replace(self) -> None:
-        """Write over what was read: just now, or a while ago."""
+        """Put with a context that was read just now or earlier."""
         key = self._key()
         context = self._kept.pop(key, None)
         if context is None or self._rng.random() < 0.8:
@@ -106,7 +106,7 @@ class User:
         await self._call("delete", key, lambda: view.delete(key))
 
     async def cold(self) -> None:
-        """A key that nobody reads before the end."""
+        """Write a key that is not read until the end of the run."""
         await self._put(self._view(), f"cold:{self._notes.uid()}")
 
     async def count(self) -> None:
@@ -132,11 +132,11 @@ class User:
             await self._call("tag", key, lambda: tags.discard(element), amount=-1, element=element)
 
     async def alone(self) -> None:
-        """A key of one's own, at strict levels: it shows what was written last, and that alone."""
+        """Use a private key with strict quorums. Reads must return only the last write."""
         await self._use(self._kv.with_options(**STRICT), f"own:{self._who}", ALONE)
 
     async def loyal(self) -> None:
-        """In a session, which never shows less than it has."""
+        """Use a session, whose reads must be monotonic."""
         await self._use(self._kv.with_session(self._session), self._key(), LOYAL)
 
     async def _use(self, view: Any, key: str, habit: str) -> None:
@@ -146,7 +146,7 @@ class User:
             await self._call("read", key, lambda: view.read(key), habit=habit)
 
     async def fresh(self) -> None:
-        """A client that is made for one put, as on a command line."""
+        """Make one put with a new client, as the command line does."""
         kv = connect(self._load)
         try:
             await self._put(kv, self._key())
@@ -154,13 +154,13 @@ class User:
             await close(kv)
 
     async def scan(self) -> None:
-        kv = connect(self._load)  # its own: what a scan has seen, no later put shall replace
+        kv = connect(self._load)  # separate, so that later puts do not use the scan's contexts
         try:
             await self._call("scan", "own:", lambda: _keys_of(kv.scan("own:")), due_s=SCAN_S)
         finally:
             await close(kv)
 
-    # --- how --------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------
 
     def _key(self) -> str:
         return f"k{min(self._rng.randrange(KEYS), self._rng.randrange(KEYS))}"
@@ -181,7 +181,7 @@ class User:
         self, verb: str, key: str, doing: Callable[[], Any], *, due_s: float = TIMEOUT_S,
         **about: Any,
     ) -> Any:  # fmt: skip
-        """Do it, and write down what came of it; None if it failed."""
+        """Make a call and record its outcome. Return None if it failed."""
         with self._notes.call(self._who, verb, key, due_s, **about) as call:
             try:
                 found = await soon(doing())
@@ -194,7 +194,7 @@ class User:
 
 
 async def soon(found: Any) -> Any:
-    """What a client returned, of either kind."""
+    """Return the result of a call on either kind of client, awaiting it if necessary."""
     return await found if inspect.isawaitable(found) else found
 
 
@@ -240,7 +240,7 @@ def run_threads(load: Load, notes: Notes) -> None:
 
 
 def drive(work: Coroutine[Any, Any, None]) -> None:
-    """Run what never waits for a loop."""
+    """Run a coroutine that never suspends."""
     try:
         work.send(None)
     except StopIteration:

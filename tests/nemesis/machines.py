@@ -1,7 +1,7 @@
-"""The ring of `dynamo.local` for a run: each link through a proxy, each process under a shim.
+"""A `dynamo.local` ring with a proxy on every link and a shim in every process.
 
-What starts a node, kills it and asks it is the real thing; this adds where its connections go, and
-what its clock and disk say. While things go wrong nobody waits here for a node to be ready.
+Nodes are started, killed and queried by the real code. This module adds control over their
+connections, clocks and disks. While faults are active, it does not wait for nodes to be ready.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ from .links import Command, How
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PRELOAD = Path(__file__).resolve().parent / "preload"
-CLIENTS = (201, 202)  # their sources, see `links`
+CLIENTS = (201, 202)  # source numbers of the client processes; see `links`
 EXCUSED_S = 20.0
-# Said by a node whose disk failed it, before it ends: that is what it promises to do.
+# Logged by a node before it exits after a disk failure, which is the expected behaviour.
 STORE_FAILED = "the store failed"
 
 Way = tuple[int, int]  # source and port
 
 
 class Proxies:
-    """The process of `links`, and what it is told."""
+    """Starts and controls the `links` process."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.nemesis.links"],
             cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0,
         )  # fmt: skip
-        self._lock = threading.Lock()  # a change of members runs beside all else
+        self._lock = threading.Lock()  # membership changes run in another thread
 
     def tell(self, verb: str, **about: Any) -> None:
-        """Returns when it is done."""
+        """Send a command and wait until it is done."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         with self._lock:
@@ -69,23 +69,23 @@ class Proxies:
 
 
 class Machines(Ring):
-    """Nodes n1, n2, ..., and everything that can be done to them."""
+    """Nodes n1, n2, ..., and the operations that faults apply to them."""
 
     def __init__(self, nodes: int, path: Path, **options: Any) -> None:
         super().__init__(nodes, path, "fsync", options)
         self._proxies = Proxies()
-        self._impaired: dict[object, dict[Way, How]] = {}  # by whom
+        self._impaired: dict[object, dict[Way, How]] = {}  # keyed by the fault
         self.calm = True  # whether starting a node includes waiting until it is ready
-        self.lost: set[str] = set()  # who will not come back
-        self._excused_s: dict[str, float] = {}  # until when a node may end by itself
-        self.frozen_s: dict[str, float] = {}  # for how long machines have stood still
+        self.lost: set[str] = set()  # permanently lost nodes
+        self._excused_s: dict[str, float] = {}  # until when a node is allowed to exit
+        self.frozen_s: dict[str, float] = {}  # total time that each machine was suspended
         self.copies: dict[str, Path] = {}  # of data directories
-        # Nodes whose files have damage that they may not have come upon -> the process that ran
-        # when it was done, and has rows in its caches; and the one that was told to read all.
+        # Nodes with corruption that they may not have found yet -> (the pid running at the time,
+        # whose caches hide it; the pid that was told to scrub all rows).
         self.unread: dict[str, tuple[int, int]] = {}
-        self.flipped: set[tuple[str, str]] = set()  # files in which a bit has: by node and name
-        self.change_under_way = threading.Thread()  # of the ring; the last one
-        self.change_failed = ""  # why one was not made
+        self.flipped: set[tuple[str, str]] = set()  # (node, file) with a flipped bit
+        self.change_under_way = threading.Thread()  # the latest membership change
+        self.change_failed = ""  # why a change failed
 
     def __enter__(self) -> Self:
         try:
@@ -110,9 +110,9 @@ class Machines(Ring):
             super()._await_ready(names)
 
     def revive(self, names: Iterable[str]) -> None:
-        """Start those that are down, side by side, as far as they can start.
+        """Start the nodes that are down, concurrently.
 
-        A node whose disk fails refuses. One whose disk is damaged has to start.
+        A node with a failing disk may refuse to start. A node with corrupt files must start.
         """
         down = [self._process(name) for name in names if name not in self.lost]
         down = [process for process in down if not process.running]
@@ -129,8 +129,7 @@ class Machines(Ring):
                 raise
 
     def let_fail(self, name: str, seconds: float = EXCUSED_S) -> None:
-        """The disk of a node fails, or has failed until now: it may end by itself, and refuse to
-        start, for so long."""
+        """Allow a node with a disk fault to exit or refuse to start, for `seconds`."""
         until_s = time.monotonic() + seconds
         self._excused_s[name] = max(until_s, self._excused_s.get(name, 0.0))
 
@@ -138,11 +137,11 @@ class Machines(Ring):
         return name in self.unread or time.monotonic() < self._excused_s.get(name, 0.0)
 
     def harmed(self, name: str) -> None:
-        """Files of a node are damaged: from now on it may end by itself until it has read all."""
+        """Note that a node's files are corrupt. It may exit until it has scrubbed all rows."""
         self.unread[name] = (self._process(name).pid, 0)
 
     def read_on(self) -> list[str]:
-        """Have nodes that were harmed read all their rows; those that have not done so yet."""
+        """Have nodes with corrupt files scrub all rows. Return those that have not finished."""
         for name, (old, told) in list(self.unread.items()):
             process = self._process(name)
             if not process.answers or process.pid == old:
@@ -157,21 +156,21 @@ class Machines(Ring):
                 del self.unread[name]
         return list(self.unread)
 
-    # --- what may be done to them -----------------------------------------------------------------
+    # --- operations for faults --------------------------------------------------------------------
 
     def process(self, name: str) -> NodeProcess:
         return self._process(name)
 
     @property
     def up(self) -> list[str]:
-        """Members that run and are not paused."""
+        """Members that are running and not paused."""
         return [name for name in self.nodes if self._process(name).answers]
 
     def shim(
         self, name: str, clock_ns: int = 0, sync_errno: int = 0, free_bytes: int = -1,
         sync_ms: int = 0,
     ) -> None:  # fmt: skip
-        """What a node's clock and disk do from now on; nothing happens where there is no shim."""
+        """Set the behaviour of a node's clock and disk. Has no effect without the shim."""
         file = self.path / name / "faults"
         with open(file, "r+b" if file.exists() else "wb") as held:
             frozen_ns = int(self.frozen_s.get(name, 0.0) * 1e9)
@@ -183,11 +182,11 @@ class Machines(Ring):
         return self.path / name / "data"
 
     def wipe(self, name: str) -> None:
-        """The disk of a node that does not run is lost."""
+        """Delete the data of a stopped node."""
         shutil.rmtree(self.data(name))
 
     def way(self, source: str, target: str) -> Way:
-        """The link from one node to another, as `links` calls it."""
+        """Return the link from one node to another, as `links` identifies it."""
         return int(source[1:]), self._process(target).peer.port
 
     def from_clients(self, name: str) -> list[Way]:
@@ -200,12 +199,12 @@ class Machines(Ring):
         return ways + [self.way(other, name) for other in others] + self.from_clients(name)
 
     def impair(self, by: object, ways: Iterable[Way], **how: Any) -> None:
-        """Links work so badly until `by` relieves them; and as badly as others want them to."""
+        """Degrade links until `relieve(by)` is called. Concurrent impairments combine."""
         self._impaired[by] = dict.fromkeys(ways, How(**how))
         self._set(self._impaired[by])
 
     def relieve(self, by: object) -> None:
-        """Nothing happens if `by` has impaired nothing."""
+        """Remove the impairments of `by`, if any."""
         self._set(self._impaired.pop(by, {}))
 
     def _set(self, ways: Iterable[Way]) -> None:
@@ -214,11 +213,11 @@ class Machines(Ring):
             self._proxies.tell("set", links=[way], how=worst(wanted))
 
     def spoil(self, verb: str, ways: Iterable[Way]) -> None:
-        """Break, forsake or replay connections."""
+        """Reset, half-close or replay connections."""
         self._proxies.tell(verb, links=list(ways))
 
     def copy_disks(self) -> None:
-        """Have every node that is up write itself down, in place of earlier copies."""
+        """Back up every running node, replacing earlier backups."""
         into = self.path / "copies"
         shutil.rmtree(into, ignore_errors=True)
         asked = {name: self._process(name).client for name in self.up}
@@ -228,42 +227,42 @@ class Machines(Ring):
     # --- the ring ---------------------------------------------------------------------------------
 
     def commit(self, change: dict[str, str], timeout: float) -> None:
-        """Have the ring begin with a change. Raises ChangeFailed if it refuses, or says nothing."""
+        """Commit a membership change. Raises ChangeFailed on a refusal or timeout."""
         Changing(self._asking, self._addresses(self.up), timeout).commit([change])
 
     def standing(self, name: str) -> str:
-        """What most of the nodes that serve say of a node: "out", "in", "leaving", "left" ..."""
+        """Return a node's status ("out", "in", "leaving", ...) according to most running nodes."""
         answers = self._asking.status(self._addresses(self.up), "members", 1.0)
         told = [x["status"] for y in answers.values() for x in y["members"] if x["node"] == name]
         return max(told, key=told.count, default="")
 
     def forget(self, name: str) -> None:
-        """A node is out of the ring for good."""
+        """Stop a node that has left the ring permanently."""
         self._let_go(name)
         if self.may_fail(name):
             self.kill(name)
         self.stop(name)
 
     def unfinished(self) -> list[str]:
-        """Changes of the ring that some node knows as not yet carried out."""
+        """Return the membership changes that any node reports as still running."""
         answers = self._asking.status(self._addresses(self.nodes), "tasks", 5.0)
         tasks = [task for answer in answers.values() for task in answer["tasks"]]
         found = [f"{x['task']}: {x['state']} {x['waiting'][:1]}" for x in tasks]
         return [text for text in dict.fromkeys(found) if ": running" in text]
 
     def catching_up(self) -> list[str]:
-        """Nodes that do not count in all reads yet, or do not say so."""
+        """Return the nodes that are not ready, or do not respond."""
         answers = self._asking.status(self._addresses(self.nodes), "status", 5.0)
         return [name for name in self.nodes if not answers.get(name, {}).get("ready")]
 
     def owners(self) -> list[tuple[str, ...]]:
-        """Who owns each arc, as whoever knows the latest ring has it."""
+        """Return the replicas of each partition, according to the most up-to-date node."""
         answers = self._asking.ask(self._addresses(self.nodes), m.Ring(1, 5_000, 0), 5.0)
         return latest_owners(list(answers.values()))
 
     @staticmethod
     def complaints(path: Path) -> list[str]:
-        """What logs hold that no fault explains: a traceback, but for that of a failed disk."""
+        """Return the tracebacks in node logs, except those of injected disk failures."""
         found = []
         for log in sorted(path.glob("n*/node.log")):
             for entry in re.split(r"(?m)^(?=\S+Z [A-Z]+ )", log.read_text(errors="replace")):
@@ -273,7 +272,7 @@ class Machines(Ring):
 
 
 def worst(wanted: Sequence[How]) -> How:
-    """A link that is as bad as each of these."""
+    """Combine link conditions, taking the worst of each."""
     return How(
         there=all(how.there for how in wanted),
         back=all(how.back for how in wanted),
@@ -285,9 +284,9 @@ def worst(wanted: Sequence[How]) -> How:
 
 @contextmanager
 def preloaded(directory: Path) -> Iterator[bool]:
-    """Processes that start in this block are led by `preload`; whether clocks and disks are, too.
+    """Load `preload` into processes started in this block.
 
-    They are where there is a compiler.
+    Yields whether the clock and disk shim is loaded too, which requires a C compiler.
     """
     before = dict(os.environ)
     paths = [str(PRELOAD), str(ROOT), os.environ.get("PYTHONPATH", "")]
@@ -303,7 +302,7 @@ def preloaded(directory: Path) -> Iterator[bool]:
 
 
 def build_shim(directory: Path) -> Path | None:
-    """Compile it; None where there is no compiler."""
+    """Compile the shim. Return None if there is no C compiler."""
     compiler = shutil.which("cc")
     if compiler is None:
         return None

@@ -1,4 +1,4 @@
-"""People who change the ring while other things go wrong: nodes join, leave and are replaced."""
+"""Membership changes during other faults: nodes join, leave and are replaced."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from .history import Loss, now_us
 from .links import SOURCES_MAX
 
 NODES_MAX = 6
-NAMES_MAX = SOURCES_MAX - 1  # that may ever have been; one more may be on its way
-DONE_S = 120.0  # for a change, with everything else going wrong
-ASK_S = 3.0  # a node that dies while it is asked never answers
+NAMES_MAX = SOURCES_MAX - 1  # over the whole run; one more may be joining
+DONE_S = 120.0  # timeout for a change under concurrent faults
+ASK_S = 3.0  # short, because a node may die before it responds
 AGAIN_S = 0.5
 
 
 class Members(Fault):
-    """a node joins, leaves, or is lost for good and replaced by a new one"""
+    """a node joins, leaves, or is lost permanently and replaced"""
 
     kind = "changes of members"
     every_s = 8.0
@@ -34,7 +34,7 @@ class Members(Fault):
         number = max(int(name[1:]) for name in machines.nodes)
         if len(machines.nodes) >= NODES_MAX:
             return self._start(self._leave, f"{self.choose()} leaves")
-        # Otherwise nodes only leave in a long run, until one is left.
+        # Without this check, a long run would shrink to one node once the names run out.
         if number >= NAMES_MAX:
             raise Impossible("there are no more names")
         if self.rng.random() < 0.5:
@@ -67,12 +67,12 @@ class Members(Fault):
     def _replace(self) -> None:
         newcomer = self.machines.add_node()
         self._insist(newcomer, "in", {"verb": "replace", "node": self.name, "by": newcomer})
-        if self.machines.standing(self.name) == "leaving":  # nobody had missed it yet
+        if self.machines.standing(self.name) == "leaving":  # it was not marked down yet
             self._insist(self.name, "removed", {"verb": "remove", "node": self.name})
         self.machines.forget(self.name)
 
     def _insist(self, name: str, wanted: str, change: dict[str, str]) -> None:
-        """Ask for a change until it is made: a ring in trouble may refuse it, or not answer."""
+        """Retry a change until it takes effect. Under faults, the ring may refuse or time out."""
         deadline = time.monotonic() + DONE_S
         while (standing := self.machines.standing(name)) != wanted:
             if time.monotonic() > deadline:
@@ -83,5 +83,5 @@ class Members(Fault):
             time.sleep(AGAIN_S)
 
     def holds(self, name: str) -> bool:
-        """Nobody: what is lost for good is so noted, and a change goes on until it is done."""
+        """Hold no node: a lost node is in `machines.lost`, and a change runs until it is done."""
         return False

@@ -1,4 +1,4 @@
-"""What may go wrong together, and when: a schedule that follows from a seed."""
+"""Combinations of faults, and the schedule that a seed generates for them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KINDS: dict[str, type[f.Fault]] = {
     "full": f.Full, "wipe": f.Wipe, "rewind": f.Rewind, "rot": f.Rot, "spots": f.Spots,
     "bits": f.Bits, "members": Members, "canary": f.Canary,
 }  # fmt: skip
-# Beside each fault alone. As many at once as a run of some minutes can show.
+# Named combinations, sized for a run of a few minutes. Each fault is also a mix on its own.
 MIXES = {
     "calm": (),
     "network": ("partition", "one-way", "slow", "flips", "breaks", "replay"),
@@ -29,7 +29,7 @@ MIXES = {
 
 
 class Event(NamedTuple):
-    """One fault, from when on and for how long, in seconds of the run."""
+    """One fault, with its start and duration in seconds."""
 
     at_s: float
     kind: str
@@ -37,25 +37,25 @@ class Event(NamedTuple):
 
 
 def kinds_of(mix: str) -> list[str]:
-    """The faults of a mix: of its parts, if it names several with commas."""
+    """Return the faults of a mix, or of several comma-separated mixes."""
     found = [kind for part in mix.split(",") for kind in MIXES.get(part, (part,))]
     return list(dict.fromkeys(found))
 
 
 def unknown(mix: str) -> list[str]:
-    """What a mix names that there is not."""
+    """Return the unknown names in a mix."""
     return [part for part in mix.split(",") if part not in KINDS and part not in MIXES]
 
 
 def lines() -> list[tuple[str, str]]:
-    """Every mix with what it does."""
+    """Return every mix with its description."""
     told = [(name, str(kind.__doc__).strip()) for name, kind in KINDS.items()]
     return told + [(name, " + ".join(parts) or "nothing") for name, parts in MIXES.items()]
 
 
 def schedule(seed: str, mix: str, seconds: float, shim: bool = True) -> list[Event]:
-    """The faults of a run, in order. Each kind has a generator of its own, so that another one
-    beside it leaves its times alone. With many kinds each comes more rarely."""
+    """Return the faults of a run in order. Each kind has its own generator, so adding a kind does
+    not change the others' random numbers. With many kinds, each occurs less often."""
     kinds = [kind for kind in kinds_of(mix) if shim or not KINDS[kind].shim]
     rarer = max(1.0, len(kinds) / 3)
     events = []

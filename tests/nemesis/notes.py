@@ -1,7 +1,7 @@
-"""How clients write down what they did: each request below their calls, with what it had seen.
+"""Records each request behind a client call, with the writes that its context covers.
 
-A context says nothing to its user. So a process remembers which values came with each context that
-it was given, and a write that is made with one covers those, and what those cover.
+A context is opaque. So each process remembers which values came with each context that it received.
+A write with that context covers those values and, transitively, what they cover.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Flow = Generator[Op, Op, Any]
 
 
 def watch() -> None:
-    """From now on both kinds of client tell of each request that a call makes."""
+    """Patch both kinds of client to record every request that a call makes."""
     for core in (Core, AsyncCore):
         core.run = _watched(core.run)  # type: ignore[attr-defined, method-assign]
     Queues.ended = _heeding_turns(Queues.ended)  # type: ignore[method-assign]
@@ -45,7 +45,7 @@ def _watched(run: Any) -> Any:
 
 
 def _heeding_turns(ended: Any) -> Any:
-    """A put that has waited for another one at its key begins now, over what that one has left."""
+    """Record a put that was queued behind another as starting now, with that put's context."""
 
     def heeded(queues: Queues, op: Op) -> Op | None:
         following: Op | None = ended(queues, op)
@@ -60,7 +60,7 @@ def _heeding_turns(ended: Any) -> Any:
 
 
 def _heeded(flow: Flow) -> Flow:
-    """The same flow; each operation is noted when it has ended, before anybody learns from it."""
+    """Wrap a flow so that each operation is recorded before the flow sees its result."""
     notes, steps = _open.get()
     try:
         op = next(flow)
@@ -85,25 +85,25 @@ _under_way: dict[Op | None, Step] = {}
 
 
 class Notes:
-    """The file of one process."""
+    """The history file of one process."""
 
     def __init__(self, name: str, directory: Path) -> None:
         self._name = name
         self._file = open(directory / f"history-{name}.jsonl", "ab", buffering=0)  # noqa: SIM115
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
-        self._seen: dict[tuple[bytes, bytes], list[str]] = {}  # (key, context) -> what came with it
+        self._seen: dict[tuple[bytes, bytes], list[str]] = {}  # (key, context) -> covered uids
 
     def close(self) -> None:
         self._file.close()
 
     def uid(self) -> str:
-        """A name that no other write has."""
+        """Return a unique id for a write."""
         return f"{self._name}.{next(self._numbers)}"
 
     @contextmanager
     def call(self, who: str, verb: str, key: str, due_s: float, **about: Any) -> Iterator[Call]:
-        """A call that is made in this block: written down before, and with all that came of it."""
+        """Record the call made in this block, once at its start and again with its outcome."""
         begun_us = now_us()
         due_us = begun_us + int(due_s * 1e6)
         call = Call(who, next(self._numbers), verb, key, begun_us, due_us, **about)
@@ -122,7 +122,7 @@ class Notes:
     # --- one request ------------------------------------------------------------------------------
 
     def begin(self, op: Op) -> Step:
-        """A request is about to be sent."""
+        """Record a request that is about to be sent."""
         flags = op.flags if op.kind == m.Put else 0
         kind = UPDATE if flags & m.UPDATE else DELETE if flags & m.DELETE else PUT
         step = Step(kind if op.kind == m.Put else GET, str(shown_key(op.key)), now_us())
@@ -137,7 +137,7 @@ class Notes:
         return step
 
     def end(self, op: Op, step: Step) -> Step:
-        """It has ended, one way or the other."""
+        """Record the outcome of a request."""
         step.ended_us, step.attempts, answer = now_us(), op.sent, op.answer
         step.twice = doubled(op)
         if answer is None:
@@ -148,7 +148,7 @@ class Notes:
         if isinstance(answer, m.Conflict) and op.maybe_applied:
             step.status = INFO  # an earlier attempt may have been stored
         elif isinstance(answer, m.Conflict):
-            step.kind, step.uid = GET, ""  # nothing was: what is there was shown, and that is all
+            step.kind, step.uid = GET, ""  # nothing was stored, so it counts as a read
         else:
             step.voices = len(answer.acked)
         if split_key(op.key)[0] != MERGED:
@@ -167,7 +167,7 @@ class Notes:
 
 
 def _own(op: Op, step: Step) -> list[str]:
-    """What a put's context of its own covers: also the put itself, if its dot is in there."""
+    """Return the writes that a put's `own` context covers: the put itself, if it has its dot."""
     assert op.answer is not None
     before = peek(op.context)
     if any(n > before.get(actor, 0) for actor, n in peek(op.answer.own).items()):

@@ -1,4 +1,4 @@
-"""One run: a ring, its clients, a schedule of faults, rest, a verdict; and nothing left behind."""
+"""One run: start a ring and clients, inject faults, wait for convergence, check and clean up."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ from .verdict import Verdict, name_of
 
 NODES = 5
 KINDS_OF_CLIENTS = ("threads", "tasks")
-REST_S = 90.0  # for the ring to come to rest, once all is well; two busy cores
+REST_S = 90.0  # time to converge after the faults end, on two busy cores
 READ_S = 10.0
 READERS = 32
-ENOUGH = 0.5  # of all requests: with fewer that succeed a run proves nothing
+ENOUGH = 0.5  # share of requests that must succeed for a run to prove anything
 TICK_S = 0.05
-PATIENCE_S = 15.0  # of a fault that has to wait until others are over
+PATIENCE_S = 15.0  # how long a fault waits for others to end
 
 
 class Plan(NamedTuple):
-    """What makes a run, and makes it again."""
+    """The parameters that reproduce a run."""
 
     mix: str
     seed: str
@@ -61,7 +61,7 @@ class Result(NamedTuple):
 
 
 def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
-    """Everything that happens is kept in `directory`, which is the caller's to remove."""
+    """Perform a run. Its files stay in `directory`, which the caller removes."""
     with preloaded(directory) as shim:
         events = schedule(plan.seed, plan.mix, plan.minutes * 60, shim)
         (directory / "schedule.json").write_bytes(msgspec.json.encode(events))
@@ -77,7 +77,7 @@ def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
 
 
 def replay(directory: Path) -> Result:
-    """The verdict on the history of a run that was kept; not on its nodes."""
+    """Check the history of a saved run again. Its stores are not checked."""
     verdict = Verdict()
     losses = msgspec.json.decode((directory / "losses.json").read_bytes(), type=list[Loss])
     views = msgspec.json.decode((directory / "rest.json").read_bytes(), type=list[View])
@@ -87,7 +87,7 @@ def replay(directory: Path) -> Result:
 
 
 def sentence(why: list[str], counts: Counter[str]) -> Result:
-    """Valid is only what was put to the test."""
+    """Return the verdict. A run is valid only if enough requests succeeded."""
     asked = sum(counts[status] for status in ("ok", "fail", "info"))
     if why:
         return Result("invalid", why, counts)
@@ -97,7 +97,7 @@ def sentence(why: list[str], counts: Counter[str]) -> Result:
 
 
 class Storm:
-    """A run as it goes on."""
+    """A run in progress."""
 
     def __init__(self, plan: Plan, directory: Path, say: Callable[[str], None]) -> None:
         self._plan = plan
@@ -105,14 +105,14 @@ class Storm:
         self._say = say
         self._losses: list[Loss] = []
         self._counts: Counter[str] = Counter()
-        self._broken: list[str] = []  # promises that no history shows
+        self._broken: list[str] = []  # violations found outside the history
         self._began_s = 0.0
-        self._waits_s = 0.0  # since when a fault waits until it is possible
+        self._waits_s = 0.0  # when the next fault began waiting to start
 
-    # --- while things go wrong --------------------------------------------------------------------
+    # --- while faults are active ------------------------------------------------------------------
 
     def rage(self, machines: Machines, events: list[Event]) -> None:
-        """Clients work, faults come and go."""
+        """Run the clients and the fault schedule."""
         with self._clients(machines):
             self._began_s = time.monotonic()
             machines.calm = False
@@ -123,8 +123,8 @@ class Storm:
                     if fault is not None:
                         active[fault] = self._now_s + waiting[-1].lasts_s
                     elif self._waits_s:
-                        break  # nor does anything else begin before it
-                    # What had to wait puts off all that follows, or it would come at one moment.
+                        break  # later faults wait too
+                    # A delayed fault delays all later ones, or they would start together.
                     late_s = max(late_s, self._now_s - waiting.pop().at_s)
                 for fault in [fault for fault, end_s in active.items() if end_s <= self._now_s]:
                     del active[fault]
@@ -161,14 +161,13 @@ class Storm:
         return fault
 
     def _watch(self, machines: Machines, active: list[Fault]) -> None:
-        """Start whoever is down, and nobody holds. Only where their disk fails do nodes end by
-        themselves."""
+        """Restart down nodes that no fault holds. Report exits not caused by a disk fault."""
         down = [name for name in machines.nodes if not machines.process(name).running]
         for name in down:
             code = machines.process(name).exit_code
             if code not in (0, -9) and not machines.may_fail(name):
                 self._break(f"{name} ended by itself, with exit code {code}")
-                machines.let_fail(name)  # said once
+                machines.let_fail(name)  # report it only once
         try:
             held = [name for name in down for fault in active if fault.holds(name)]
             machines.revive([name for name in down if name not in held])
@@ -186,7 +185,7 @@ class Storm:
 
     @contextmanager
     def _clients(self, machines: Machines) -> Iterator[None]:
-        """A process of each kind; they end with their input."""
+        """Run one client process of each kind. They exit when their input is closed."""
         with ExitStack() as stack:
             processes = []
             for source, kind in zip(CLIENTS, KINDS_OF_CLIENTS, strict=True):
@@ -221,10 +220,10 @@ class Storm:
             said = (self._directory / f"{kind}.log").read_text(errors="replace")[-2_000:]
             self._break(f"the clients of {kind} ended with exit code {code}\n{said}")
 
-    # --- when all is well again -------------------------------------------------------------------
+    # --- after the faults -------------------------------------------------------------------------
 
     def settle(self, machines: Machines) -> None:
-        """End what is left of faults; return when all owners hold the same."""
+        """End any remaining faults and wait until all replicas have converged."""
         for name in machines.nodes:
             machines.shim(name)
         self._watch(machines, [])
@@ -253,7 +252,7 @@ class Storm:
         self._tell(f"at rest after {time.monotonic() - began_s:.1f} s")
 
     def read(self, machines: Machines) -> None:
-        """Every key through two nodes, each of which asks all owners."""
+        """Read every key through two nodes, each time from all replicas."""
         self._verdict = Verdict()
         calls = read_calls(self._directory)
         self._verdict.play(calls, self._losses)
@@ -265,7 +264,7 @@ class Storm:
         self._owners = machines.owners()
 
     def look_at_disks(self, machines: Machines, ring: Path) -> None:
-        """The ring has stopped: what its owners left behind is equal, byte for byte."""
+        """After the ring has stopped, check its logs and that its replicas are identical."""
         self._broken += machines.complaints(ring)
         compare(self._verdict.oracle, ring, self._owners)
 
@@ -275,7 +274,7 @@ class Storm:
 
 
 async def _views(machines: Machines, keys: list[bytes], rng: random.Random) -> list[View]:
-    """What two nodes, drawn for each key, show of it."""
+    """Read each key through two random nodes."""
     found: list[View] = []
     turns = asyncio.Semaphore(READERS)
     clients = {

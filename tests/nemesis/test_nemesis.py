@@ -1,4 +1,4 @@
-"""The nemesis: that its judge can fail, and short runs of what `python -m tests.nemesis` does."""
+"""The nemesis: tests that its checker detects violations, and short real runs."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ pytestmark = pytest.mark.thorough
 MS = 1_000
 
 
-# --- the judge: histories as clients write them down ----------------------------------------------
+# --- the checker, with hand-written histories -----------------------------------------------------
 
 
 def call(at_ms: int, kind: str, uid: str = "", status: str = "ok", key: str = "k", **about) -> Call:
-    """One call of one request, from `at_ms` on, for 5 ms."""
+    """Return a call with one request, which starts at `at_ms` and takes 5 ms."""
     step = Step(kind, key, at_ms * MS, (at_ms + 5) * MS, status, uid=uid, voices=2, **about)
     end_us = (at_ms + 6) * MS
     return Call("u", at_ms, kind, key, at_ms * MS, (at_ms + 2_000) * MS, end_us, [step])
 
 
 def accused(calls: list[Call], shows: list[str] | int, *losses: Loss, key: str = "k") -> list[str]:
-    """The promises that are broken, if two nodes show this at rest."""
+    """Return the invariants violated if two nodes return `shows` at rest."""
     verdict = Verdict()
     verdict.play(calls, losses)
     verdict.rest([View(key, node, shows) for node in ("n1", "n2")])
@@ -47,7 +47,7 @@ def accused(calls: list[Call], shows: list[str] | int, *losses: Loss, key: str =
 WRITTEN = [call(0, "put", "a"), call(10, "get", shows=["a"]), call(20, "put", "b", over=["a"])]
 
 
-def test_a_history_that_keeps_every_promise_is_clean() -> None:
+def test_valid_history_has_no_violations() -> None:
     assert accused(WRITTEN, ["b"]) == []
     blind = call(22, "put", "c")
     assert accused([*WRITTEN, blind], ["b", "c"]) == []
@@ -58,20 +58,22 @@ def test_a_history_that_keeps_every_promise_is_clean() -> None:
     ("calls", "shows", "numbers"),
     [
         ([call(0, "put", "a")], [], ["I1"]),  # a lost write
-        ([*WRITTEN, call(30, "put", "c")], ["b"], ["I1"]),  # beside one that did not cover it
-        ([call(0, "put", "a", "fail")], ["a"], ["I2"]),  # "nothing was done"
+        ([*WRITTEN, call(30, "put", "c")], ["b"], ["I1"]),  # lost next to a concurrent write
+        ([call(0, "put", "a", "fail")], ["a"], ["I2"]),  # a failed write is visible
         ([call(0, "put", "a")], ["a", "x"], ["I2"]),
-        ([*WRITTEN, call(30, "delete", "d", over=["b"])], ["b"], ["I3"]),  # it came back
+        ([*WRITTEN, call(30, "delete", "d", over=["b"])], ["b"], ["I3"]),  # a resurrection
         (WRITTEN, ["a", "b"], ["I4"]),
         ([call(0, "put", "a"), call(10, "get", shows=["!a"])], ["a"], ["I14"]),
         ([call(0, "put", "a", strict=True), call(10, "get", strict=True)], ["a"], ["I6"]),
     ],
 )
-def test_a_broken_promise_is_found(calls: list[Call], shows: list[str], numbers: list[str]) -> None:
+def test_invariant_violation_is_detected(
+    calls: list[Call], shows: list[str], numbers: list[str]
+) -> None:
     assert accused(calls, shows) == numbers
 
 
-def test_an_unknown_write_may_be_there_or_not_and_a_weak_one_may_go_with_its_disk() -> None:
+def test_unknown_write_may_be_absent_and_low_w_write_may_be_lost_with_a_disk() -> None:
     unknown = call(0, "put", "a", "info")
     assert accused([unknown], []) == accused([unknown], ["a"]) == []
     weak = call(0, "put", "a", frail=True)
@@ -79,7 +81,7 @@ def test_an_unknown_write_may_be_there_or_not_and_a_weak_one_may_go_with_its_dis
     assert accused([weak], [], Loss("n1", 50 * MS)) == []
 
 
-def test_a_put_beside_siblings_that_nobody_has_read_covers_none_of_them() -> None:
+def test_put_does_not_supersede_unread_siblings() -> None:
     def unread(at_ms: int, uid: str, met: list[str]) -> Call:
         refused = call(at_ms, "get", shows=met)
         further = call(at_ms + 6, "put", uid, over=met, unread=True, shows=[uid, *met])
@@ -92,15 +94,15 @@ def test_a_put_beside_siblings_that_nobody_has_read_covers_none_of_them() -> Non
     assert accused(calls, ["a", "b", "d"]) == []
 
 
-def test_a_session_that_is_shown_less_than_it_has_written_is_found() -> None:
+def test_session_that_misses_its_own_write_is_detected() -> None:
     calls = [call(0, "put", "a"), call(10, "get")]
-    assert accused(calls, ["a"]) == []  # another quorum may answer, where a stand-in took it
+    assert accused(calls, ["a"]) == []  # allowed outside a session, with sloppy quorums
     for each in calls:
         each.habit = LOYAL
     assert accused(calls, ["a"]) == ["I6"]
 
 
-def test_an_increment_that_counts_twice_is_found() -> None:
+def test_increment_counted_twice_or_lost_is_detected() -> None:
     calls = [
         call(at, "update", f"i{at}", status, "hits0") for at, status in ((0, "ok"), (9, "info"))
     ]
@@ -110,7 +112,7 @@ def test_an_increment_that_counts_twice_is_found() -> None:
     assert accused(calls, 10, key="hits0") == accused(calls, 7, key="hits0") == ["I7"]
 
 
-def test_a_call_that_does_not_end_in_time_is_found() -> None:
+def test_call_that_misses_its_deadline_is_detected() -> None:
     late = call(0, "put", "a")
     late.ended_us = 3_000 * MS
     assert accused([late], ["a"]) == ["I13"]
@@ -118,7 +120,7 @@ def test_a_call_that_does_not_end_in_time_is_found() -> None:
     assert accused([late], ["a"]) == ["I13"]
 
 
-def test_a_value_is_known_by_its_first_line_and_compared_in_full() -> None:
+def test_value_is_identified_by_its_first_line_and_verified_in_full() -> None:
     text = text_of("t.12")
     assert uid_of(text) == "t.12"
     assert uid_of(text[:-1]) == uid_of(text + "x") == "!t.12"
@@ -127,7 +129,7 @@ def test_a_value_is_known_by_its_first_line_and_compared_in_full() -> None:
 # --- the schedule ---------------------------------------------------------------------------------
 
 
-def test_a_seed_makes_a_schedule_which_another_fault_beside_leaves_alone() -> None:
+def test_schedule_is_deterministic_and_independent_per_fault_kind() -> None:
     alone = mixes.schedule("7", "kill", 60)
     assert alone == mixes.schedule("7", "kill", 60) != mixes.schedule("8", "kill", 60)
     both = mixes.schedule("7", "kill,pause", 60)
@@ -140,7 +142,7 @@ def test_a_seed_makes_a_schedule_which_another_fault_beside_leaves_alone() -> No
     }
 
 
-def test_cuts_have_the_shape_that_they_are_named_after() -> None:
+def test_partition_shapes_cut_the_expected_links() -> None:
     names = ["n1", "n2", "n3", "n4", "n5"]
     assert len(cut(names, "one")) == 4
     assert len(cut(names, "halves")) == 6
@@ -149,7 +151,7 @@ def test_cuts_have_the_shape_that_they_are_named_after() -> None:
     assert [ring.count(name) for name in names] == [2] * 5  # each sees two others: a majority
 
 
-def test_runs_take_mixes_in_turns_and_are_added_up(
+def test_runs_cycle_through_mixes_and_print_totals(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     played = []
@@ -184,7 +186,7 @@ def run(minutes: float, mix: str, code: int = 0) -> str:
 
 
 @pytest.mark.net
-def test_kills_and_partitions_cost_no_write() -> None:
+def test_kills_and_partitions_lose_no_write() -> None:
     said = run(0.1, "kill,partition")
     assert "VALID" in said
     assert "kill -9" in said
@@ -195,14 +197,14 @@ def test_kills_and_partitions_cost_no_write() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mix", [*mixes.kinds_of("all"), *mixes.MIXES])
-def test_every_mix(mix: str) -> None:
+def test_run_of_every_mix_is_valid(mix: str) -> None:
     print(run(1.0, mix))
 
 
 @pytest.mark.net
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_ring_that_loses_more_than_it_can_is_found_out() -> None:
+def test_losing_three_disks_is_reported_as_data_loss() -> None:
     assert "  I1 " in run(0.5, "canary", code=1)
 
 
@@ -223,7 +225,7 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
 
 
 def mentioning(directory: Path) -> list[bytes]:
-    """The command lines of processes that speak of a directory."""
+    """Return the command lines of processes that mention `directory`."""
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         try:

@@ -1,9 +1,9 @@
-"""A ring, and one made from its backup, side by side: things go wrong in both, and neither notices.
+"""A ring and a clone restored from its backup run concurrently and must stay independent.
 
     python -m tests.nemesis.twins --minutes 60
 
-Nodes of both are killed, paused and restarted at random under load. In the end each ring holds
-every write that it has acknowledged, and nothing of the other: the writes of each have a mark.
+Nodes of both rings are killed, paused and restarted at random under load. At the end, each ring
+must hold every write that it acknowledged, and none of the other's. Writes are tagged by ring.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ NODES = 3
 RECOVERY_S = 1.0
 SIDES = ("production", "staging")
 MIX = "kill,crash,restart,pause"
-BASE = {f"order:{number}": "real" for number in range(100)}  # what both have from the beginning
+BASE = {f"order:{number}": "real" for number in range(100)}  # initial data of both rings
 
 
 def play(
     minutes: float, seed: str, directory: Path, say: Callable[[str], None]
 ) -> dict[str, run.Result]:
-    """The verdict on each side; whatever happened is kept in `directory`."""
+    """Return the verdict for each ring. The run's files stay in `directory`."""
     with (
         preloaded(directory) as shim,
         marked(),
@@ -68,7 +68,7 @@ def play(
 
 
 def apart(events: list[Event]) -> list[Event]:
-    """Those that begin when the one before is over: of three nodes two have to be there."""
+    """Drop overlapping faults, because two of the three nodes must stay up."""
     found: list[Event] = []
     for event in events:
         if not found or event.at_s > found[-1].at_s + found[-1].lasts_s + RECOVERY_S:
@@ -82,7 +82,7 @@ def machines(directory: Path, side: str) -> Machines:
 
 
 def make_staging(directory: Path, saved: Path) -> None:
-    """Give a ring that has files and a secret the data of the backup, as people do."""
+    """Create a ring with its own configuration and secret, and restore the backup into it."""
     with machines(directory, "staging") as empty:
         folder = empty.path
     for node in sorted(saved.iterdir()):
@@ -104,7 +104,7 @@ def teller(side: str, say: Callable[[str], None]) -> Callable[[str], None]:
 
 @contextmanager
 def marked() -> Iterator[None]:
-    """Clients that start in this block have the name of their ring in all that they write."""
+    """Make clients started in this block tag their writes with the name of their ring."""
 
     def mark(*, name: str, directory: str, **about: Any) -> Load:
         return Load(name=f"{Path(directory).name}-{name}", directory=directory, **about)
@@ -117,7 +117,7 @@ def marked() -> Iterator[None]:
 
 
 def seen_of_others(side: str, ring: Machines) -> list[str]:
-    """Keys of the other ring, and what is not as it was when there was one; in words."""
+    """Describe any keys of the other ring, and any changes to the initial data."""
     (other,) = {*SIDES} - {side}
     with ring.client(codec="utf8", timeout=30, r="all") as kv:
         keys = [entry.key for entry in kv.scan()]

@@ -1,7 +1,7 @@
-"""A history, played to the oracle of the simulator: what it accuses is what was promised wrongly.
+"""Checks a recorded history with the simulator's oracle.
 
-The oracle hears of each request when it began and when it ended, in the order in which that
-happened, as it does in a simulated world. Not judged here is what only disks and the wire show.
+The oracle is told of the start and end of each request in chronological order, as in a simulation.
+Invariants that require access to disks or the network are not checked here.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from dynamo.sim.promises.oracle import Oracle
 
 from .history import ALONE, DAMAGED, DELETE, GET, LOYAL, PUT, UPDATE, Call, Loss, Step, View
 
-QUORUM = 2  # of the three owners that every key has here
-# Beyond the tenth of its time that a call may be late: processes share two cores with others.
+QUORUM = 2  # of the three replicas that every key has here
+# A call may overrun its timeout by 10% plus this much, because the CPUs are shared.
 SLACK_US = 500_000
 
-Event = tuple[int, int, Callable[[], None]]  # when, 0 for what begins, what happens
+Event = tuple[int, int, Callable[[], None]]  # time, 0 for a start or 1 for an end, action
 
 
 class Verdict:
-    """Judges one run: `play`, then `rest`, and `violations` are complete."""
+    """Checks one run. Call `play`, then `rest`, then read `violations`."""
 
     def __init__(self) -> None:
         self.oracle = Oracle()
         self.counts: Counter[str] = Counter()
         self._world = SimpleNamespace(oracle=self.oracle, now_ms=0)
         self._merging = Merging(cast(Any, self._world))
-        self._last: dict[str, str] = {}  # key of a lone writer -> its last write, if acknowledged
+        self._last: dict[str, str] = {}  # single-writer key -> its last write, if acknowledged
         self._seen: dict[tuple[str, str], Seen] = {}  # user and key -> what a session has seen
 
     @property
@@ -43,7 +43,7 @@ class Verdict:
 
     @property
     def sentences(self) -> list[str]:
-        """The violations for people."""
+        """The violations as readable text."""
         return [
             f"{number} {name_of(key) + ': ' if key else ''}{text}"
             for number, key, text in self.violations
@@ -51,11 +51,11 @@ class Verdict:
 
     @property
     def keys(self) -> list[bytes]:
-        """All that were written to, full ones."""
+        """The full keys of all writes."""
         return self.oracle.keys()
 
     def play(self, calls: Iterable[Call], losses: Iterable[Loss] = ()) -> None:
-        """Take in what clients did while things went wrong."""
+        """Check what clients did while faults were active."""
         events: list[Event] = []
         for call in calls:
             events += self._events(call)
@@ -67,7 +67,7 @@ class Verdict:
         self.oracle.nothing_open(self._world.now_ms)
 
     def rest(self, views: Sequence[View]) -> None:
-        """Take in what was shown of every key when all was well again, and judge it."""
+        """Check the final value of every key after convergence."""
         by_key: dict[str, list[View]] = {}
         for view in views:
             by_key.setdefault(view.key, []).append(view)
@@ -82,7 +82,7 @@ class Verdict:
                 answers = {view.node: self._checked(key, cast(Any, view.shows)) for view in seen}
                 self.oracle.at_rest(key, answers, ())
 
-    # --- what happened ----------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def _events(self, call: Call) -> Iterator[Event]:
         tenth_us = (call.due_us - call.begun_us) // 10
@@ -130,7 +130,7 @@ class Verdict:
         key = merged_key(step.key) if update else key_of(step.key)
         seen = None if update else oracle.seen(key, step.over)
         write = oracle.writes.get(step.uid)
-        # Known already: the round before may have been stored, and this one has another context.
+        # A known write: its previous round may have been stored, and this one has a new context.
         again = write is not None
         if write is None:
             write = oracle.begin_write(key, step.uid, seen, self._now_ms, step.kind == DELETE)
@@ -169,7 +169,7 @@ class Verdict:
                 self.oracle.lone_read(key, uids, self._last[step.key], self._now_ms)
 
     def _on_session(self, call: Call, step: Step) -> None:
-        """What a session has written or was shown, its later reads show, or what covers it."""
+        """Check that a session's reads include, or supersede, everything it has written or read."""
         key, before = key_of(call.key), self._seen.get((call.who, call.key), 0)
         if step.kind == GET:
             self.oracle.session_read(call.who, key, step.shows, before, self._now_ms)
@@ -182,7 +182,7 @@ class Verdict:
         return uids
 
     def _checked(self, key: bytes, shows: Iterable[str]) -> list[str]:
-        """The writes that are shown, after a look at whether each had the bytes that were put."""
+        """Return the uids of the values read, reporting any that are corrupt."""
         uids = []
         for uid in shows:
             if uid.startswith(DAMAGED):

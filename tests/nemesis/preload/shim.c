@@ -1,14 +1,14 @@
-/* Clocks and disks that go wrong, in one process: loaded before libc's own functions.
+/* Injects clock and disk faults into one process, by overriding libc functions (LD_PRELOAD).
  *
- * A node whose configuration is .../n3/node.toml is told by the file .../n3/faults, which it maps:
+ * A node whose configuration is .../n3/node.toml maps the control file .../n3/faults:
  *
- *     i64 nanoseconds that the wall clock is off
- *     i64 errno of every fsync and fdatasync; 0: they work
- *     i64 bytes that the disk says are free; -1: the truth. With 0 every write to it fails, too
- *     i64 milliseconds that each of those syncs takes longer
- *     i64 nanoseconds for which the machine has stood still, unknown to its own clocks
- *     i64 errno of every write to a table of the store (*.sst); 0: they work
- *     i64 errno of every read of one
+ *     i64 offset of the wall clock, in nanoseconds
+ *     i64 errno of every fsync and fdatasync, or 0
+ *     i64 free bytes to report, or -1 for the real value. With 0, every write fails too
+ *     i64 extra milliseconds for each fsync and fdatasync
+ *     i64 nanoseconds for which the machine was suspended, which its clocks have missed
+ *     i64 errno of every write to a table of the store (*.sst), or 0
+ *     i64 errno of every read of a table, or 0
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -86,7 +86,7 @@ int statvfs(const char *path, struct statvfs *found) {
     return result;
 }
 
-/* Files of the store alone: a node's log and its sockets are written by the same function. */
+/* Only the store's files: a node's log and its sockets are written by the same function. */
 static int in_store(int file, int tables) {
     char name[64], path[4096];
     snprintf(name, sizeof name, "/proc/self/fd/%d", file);

@@ -1,8 +1,8 @@
-"""Python loads this by itself when a process of a run starts: connections go through `links`.
+"""Imported automatically by every process of a run, to route connections through `links`.
 
-Whoever connects to 127.0.0.1:7001 gets 127.1.S.1:7001 instead, where S says who it is: node n3 is
-3, clients are told by NEMESIS_SOURCE. So there is a proxy for each pair, though all know a node by
-one address, and neither node nor client has a setting for it.
+A connection to 127.0.0.1:7001 goes to 127.1.S.1:7001 instead, where S identifies the source: 3 for
+node n3, and NEMESIS_SOURCE for clients. Each pair thus has its own proxy, although every node has a
+single address and neither nodes nor clients have a proxy setting.
 """
 
 import os
@@ -28,7 +28,7 @@ def _detour(connect, source):
 
 
 def _shrink_caches():
-    """Have nodes write tables, and read them from the files, as they do with more data."""
+    """Make nodes write tables and read them from disk, as they do with more data."""
     from dynamo.storage import database
 
     database.MEMTABLE_BYTES = 256 << 10
