@@ -1,4 +1,4 @@
-"""`python -m tests.fuzz`: see the package."""
+"""Fuzz the parsers and message handlers with mutated input."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .feeding import FOUND, Figures, feed
 from .targets import TARGETS
 
 FINE, BROKEN, INTERRUPTED = 0, 1, 130
-PARTS = 8  # of a target's inputs, so that there is progress to be seen
+PARTS = 8  # batches per target, so that progress is visible
 UNITS = {"k": 1_000, "M": 1_000_000}
 
 
@@ -41,7 +41,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def number(text: str) -> int:
-    """200k, 5M or plain digits."""
+    """Parse 200k, 5M or plain digits."""
     unit = UNITS.get(text[-1:], 1)
     return int(float(text if unit == 1 else text[:-1]) * unit)
 

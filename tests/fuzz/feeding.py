@@ -1,4 +1,4 @@
-"""Feed one target, and say what came of it."""
+"""Run one fuzz target and collect its results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .mutation import pack, wrong
 from .targets import TARGETS
 
 FOUND = Path(__file__).with_name("found.jsonl")
-HUNG_S = 30  # for one input; a ring that goes through its messages takes one or two
+HUNG_S = 30  # per input; a ring needs one or two seconds for its messages
 BATCH = 500
 
 
@@ -26,7 +26,7 @@ class Hung(Exception):
 
 @dataclass
 class Figures:
-    """What became of some inputs. `findings`: where it broke -> [target, input in hex, error]."""
+    """Results of a fuzz run. `findings` maps a location to [target, input in hex, error]."""
 
     inputs: int = 0
     let_in: int = 0
@@ -36,7 +36,7 @@ class Figures:
     findings: dict[str, list[str]] = field(default_factory=dict)
 
     def add(self, other: Figures) -> None:
-        """Take in what another process has seen."""
+        """Add the results of another process."""
         self.inputs += other.inputs
         self.let_in += other.let_in
         self.seconds += other.seconds
@@ -46,7 +46,7 @@ class Figures:
 
 
 def feed(name: str, count: int, seed: str) -> Figures:
-    """Give a target so many inputs, none of them twice as a rule; the same ones for a seed."""
+    """Run a target on `count` inputs, which are determined by `seed`."""
     target, rng, found = TARGETS[name], random.Random(f"{name} {seed}"), Figures()
     samples = target.samples()
     signal.signal(signal.SIGALRM, _hung)
@@ -56,7 +56,7 @@ def feed(name: str, count: int, seed: str) -> Figures:
         if number % BATCH == 0 or target.each > 1:
             signal.alarm(HUNG_S)
         if number == count // 4:
-            before_kib = _memory_kib()  # by now everything that is kept is there
+            before_kib = _memory_kib()  # caches have filled by now
         data = rng.randbytes(8) if target.each > 1 else wrong(rng, rng.choice(samples))
         at_s = time.perf_counter()
         error = attempt(name, target.close(data), found)
@@ -72,7 +72,7 @@ def feed(name: str, count: int, seed: str) -> Figures:
 
 
 def attempt(name: str, data: bytes, found: Figures | None = None) -> tuple[str, str] | None:
-    """Feed one input; where it broke, and how, or None."""
+    """Run one input. Return the location and text of the error, or None."""
     target = TARGETS[name]
     try:
         if target.read(data) and found is not None:
@@ -85,12 +85,12 @@ def attempt(name: str, data: bytes, found: Figures | None = None) -> tuple[str, 
 
 
 def kept() -> list[list[str]]:
-    """Findings of before: target, input in hex, and what it did."""
+    """Return the saved findings: target, input in hex, and error."""
     return [json.loads(line) for line in FOUND.read_text("utf-8").splitlines()]
 
 
 def right(name: str) -> int:
-    """How many of a target's samples it takes as they are."""
+    """Return how many of a target's unmodified samples it accepts."""
     target = TARGETS[name]
     packed = [each if type(each) is bytes else pack(each) for each in target.samples()]
     return sum(bool(target.read(target.close(each))) for each in packed)

@@ -1,4 +1,4 @@
-"""One wrong input from one that is right: bytes changed here and there, or a value deep within."""
+"""Mutations of valid input, at the byte level or within a nested value."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ ODD_VALUES = (
     "x" * 300, [], [[]], [0], {}, {"a": 1}, [b"", 0, []],
 )  # fmt: skip
 EDITS_MAX = 3
-LONG_MAX = 4_096  # what is copied over and over stays below this
+LONG_MAX = 4_096  # slices are repeated only in inputs shorter than this
 
 
 def wrong(rng: random.Random, sample: Any) -> bytes:
-    """Bytes near those of a sample; one that is bytes already is changed as it is."""
+    """Return a mutation of a sample. A bytes sample is mutated at the byte level only."""
     if type(sample) is bytes:
         return broken(rng, sample)
     for _ in range(rng.randrange(EDITS_MAX)):
@@ -49,7 +49,7 @@ def wrong(rng: random.Random, sample: Any) -> bytes:
 
 
 def broken(rng: random.Random, data: bytes) -> bytes:
-    """`data` after one edit or a few: bits, bytes, and slices lost, doubled or moved."""
+    """Return `data` with a few edits: changed bits or bytes, and deleted or repeated slices."""
     found = bytearray(data)
     for _ in range(1 + rng.randrange(EDITS_MAX)):
         size = len(found)
@@ -72,7 +72,7 @@ def broken(rng: random.Random, data: bytes) -> bytes:
 
 
 def bent(rng: random.Random, value: Any) -> Any:
-    """`value` with one thing in it that is another one, lost, doubled or moved."""
+    """Return `value` with one nested item replaced, deleted, repeated or moved."""
     kind = type(value)
     if kind in (list, tuple) and value:
         return _bent_list(rng, list(value))

@@ -1,7 +1,7 @@
-"""Rings, and clients, that are told wrong things: nothing may break, or grow without end.
+"""Rings and clients under invalid messages: nothing may crash or grow without bound.
 
-Clients may say what they like: what others have stored stays, and every node keeps its promises. A
-node is trusted with the ring, so what a hostile one says may do harm; but nobody falls over it.
+No client request may affect other clients' data or break a node's invariants. Peers are trusted
+with the cluster state, so a hostile peer can do harm, but it must not crash a node.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from tests.support.hand import Hand
 from . import traffic
 from .mutation import bent
 
-ALIKE = 0.4  # of all messages, which are right in themselves, and come at a wrong time
+ALIKE = 0.4  # share of messages that are valid but arrive out of order
 EVENTS_MAX, PENDING_MAX = 1_000, 200
 HONEST = "of somebody else"
 
 
 def altered(rng: random.Random, message: Message, allowed: Any) -> Message | None:
-    """A message of the same kind that a receiver would take from the wire, None if it would not."""
+    """Return a mutated message of the same type, or None if the frame decoder rejects it."""
     number, *fields = traffic.plain(message)
     for _ in range(rng.randrange(3)):
         at = rng.randrange(len(fields))
@@ -41,7 +41,7 @@ def altered(rng: random.Random, message: Message, allowed: Any) -> Message | Non
     return found[3][0] if found[3] else None
 
 
-# --- Items of the ring ----------------------------------------------------------------------------
+# --- Cluster state items --------------------------------------------------------------------------
 
 
 def items() -> list[Any]:
@@ -52,7 +52,7 @@ def items() -> list[Any]:
 
 
 class Listener:
-    """A node that is told items, and is another one now and then, as it would fill up."""
+    """A node that receives items. It is replaced periodically, because it would fill up."""
 
     def __init__(self) -> None:
         self.left = 0
@@ -69,7 +69,7 @@ LISTENER = Listener()
 
 
 def take_item(entry: Any) -> bool:
-    """Whether a node takes an item for one."""
+    """Return whether a node accepts `entry` as a valid item."""
     return type(entry) is list and len(entry) == 2 and LISTENER.take(entry)
 
 
@@ -77,7 +77,7 @@ def take_item(entry: Any) -> bool:
 
 
 def play(seed: bytes, sequences: int, hostile_peers: bool) -> bool:
-    """Sequences of messages, right, wrong, and at the wrong time, to the nodes of one ring."""
+    """Send sequences of valid, mutated and out-of-order messages to the nodes of one ring."""
     rng = random.Random(seed)
     hand = traffic.busy_ring()
     assert isinstance(hand.put(hand.names[0], "stays", key=HONEST), m.PutOk)
@@ -108,7 +108,7 @@ def play(seed: bytes, sequences: int, hostile_peers: bool) -> bool:
 
 
 def _in_flight(rng: random.Random, src: str, dst: str, message: Message) -> traffic.Sent:
-    """What a node says now and then instead of an answer that somebody waits for."""
+    """Occasionally mutate a peer message that is in flight."""
     if src == "client" or rng.random() < 0.8:
         return src, dst, message
     return src, dst, altered(rng, message, m.FROM_PEER) or message
@@ -127,7 +127,7 @@ ANSWERS = {
 
 
 def answer(seed: bytes, sequences: int) -> bool:
-    """A client whose nodes answer anything. Each of its requests ends by its deadline (CL1)."""
+    """Give a client arbitrary responses. Each request must end by its deadline (CL1)."""
     rng = random.Random(seed)
     session, now = Engine(("10.0.0.1:7001",), rng), 1_000
     for i in range(sequences):
@@ -151,7 +151,7 @@ def answer(seed: bytes, sequences: int) -> bool:
 
 
 def _reply(rng: random.Random, asked: Message) -> Message | None:
-    """To the right request, as whatever has another number is passed over."""
+    """Return a possibly mutated response with the right request id; other ids are ignored."""
     right = ANSWERS[type(asked)]
     if rng.random() < 0.2:
         right = failed(0, rng.randrange(20), maybe=rng.randrange(2))

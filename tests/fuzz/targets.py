@@ -1,4 +1,4 @@
-"""Everything that reads what others have written, with right input for it, and how it refuses."""
+"""Fuzz targets: every parser of external input, with valid samples and its expected errors."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ from .mutation import pack
 
 unpack = msgspec.msgpack.decode
 HEAD = b"dy\x01\0"
-SEQUENCES = 200  # of messages that one ring goes through
+SEQUENCES = 200  # message sequences per ring
 
 ALL = frozenset(m.KINDS.values())
 
 
 class Target(NamedTuple):
-    """What is fed. `read` says whether the input was let in; whatever it raises is a finding."""
+    """A fuzz target. `read` returns whether it accepted the input; any exception is a finding."""
 
     about: str
-    samples: Callable[[], list[Any]]  # right ones: bytes, or what MessagePack packs
+    samples: Callable[[], list[Any]]  # valid inputs: bytes, or values for MessagePack
     read: Callable[[bytes], bool]
-    close: Callable[[bytes], bytes] = bytes  # what belongs around the bytes, such as a checksum
-    share: int = 1  # as slow as so many others: it gets so many times fewer inputs
+    close: Callable[[bytes], bytes] = bytes  # adds any framing, such as a checksum
+    share: int = 1  # relative cost: it gets this many times fewer inputs
     each: int = 1  # sequences of messages in one input
 
 
@@ -54,7 +54,7 @@ TARGETS: dict[str, Target] = {}
 
 
 def target(about: str, samples: Callable[[], list[Any]], **more: Any) -> Callable[..., Any]:
-    """Register a reader under its name."""
+    """Register a function as a target under its own name."""
 
     def register(read: Callable[[bytes], bool]) -> Callable[[bytes], bool]:
         TARGETS[read.__name__] = Target(about, samples, read, **more)
@@ -63,7 +63,7 @@ def target(about: str, samples: Callable[[], list[Any]], **more: Any) -> Callabl
     return register
 
 
-# --- Between nodes, and from clients --------------------------------------------------------------
+# --- Input from peers and clients -----------------------------------------------------------------
 
 
 def _framed(body: bytes) -> bytes:
@@ -154,10 +154,10 @@ def item(data: bytes) -> bool:
     try:
         return rings.take_item(unpack(data))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return False  # frames have been unpacked before
+        return False  # the frame decoder would have rejected it
 
 
-# --- What people and applications hand over -----------------------------------------------------
+# --- Input from operators and applications ------------------------------------------------------
 
 
 def _contexts() -> list[Any]:
@@ -189,7 +189,7 @@ def token(data: bytes) -> bool:
             let_in += 1
         except (ValueError, ConfigurationError):
             pass
-    return let_in > 1  # a cursor may begin anywhere
+    return let_in > 1  # any bytes make a valid cursor, so it does not count
 
 
 def _cursor(text: str) -> Any:

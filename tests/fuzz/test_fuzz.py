@@ -1,6 +1,6 @@
-"""Nothing that reads what others have written falls over it: some wrong inputs for each reader.
+"""A short fuzz run of every target, and regression tests for earlier findings.
 
-python -m tests.fuzz run --inputs 5M       for longer: see there
+For longer runs, use `python -m tests.fuzz run --inputs 5M`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ INPUTS = 6_000
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_is_wrong_is_refused_as_callers_expect(name: str) -> None:
+def test_invalid_input_raises_only_the_expected_errors(name: str) -> None:
     target = TARGETS[name]
     assert feeding.right(name), "not even what is right is let in"
     found = feeding.feed(name, max(1, INPUTS // (target.share * target.each)), "tests")
@@ -22,6 +22,6 @@ def test_what_is_wrong_is_refused_as_callers_expect(name: str) -> None:
 
 
 @pytest.mark.parametrize("finding", feeding.kept(), ids=lambda finding: finding[2])
-def test_what_once_broke_something_does_not_any_more(finding: list[str]) -> None:
+def test_earlier_finding_stays_fixed(finding: list[str]) -> None:
     name, data, _ = finding
     assert feeding.attempt(name, bytes.fromhex(data)) is None

@@ -1,4 +1,4 @@
-"""What goes through a small ring that has a little of everything to do: the right input."""
+"""Valid samples: the traffic of a small ring with a varied workload."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from dynamo.core.values import convergent as cv
 from dynamo.core.values.records import CHECK_BYTES
 from tests.support.hand import Hand
 
-Sent = tuple[str, str, Message]  # sender, "client" for all clients; receiver; message
+Sent = tuple[str, str, Message]  # sender ("client" for any client), receiver, message
 CONFIG = {"exchange_ms": 60, "gossip_ms": 50, "timeout_ms_max": 1_000}
 KEYS = ("k0", "k1", "k2", "k3", "hits", "tags", "maps")
-ALIKE_MAX = 12  # messages kept of one kind
+ALIKE_MAX = 12  # messages kept per type
 WHATS = ("status", "ring", "keys", "buckets", "roots", "repair", "gossip", "tasks")
 CHANGES = (
     ("stage", {"verb": "reweight", "node": "n1", "weight": 2}),
@@ -27,7 +27,7 @@ CHANGES = (
 
 
 def busy_ring() -> Hand:
-    """A ring that has rows, tombstones, siblings and values that merge."""
+    """Return a ring with rows, tombstones, siblings and CRDTs."""
     hand = Hand(**CONFIG)
     first, second, _ = hand.names
     for i in range(6):
@@ -43,19 +43,19 @@ def busy_ring() -> Hand:
 
 
 def plain(message: Message) -> list[Any]:
-    """A message as it is on the wire: its number and its fields, for others to spoil."""
+    """Return a message in wire form, as its type number and fields, for mutation."""
     found: list[Any] = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
     return found
 
 
 def objects() -> list[bytes]:
-    """What a store holds of each key."""
+    """Return the stored object of each key."""
     hand = busy_ring()
     return [hand.record(hand.names[0], key)[CHECK_BYTES:] for key in KEYS]
 
 
 def requests(hand: Hand) -> list[Sent]:
-    """One of everything that clients ask for."""
+    """Return a sample of client requests."""
     via, full = hand.names[0], hand.full("k1")
     context, put_id = hand.context(via, "k1"), bytes(range(16))
     update = msgspec.msgpack.encode([cv.SET, [[[], cv.ADD, b"\x01\xa3jam"]]])
@@ -78,7 +78,7 @@ def requests(hand: Hand) -> list[Sent]:
 
 @cache
 def recorded() -> tuple[Sent, ...]:
-    """Some of each kind of message, from a ring in which one node is away for a while."""
+    """Return a few messages of each type, from a ring in which one node is briefly isolated."""
     hand = busy_ring()
     first, _, third = hand.names
     hand.isolate(third)
