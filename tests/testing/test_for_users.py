@@ -1,4 +1,4 @@
-"""`dynamo.sim.Ring` as the developer of an application uses it, the example of the manual first."""
+"""`dynamo.sim.Ring` as application developers use it, starting with the manual's example."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dynamo.sim.ring import PLANS
 from dynamo.testing import actors
 from tests.support.pages import DOCS, ROOT, blocks
 
-# The example of the manual, word for word; `test_the_manual_shows_this_example` compares.
+# The manual's example, verbatim; `test_the_manual_shows_this_example` checks that.
 EXAMPLE = """\
 import dynamo
 import dynamo.sim
@@ -69,7 +69,7 @@ USER: dict[str, Any] = {}
 exec(compile(EXAMPLE, "the example of the manual", "exec"), USER)
 
 
-def test_the_example_passes_with_the_merge_function_that_is_right(
+def test_example_passes_with_the_correct_merge_function(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("DYNAMO_SEED", raising=False)
@@ -84,7 +84,7 @@ def failed(seed: int, merge: str) -> AssertionError | None:
     return None
 
 
-def test_the_example_fails_with_the_wrong_one_names_the_seed_and_passes_when_mended() -> None:
+def test_example_with_a_wrong_merge_function_fails_with_seed_and_history() -> None:
     failures = {seed: error for seed in range(10) if (error := failed(seed, "longest"))}
     assert failures
     seed, error = next(iter(failures.items()))
@@ -103,7 +103,7 @@ def test_the_manual_shows_this_example() -> None:
     assert EXAMPLE in [block.text for block in blocks((DOCS / "testing.md").read_text("utf-8"))]
 
 
-# --- The same seed, the same run --------------------------------------------------------------
+# --- Determinism ------------------------------------------------------------------------------
 
 RUN = """
 import sys
@@ -114,7 +114,7 @@ print(everything({seed}, {faults!r}))
 
 
 def everything(seed: int, faults: str) -> str:
-    """The digest of a run in which much happens: threads, tasks, faults, merges."""
+    """Return the digest of a run with threads, tasks, faults and merges."""
 
     def add(kv: dynamo.Client) -> None:
         for number in range(3):
@@ -133,7 +133,7 @@ def everything(seed: int, faults: str) -> str:
         return f"{ring.world.digest} {held} {ring.now}"
 
 
-def test_a_seed_gives_one_run_in_every_process_and_under_every_hash_seed() -> None:
+def test_seed_gives_the_same_run_in_any_process_and_under_any_hash_seed() -> None:
     here = everything(3, "storm")
     assert everything(3, "storm") == here
     assert everything(4, "storm") != here
@@ -159,7 +159,7 @@ def test_seeds_can_be_narrowed_to_the_one_that_failed(monkeypatch: pytest.Monkey
 # --- Virtual time -----------------------------------------------------------------------------
 
 
-def test_time_passes_for_the_ring_and_not_for_us() -> None:
+def test_virtual_time_passes_faster_than_real_time() -> None:
     began = time.monotonic()
     with dynamo.sim.Ring(seed=1) as ring, ring.client() as kv:
         kv["a"] = 1
@@ -170,7 +170,7 @@ def test_time_passes_for_the_ring_and_not_for_us() -> None:
     assert time.monotonic() - began < 30
 
 
-def test_a_value_with_a_ttl_is_gone_when_its_virtual_time_is_over() -> None:
+def test_value_expires_in_virtual_time() -> None:
     with dynamo.sim.Ring(seed=1) as ring, ring.client() as kv:
         kv.put("session", "open", ttl=60)
         ring.advance(59)
@@ -217,10 +217,10 @@ def test_a_ring_that_is_made_inside_a_deadline_block_is_limited_by_it() -> None:
             kv.get("a")
 
 
-# --- On either kind of ring ---
+# --- Parity with real rings ---
 
 
-def test_a_test_can_switch_between_this_ring_and_real_processes() -> None:
+def test_simulated_and_real_rings_have_the_same_method_signatures() -> None:
     real, simulated = dynamo.embedded.ring.Ring, dynamo.sim.Ring
     for name in (
         *("client", "async_client", "kill", "stop", "start", "pause", "resume", "partition"),
@@ -233,14 +233,14 @@ def test_a_test_can_switch_between_this_ring_and_real_processes() -> None:
         }, name
 
 
-# --- What can be done to it -------------------------------------------------------------------
+# --- Faults -----------------------------------------------------------------------------------
 
 
-def test_a_dead_node_is_missed_and_catches_up() -> None:
+def test_killed_node_is_reported_down_and_catches_up_after_a_restart() -> None:
     with dynamo.sim.Ring(nodes=3, seed=2) as ring, ring.client() as kv:
         kv.put_many({f"k{n}": n for n in range(20)}, raise_on_error=True)
         ring.kill("n2")
-        ring.kill("n2")  # again: nothing happens
+        ring.kill("n2")  # killing it twice is harmless
         kv.put_many({f"k{n}": -n for n in range(20)}, raise_on_error=True)
         ring.advance(5)
         assert {node["name"]: node["state"] for node in ring.status()["nodes"]}["n2"] == "down"
@@ -257,7 +257,7 @@ def test_a_dead_node_is_missed_and_catches_up() -> None:
         assert found == {f"k{n}": -n for n in range(20)}
 
 
-def test_a_wiped_node_is_filled_again_and_a_stopped_one_comes_back() -> None:
+def test_wiped_and_stopped_nodes_recover() -> None:
     with dynamo.sim.Ring(nodes=3, seed=2) as ring, ring.client() as kv:
         kv["a"] = 1
         ring.wipe("n1")
@@ -279,7 +279,7 @@ def test_a_partition_keeps_both_sides_writable_until_it_heals() -> None:
         assert sorted(kv.read("cart", r="all").siblings) == ["jam", "tea"]
 
 
-def test_what_the_test_has_stopped_stays_stopped_whatever_faults_come_and_go() -> None:
+def test_random_faults_do_not_undo_explicit_kills_and_partitions() -> None:
     with dynamo.sim.Ring(nodes=5, seed=2, faults="storm") as ring:
         ring.kill("n1")
         ring.partition({"n2"})
@@ -337,13 +337,13 @@ def test_nothing_acknowledged_in_a_storm_is_missing_after_it(seed: int) -> None:
         ({"nodes": 2, "r": 3}, "r=3 can never be met by 2 nodes"),
     ],
 )
-def test_what_cannot_work_is_refused_at_once(arguments: dict[str, Any], sentence: str) -> None:
+def test_invalid_ring_arguments_are_rejected(arguments: dict[str, Any], sentence: str) -> None:
     with pytest.raises(dynamo.ConfigurationError) as caught:
         dynamo.sim.Ring(**arguments)
     assert sentence in str(caught.value)
 
 
-def test_names_that_are_not_in_the_ring_and_rings_that_are_not_open_are_refused() -> None:
+def test_unknown_node_names_and_closed_rings_are_rejected() -> None:
     ring = dynamo.sim.Ring()
     with pytest.raises(RuntimeError, match="this ring is not open"):
         ring.client()
@@ -362,16 +362,16 @@ def test_names_that_are_not_in_the_ring_and_rings_that_are_not_open_are_refused(
         kv.get("a")
 
 
-# --- Several at once --------------------------------------------------------------------------
+# --- Concurrency ------------------------------------------------------------------------------
 
 
-def test_functions_are_interleaved_at_their_calls_and_nowhere_else() -> None:
+def test_functions_are_interleaved_only_at_client_calls() -> None:
     log: list[str] = []
 
     def actor(name: str) -> Any:
         def act(kv: dynamo.Client) -> str:
             for _ in range(3):
-                log.append(f"{name} begins")  # no call between these two, so nobody comes between
+                log.append(f"{name} begins")  # no client call here, so no switch
                 log.append(f"{name} calls")
                 kv.put(name, 1)
             return name
@@ -390,7 +390,7 @@ def test_functions_are_interleaved_at_their_calls_and_nowhere_else() -> None:
     )
 
 
-def test_advance_makes_only_the_function_wait_that_calls_it() -> None:
+def test_advance_suspends_only_its_caller() -> None:
     woken: list[str] = []
 
     with dynamo.sim.Ring(seed=5) as ring:
@@ -408,7 +408,7 @@ def test_advance_makes_only_the_function_wait_that_calls_it() -> None:
         assert 10.3 <= ring.now < 10.4
 
 
-def test_the_first_failure_stops_the_others_and_is_raised_itself() -> None:
+def test_first_exception_stops_the_other_functions_and_propagates() -> None:
     cleaned_up: list[str] = []
 
     def fails(kv: dynamo.Client) -> None:
@@ -433,7 +433,7 @@ def test_the_first_failure_stops_the_others_and_is_raised_itself() -> None:
     assert threading.active_count() == before
 
 
-def test_a_function_that_waits_for_another_one_is_found_out(
+def test_function_blocked_on_a_lock_raises_stuck_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(actors, "TURN_S_MAX", 0.2)
@@ -455,7 +455,7 @@ def test_a_function_that_waits_for_another_one_is_found_out(
             ring.run(waits_for_it)
 
 
-def test_threads_of_ones_own_are_refused() -> None:
+def test_foreign_threads_and_nested_runs_are_rejected() -> None:
     caught: list[BaseException] = []
 
     with dynamo.sim.Ring(seed=5) as ring, ring.client() as kv:
@@ -513,7 +513,7 @@ def test_asyncio_clients_share_the_virtual_time_of_their_loop() -> None:
     assert time.monotonic() - began < 60
 
 
-def test_a_task_that_waits_for_the_world_outside_is_found_out() -> None:
+def test_task_waiting_on_an_external_event_is_reported_as_a_deadlock() -> None:
     async def waits(kv: dynamo.AsyncClient) -> None:
         await asyncio.Event().wait()
 

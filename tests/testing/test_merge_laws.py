@@ -1,4 +1,4 @@
-"""`check_merge`: it finds what breaks a law, shows little of it, and passes what obeys."""
+"""`check_merge`: it accepts valid merge functions and shows small counterexamples for others."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def caught(*args: Any) -> list[str]:
         ),
     ],
 )
-def test_what_obeys_the_laws_passes(merge: Any, examples: tuple[Any, ...]) -> None:
+def test_valid_merge_function_passes(merge: Any, examples: tuple[Any, ...]) -> None:
     check_merge(merge, *examples)
 
 
@@ -90,11 +90,11 @@ def test_each_broken_law_is_shown_with_small_values() -> None:
     assert "not commutative" in caught(dynamo.merge.newest, *CARTS)[0]
 
 
-def test_a_merge_that_changes_its_arguments_is_told_so() -> None:
+def test_merge_that_mutates_its_arguments_is_reported() -> None:
     assert caught(taking_in, *CARTS)[0].startswith("taking_in mutates its arguments")
 
 
-def test_an_error_of_the_merge_names_the_values() -> None:
+def test_exception_from_the_merge_function_names_its_arguments() -> None:
     with pytest.raises(KeyError) as failure:
         check_merge(lambda users: max(users, key=lambda user: user["at"]), {"at": 1}, {"name": 1})
     assert "[{'at': 1}, {'name': 1}]" in failure.value.__notes__[0]

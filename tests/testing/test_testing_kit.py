@@ -1,7 +1,7 @@
-"""`dynamo.testing`: fakes that do what they are told, exactly as a ring would; and the fixtures.
+"""`dynamo.testing`: scriptable fake clients that behave like a ring, and the pytest fixtures.
 
-The parity tests run one list of scenarios against a fake, a simulated ring and, marked `net`, real
-processes: what a scenario observes must be the same everywhere.
+The parity tests run the same scenarios against a fake, a simulated ring and real processes (marked
+`net`). Each scenario must observe the same results on all three.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class User:
 
 
 def failure(call: Callable[[], Any]) -> tuple[Any, ...]:
-    """What a caller can act on in an error."""
+    """Return the fields of a call's error that a caller can act on."""
     try:
         return ("no error", call())
     except dynamo.OperationError as error:
@@ -221,7 +221,7 @@ def on_a_fake(scenario: Callable[[dynamo.Client], Any]) -> Any:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
-def test_a_fake_does_what_a_simulated_ring_does(scenario: Callable[[dynamo.Client], Any]) -> None:
+def test_fake_matches_a_simulated_ring(scenario: Callable[[dynamo.Client], Any]) -> None:
     with dynamo.sim.Ring(seed=1) as ring, ring.client() as kv:
         assert on_a_fake(scenario) == scenario(kv)
 
@@ -233,7 +233,7 @@ def processes() -> Iterator[Any]:
 
 
 @pytest.mark.net
-def test_a_fake_does_what_real_nodes_do(processes: Any) -> None:
+def test_fake_matches_real_nodes(processes: Any) -> None:
     for scenario in SCENARIOS:
         with processes.client(timeout=10) as kv:
             bucket = kv.bucket(scenario.__name__)
@@ -243,13 +243,13 @@ def test_a_fake_does_what_real_nodes_do(processes: Any) -> None:
                 bad_input_gets_the_same_error,
                 values_come_back,
             ):
-                bucket = kv  # they go to the default bucket themselves
+                bucket = kv  # these scenarios choose their own buckets
             for entry in bucket.scan():
                 bucket.delete(entry.key, context=entry.context)
             assert scenario(bucket) == on_a_fake(scenario), scenario.__name__
 
 
-# --- What a fake can be told ------------------------------------------------------------------
+# --- Scripting a fake -------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -257,7 +257,7 @@ def fake() -> FakeClient:
     return FakeClient()
 
 
-def test_a_conflict_is_there_and_heals_by_the_merge_function(fake: FakeClient) -> None:
+def test_injected_conflict_is_resolved_by_the_merge_function(fake: FakeClient) -> None:
     carts = fake.bucket("carts", merge=dynamo.merge.union)
     carts["7"] = ["tea"]
     carts.conflict("7", ["tea", "jam"], ["tea", "milk"])
@@ -268,7 +268,9 @@ def test_a_conflict_is_there_and_heals_by_the_merge_function(fake: FakeClient) -
 
 
 @pytest.mark.parametrize("applied", [True, False])
-def test_a_timeout_is_of_unknown_outcome_whatever_happened(fake: FakeClient, applied: bool) -> None:
+def test_injected_timeout_is_maybe_applied_whether_or_not_it_was(
+    fake: FakeClient, applied: bool
+) -> None:
     fake["k"] = 1
     fake.time_out("k", applied=applied)
     began = time.monotonic()
@@ -289,7 +291,7 @@ def test_a_timeout_is_of_unknown_outcome_whatever_happened(fake: FakeClient, app
     assert fake["k"] == (2 if applied else 1)
 
 
-def test_without_a_word_on_it_a_timeout_has_happened_as_often_as_not() -> None:
+def test_injected_timeout_is_applied_at_random_by_default() -> None:
     found = []
     for seed in range(20):
         fake = FakeClient(seed=seed)
@@ -301,7 +303,7 @@ def test_without_a_word_on_it_a_timeout_has_happened_as_often_as_not() -> None:
     assert found.count(None) > 3
 
 
-def test_a_counter_that_retries_without_thinking_counts_twice(fake: FakeClient) -> None:
+def test_naive_retry_after_a_timeout_counts_twice(fake: FakeClient) -> None:
     def visit(kv: dynamo.Client) -> None:
         try:
             kv.modify("visits", lambda n: n + 1, 0)
@@ -310,7 +312,7 @@ def test_a_counter_that_retries_without_thinking_counts_twice(fake: FakeClient) 
 
     fake.time_out("visits", applied=True, op="put")
     visit(fake)
-    assert fake["visits"] == 2  # the test that its author should have written
+    assert fake["visits"] == 2  # the bug that the fake is meant to expose
 
 
 @pytest.mark.parametrize(
@@ -330,7 +332,7 @@ def test_a_counter_that_retries_without_thinking_counts_twice(fake: FakeClient) 
         (ZeroDivisionError, None),
     ],
 )
-def test_failures_are_the_real_classes_and_nothing_was_done(
+def test_injected_failure_raises_the_real_class_and_applies_nothing(
     fake: FakeClient, error: type[Exception], retryable: bool | None
 ) -> None:
     fake.fail("k", error, times=2)
@@ -352,7 +354,7 @@ def test_an_exception_object_is_raised_as_it_is(fake: FakeClient) -> None:
     assert caught.value is told
 
 
-def test_somebody_else_may_be_quicker(fake: FakeClient) -> None:
+def test_overtake_injects_a_concurrent_write(fake: FakeClient) -> None:
     fake["stock"] = 5
     fake.overtake("stock", 3)
     assert fake.modify("stock", lambda n: n - 1) == 2
@@ -384,7 +386,7 @@ def test_deadlines_and_expiry_follow_the_virtual_clock(fake: FakeClient) -> None
     assert fake.get("k") is None
 
 
-def test_rules_say_for_which_key_which_call_and_how_often(fake: FakeClient) -> None:
+def test_rules_match_by_key_operation_and_count(fake: FakeClient) -> None:
     fake.fail("k", dynamo.Overloaded, times=2, op="put")
     other = fake.bucket("other")
     other["k"] = 1
@@ -413,7 +415,7 @@ def test_rules_say_for_which_key_which_call_and_how_often(fake: FakeClient) -> N
         (lambda fake: FakeClient(tmeout=1), "did you mean 'timeout'"),
     ],
 )
-def test_what_cannot_be_told_is_refused(
+def test_invalid_fake_instructions_are_rejected(
     fake: FakeClient, tell: Callable[[FakeClient], Any], sentence: str
 ) -> None:
     with pytest.raises(dynamo.ConfigurationError) as caught:
@@ -421,7 +423,7 @@ def test_what_cannot_be_told_is_refused(
     assert sentence in str(caught.value)
 
 
-def test_calls_show_values_as_their_bucket_reads_them(fake: FakeClient) -> None:
+def test_recorded_calls_hold_decoded_values(fake: FakeClient) -> None:
     users = fake.bucket("users", type=User)
     users["ada"] = User("Ada")
     users.delete("ada")
@@ -434,14 +436,14 @@ def test_calls_show_values_as_their_bucket_reads_them(fake: FakeClient) -> None:
     ]
 
 
-def test_a_closed_fake_refuses_as_a_client_does() -> None:
+def test_closed_fake_raises_client_closed() -> None:
     with FakeClient() as fake:
         fake["k"] = 1
     with pytest.raises(dynamo.ClientClosed):
         fake.get("k")
 
 
-def test_the_asyncio_twin_is_told_the_same_things() -> None:
+def test_async_fake_supports_the_same_instructions() -> None:
     async def scenario() -> None:
         async with FakeAsyncClient(merge=dynamo.merge.union) as fake:
             await fake.put("cart", ["tea"])
@@ -467,13 +469,13 @@ def test_the_asyncio_twin_is_told_the_same_things() -> None:
 # --- Fixtures ---------------------------------------------------------------------------------
 
 
-def test_the_fixture_for_a_fake(dynamo_fake: FakeClient) -> None:
+def test_dynamo_fake_fixture(dynamo_fake: FakeClient) -> None:
     dynamo_fake.conflict("k", 1, 2)
     assert dynamo_fake.get("k", merge=max) == 2
 
 
 @pytest.mark.dynamo_sim(nodes=5, faults="none")
-def test_the_fixture_for_a_simulated_ring(dynamo_sim: dynamo.sim.Ring, dynamo_seed: int) -> None:
+def test_dynamo_sim_fixture(dynamo_sim: dynamo.sim.Ring, dynamo_seed: int) -> None:
     assert dynamo_sim.nodes == ["n1", "n2", "n3", "n4", "n5"]
     assert dynamo_sim.faults == "none"
     assert dynamo_sim.seed == dynamo_seed
@@ -520,7 +522,7 @@ def test_own_bucket(dynamo_kv, dynamo_ring, number):
 
 
 def of_a_user(tmp_path: Path, text: str, *options: str) -> str:
-    """Run the tests of somebody who has dynamo installed; `-p` stands for the entry point."""
+    """Run a user's test file and return the output. `-p` replaces the plugin's entry point."""
     (tmp_path / "test_of_a_user.py").write_text(text)
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
     environment = {name: text for name, text in os.environ.items() if name != "DYNAMO_SEED"}
@@ -535,7 +537,7 @@ def of_a_user(tmp_path: Path, text: str, *options: str) -> str:
     return done.stdout + done.stderr
 
 
-def test_users_pay_nothing_and_see_the_seed_of_a_failure(tmp_path: Path) -> None:
+def test_plugin_imports_lazily_and_reports_the_seed_of_a_failure(tmp_path: Path) -> None:
     told = of_a_user(tmp_path, OF_A_USER.replace("{count}", "9"))
     assert "1 failed, 4 passed" in told, told
     assert "dynamo: dynamo.sim.Ring(nodes=3, seed=" in told
@@ -543,13 +545,13 @@ def test_users_pay_nothing_and_see_the_seed_of_a_failure(tmp_path: Path) -> None
     assert "the history of 'k' in bucket 'default'" in told
 
 
-def test_one_seed_can_be_asked_for(tmp_path: Path) -> None:
+def test_dynamo_seed_option_selects_one_seed(tmp_path: Path) -> None:
     told = of_a_user(tmp_path, OF_A_USER.replace("{count}", "1"), "--dynamo-seed", "77")
     assert "1 failed, 4 passed" in told, told
     assert "dynamo: dynamo.sim.Ring(nodes=3, seed=77, faults='mild')" in told
 
 
 @pytest.mark.net
-def test_each_test_on_real_nodes_has_its_own_bucket_and_a_whole_ring(tmp_path: Path) -> None:
+def test_each_test_on_real_nodes_gets_its_own_bucket_and_a_healthy_ring(tmp_path: Path) -> None:
     told = of_a_user(tmp_path, OF_A_USER_WITH_NODES)
     assert "2 passed" in told, told
