@@ -30,6 +30,16 @@ from __future__ import annotations
 
 # Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
-    "admin", "rebalancing", "antientropy", "tombstones", "coordinator", "safety", "hints", "rows",
-    "cluster", "values", "quorum", "base",
-)  # fmt: skip
+    "admin",
+    "rebalancing",
+    "antientropy",
+    "tombstones",
+    "coordinator",
+    "safety",
+    "hints",
+    "rows",
+    "cluster",
+    "values",
+    "quorum",
+    "base",
+)

@@ -42,8 +42,16 @@ if TYPE_CHECKING:
 
 # Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
-    "campaigns", "zoo", "runs", "clients", "admin", "failures", "cluster", "promises", "hardware",
-)  # fmt: skip
+    "campaigns",
+    "zoo",
+    "runs",
+    "clients",
+    "admin",
+    "failures",
+    "cluster",
+    "promises",
+    "hardware",
+)
 
 __all__ = [
     "Draw",

@@ -70,18 +70,32 @@ CALM = Weather(delay_ms=1, jitter_ms=3)
 PLANS = {
     "none": Plan((), 0, 0, CALM),
     "mild": Plan(
-        ("kill", "pause", "split", "slow"), 200, 600,
+        ("kill", "pause", "split", "slow"),
+        200,
+        600,
         Weather(delay_ms=1, jitter_ms=5, straggle=0.01, straggle_ms=100),
     ),
     "storm": Plan(
         (
-            "kill", "after", "sending", "blackout", "pause", "split", "ring", "deaf", "mute",
-            "slow", "wipe", "torn", "skew",
+            "kill",
+            "after",
+            "sending",
+            "blackout",
+            "pause",
+            "split",
+            "ring",
+            "deaf",
+            "mute",
+            "slow",
+            "wipe",
+            "torn",
+            "skew",
         ),
-        120, 1_000,
+        120,
+        1_000,
         Weather(delay_ms=1, jitter_ms=10, loss=0.02, double=0.02, straggle=0.02, straggle_ms=200),
     ),
-}  # fmt: skip
+}
 
 
 def plan(faults: str | Sequence[str]) -> Plan:
@@ -263,7 +277,7 @@ class Stage:
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the ring was created."""
+        """Virtual seconds since the ring was made."""
         return self.world.now_ms / 1000
 
     def advance(self, seconds: float) -> None:

@@ -59,9 +59,13 @@ class Told(Operations[T]):
         return cast(FakeDriver, self._core.driver)
 
     def _tell(
-        self, text: str, key: Key | None, op: str | None, times: int | None,
+        self,
+        text: str,
+        key: Key | None,
+        op: str | None,
+        times: int | None,
         act: Callable[[Op], Any],
-    ) -> None:  # fmt: skip
+    ) -> None:
         if op is not None and op not in _OPS:
             raise ConfigurationError(f"op must be 'get', 'put', 'delete' or 'range', not {op!r}")
         if times is not None and (type(times) is not int or times < 1):

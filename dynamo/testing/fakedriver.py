@@ -45,13 +45,25 @@ _CODES: dict[type[BaseException], tuple[int, str]] = {
     errors.WrongType: (m.WRONG_TYPE, "the key holds a value of another type"),
     errors.BadContext: (m.BAD_CONTEXT, "the context was made for another key or another cluster"),
 }
-_RING_IS = m.RingIs(0, "fake", 1, len(NAMES), PARTITIONS, CONFIG.r, CONFIG.w,
-    [[name, *_split] for name, _split in zip(
-        NAMES, ([host, int(port)] for host, port in (a.split(":") for a in ADDRESSES)), strict=True
-    )],
+_RING_IS = m.RingIs(
+    0,
+    "fake",
+    1,
+    len(NAMES),
+    PARTITIONS,
+    CONFIG.r,
+    CONFIG.w,
+    [
+        [name, *_split]
+        for name, _split in zip(
+            NAMES,
+            ([host, int(port)] for host, port in (a.split(":") for a in ADDRESSES)),
+            strict=True,
+        )
+    ],
     b"\x03\x00\x00\x00\x01\x00\x02",
     [CONFIG.key_bytes_max, CONFIG.value_bytes_max, CONFIG.timeout_ms_max],
-)  # fmt: skip
+)
 
 
 class Call(NamedTuple):
@@ -86,9 +98,13 @@ class Rule:
     """An injected fault. `key=None` and `op=""` match anything; `times=None` never runs out."""
 
     def __init__(
-        self, text: str, key: bytes | None, op: str, times: int | None,
+        self,
+        text: str,
+        key: bytes | None,
+        op: str,
+        times: int | None,
         act: Callable[[Op], errors.DynamoError | int | None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.text = text
         self.key = key
         self.op = op
@@ -98,9 +114,7 @@ class Rule:
 
     def meets(self, op: Op) -> bool:
         """Return whether the rule is still active and matches this operation."""
-        return (
-            self.times != 0 and self.key in (None, op.key) and self.op in ("", verb(op))
-        )  # fmt: skip
+        return self.times != 0 and self.key in (None, op.key) and self.op in ("", verb(op))
 
 
 def verb(op: Op) -> str:
@@ -250,9 +264,17 @@ class FakeDriver:
         if code != m.TIMED_OUT:
             acked, silent = (), ()
         retry_after_ms = 50 if code == m.OVERLOADED else 0
-        return m.Failed(0, code, text, needed, received, list(acked), list(silent), int(maybe),
+        return m.Failed(
+            0,
+            code,
+            text,
+            needed,
+            received,
+            list(acked),
+            list(silent),
+            int(maybe),
             retry_after_ms,
-        )  # fmt: skip
+        )
 
     def refused(self, op: Op, code: int, text: str) -> errors.DynamoError:
         """Return the error for a request that a node rejected without effect."""

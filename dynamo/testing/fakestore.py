@@ -110,9 +110,10 @@ class FakeStore:
         page = [(skey, key) for skey, key in rows if skey > start]
         upto = page[limit - 1][0] if len(page) > limit else b""
         keys = [
-            key for _, key in page[:limit]
+            key
+            for _, key in page[:limit]
             if groups.matches(key, match) and self._live(key, self._rows[key], wall_ms)
-        ]  # fmt: skip
+        ]
         return m.ScanIs(0, keys, upto, 1, relayed_to)
 
     def _range(self, head: bytes, span: m.Span, wall_ms: int) -> Message:
@@ -164,20 +165,28 @@ class FakeStore:
         return self._stored(key, clock, w, context, put_id, wall_ms)
 
     def _stored(
-        self, key: bytes, clock: dvv.Clock, w: int, context: dvv.Context, put_id: bytes,
+        self,
+        key: bytes,
+        clock: dvv.Clock,
+        w: int,
+        context: dvv.Context,
+        put_id: bytes,
         wall_ms: int,
-    ) -> Message:  # fmt: skip
+    ) -> Message:
         live = dvv.live(clock, wall_ms)
         alone = not live or (len(live) == 1 and live[0][0] == put_id)
         acked = list(NAMES[: self.level(w, CONFIG.w)])
         own = sorted({**context, **dvv.dot_of(clock, put_id)}.items())
-        return m.PutOk(0, seal(_SECRET, key, clock), [] if alone else as_values(live), acked, [],
+        return m.PutOk(
+            0,
+            seal(_SECRET, key, clock),
+            [] if alone else as_values(live),
+            acked,
+            [],
             b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
-        )  # fmt: skip
+        )
 
-    def _expires(
-        self, key: bytes, clock: dvv.Clock, flags: int, ttl_ms: int, wall_ms: int
-    ) -> int:  # fmt: skip
+    def _expires(self, key: bytes, clock: dvv.Clock, flags: int, ttl_ms: int, wall_ms: int) -> int:
         """Return a new value's expiry, inherited or from its TTL, or 0 if it never expires."""
         held = [value[dvv.EXPIRES_MS] for value in self._live(key, clock, wall_ms)]
         keeps = flags & m.KEEP_TTL or (flags & m.UPDATE and not ttl_ms)
@@ -191,7 +200,7 @@ class FakeStore:
 
     def _maker(
         self, key: bytes, given: dvv.Context, flags: int, payload: bytes, wall_ms: int
-    ) -> dvv.Mintable | None:  # fmt: skip
+    ) -> dvv.Mintable | None:
         """Return the value builder for a CRDT update or a last-write-wins put, else None."""
         if flags & m.UPDATE:
             show = partial(self._live, key, wall_ms=wall_ms)

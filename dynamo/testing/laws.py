@@ -28,18 +28,24 @@ class _Law(NamedTuple):
 _LAWS = (
     _Law("idempotent", "merge([a, a])", "a", "merging a value with itself changes it"),
     _Law(
-        "commutative", "merge([a, b])", "merge([b, a])",
+        "commutative",
+        "merge([a, b])",
+        "merge([b, a])",
         "clients that see the same values in a different order disagree",
     ),
     _Law(
-        "associative", "merge([merge([a, b]), c])", "merge([a, merge([b, c])])",
+        "associative",
+        "merge([merge([a, b]), c])",
+        "merge([a, merge([b, c])])",
         "the outcome depends on which values are merged first",
     ),
     _Law(
-        "associative", "merge([a, b, c])", "merge([merge([a, b]), c])",
+        "associative",
+        "merge([a, b, c])",
+        "merge([merge([a, b]), c])",
         "the outcome depends on whether all are merged at once or one after the other",
     ),
-)  # fmt: skip
+)
 
 
 def check_merge(

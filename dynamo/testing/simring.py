@@ -202,9 +202,7 @@ class Ring(Stage, Clock):
         if taken > 1 or name == "kv" or name in self.world.hosts:
             name = f"{name}-{taken}"
         rng = random.Random(f"{self.seed}/client/{name}")
-        return Line(
-            name, self, rng, options.via, options.max_in_flight, options.max_queued_bytes
-        )  # fmt: skip
+        return Line(name, self, rng, options.via, options.max_in_flight, options.max_queued_bytes)
 
     @property
     def url(self) -> str:

@@ -104,9 +104,16 @@ class Traveller:
 
 
 def _arrived(
-    kind: Any, ident: bytes, given: dict[str, Any], codec: Any, type_: Any, merge: Any, name: str,
-    seen: tuple[str, int] | None, group: bytes = b"",
-) -> Any:  # fmt: skip
+    kind: Any,
+    ident: bytes,
+    given: dict[str, Any],
+    codec: Any,
+    type_: Any,
+    merge: Any,
+    name: str,
+    seen: tuple[str, int] | None,
+    group: bytes = b"",
+) -> Any:
     """Rebuild a pickled client or bucket."""
     options = Options(**given)
     view = object.__new__(kind)

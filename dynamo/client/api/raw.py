@@ -150,9 +150,14 @@ class Raw:
             tail = (w, pw, flags, max(1, expires_ms - self.wall_ms()), payload, expires_ms)
         mode = m.BLIND if context is None else m.AUTO if flags & m.IF_SAME else m.CAUSAL
         op = Op(
-            m.Put, full, self._until(), tail,
-            mode=mode, context=context or b"", tries=self._options.tries,
-        )  # fmt: skip
+            m.Put,
+            full,
+            self._until(),
+            tail,
+            mode=mode,
+            context=context or b"",
+            tries=self._options.tries,
+        )
         yield op
         answer: m.WithValues = answered(op)
         return answer

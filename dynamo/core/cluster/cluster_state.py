@@ -126,7 +126,7 @@ class ClusterState:
         "turn",
         "vouched",
         "wishes",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -160,9 +160,14 @@ class ClusterState:
         self.collected: dict[str, Mark] = {}  # by partition number
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
         self._named: dict[str, dict[str, Any]] = {
-            "n": self.records, "w": self.wishes, "s": self.staged, "l": self.lives,
-            "c": self.collected, "k": self.keys, "p": self.properties,
-        }  # fmt: skip
+            "n": self.records,
+            "w": self.wishes,
+            "s": self.staged,
+            "l": self.lives,
+            "c": self.collected,
+            "k": self.keys,
+            "p": self.properties,
+        }
         self.tasks: dict[int, Task] = {}
         self.goals = [NO_GOAL] * config.partitions
         self.hash = 0

@@ -270,9 +270,12 @@ def _check_reweight(verb: Verb, cluster: ClusterState) -> None:
 
 
 _CHECKS = {
-    "join": _check_join, "leave": _check_leave, "remove": _check_remove,
-    "replace": _check_replace, "reweight": _check_reweight,
-}  # fmt: skip
+    "join": _check_join,
+    "leave": _check_leave,
+    "remove": _check_remove,
+    "replace": _check_replace,
+    "reweight": _check_reweight,
+}
 
 
 def _check_state(verb: Verb, state: State) -> None:

@@ -25,9 +25,21 @@ from dynamo.sim.hardware.network import Frame
 
 TIMEOUT_MS = 1_000
 VIEWS = (
-    "status", "roots", "hints", "members", "tasks", "table", "transfers", "gossip", "keys",
-    "repair", "bucket 03 0,1", "aside", "aside here", "nothing that there is",
-)  # fmt: skip
+    "status",
+    "roots",
+    "hints",
+    "members",
+    "tasks",
+    "table",
+    "transfers",
+    "gossip",
+    "keys",
+    "repair",
+    "bucket 03 0,1",
+    "aside",
+    "aside here",
+    "nothing that there is",
+)
 FULL = full_key(b"sim", b"k0")
 COUNTERS = b"counters"  # a bucket of counters
 Wanted = tuple[str, dict[str, Any]]

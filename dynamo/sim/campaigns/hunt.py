@@ -17,9 +17,29 @@ from dynamo.sim.zoo import ENTRIES, Entry
 # The invariants that runs check. Each must be the first to report some injected bug, because a
 # check that never does so may be unable to fail.
 JUDGED = (
-    "I1", "I2", "I3", "I4", "I5", "I6", "I7", "I8", "I9", "I10", "I11", "I12", "I13", "I14", "I15",
-    "I16", "I17", "I18", "I19", "D1", "D4", "L3",
-)  # fmt: skip
+    "I1",
+    "I2",
+    "I3",
+    "I4",
+    "I5",
+    "I6",
+    "I7",
+    "I8",
+    "I9",
+    "I10",
+    "I11",
+    "I12",
+    "I13",
+    "I14",
+    "I15",
+    "I16",
+    "I17",
+    "I18",
+    "I19",
+    "D1",
+    "D4",
+    "L3",
+)
 
 
 @dataclass(slots=True)

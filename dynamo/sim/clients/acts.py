@@ -317,13 +317,35 @@ def succeed(client: Client) -> None:
 
 
 ACTS: dict[str, Act] = {
-    "read": read, "modify": modify, "blind": blind, "auto": auto, "remove": remove, "cold": cold,
-    "churn": churn, "exhume": exhume, "pile": pile, "chain": chain, "burst": burst,
-    "borrow": borrow, "set": add, "scan": scan_, "inspect": inspect, "quit": quit_,
-    "count": count, "tag": tag, "fill": fill, "last": last, "save": save, "change": change,
-    "extend": extend, "repeat": repeat, "race": race, "clear": clear,
-    "row": write_row, "range": read_range,
-}  # fmt: skip
+    "read": read,
+    "modify": modify,
+    "blind": blind,
+    "auto": auto,
+    "remove": remove,
+    "cold": cold,
+    "churn": churn,
+    "exhume": exhume,
+    "pile": pile,
+    "chain": chain,
+    "burst": burst,
+    "borrow": borrow,
+    "set": add,
+    "scan": scan_,
+    "inspect": inspect,
+    "quit": quit_,
+    "count": count,
+    "tag": tag,
+    "fill": fill,
+    "last": last,
+    "save": save,
+    "change": change,
+    "extend": extend,
+    "repeat": repeat,
+    "race": race,
+    "clear": clear,
+    "row": write_row,
+    "range": read_range,
+}
 
 
 def choose(client: Client) -> Lane:

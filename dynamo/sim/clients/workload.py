@@ -38,8 +38,17 @@ from dynamo.sim.promises.history import FAIL, INFO, NEVER_MS, OK, Write
 from dynamo.sim.promises.history import Seen as Bits
 
 __all__ = [
-    "OWN_LEVELS", "Caller", "Client", "Ended", "Habit", "Known", "Lane", "Levels", "Put", "strict",
-]  # fmt: skip
+    "OWN_LEVELS",
+    "Caller",
+    "Client",
+    "Ended",
+    "Habit",
+    "Known",
+    "Lane",
+    "Levels",
+    "Put",
+    "strict",
+]
 
 CODEC = b"\x00"  # the first byte of a payload is the client's codec tag
 EMPTY_BYTES = 12  # size of a sealed context for a key with no history

@@ -65,8 +65,17 @@ SPLITS = ("split", "isolate", "halves", "majority", "third")
 CUTS = (*SPLITS, "ring", "bridge", "deaf", "mute", "oneway", "flap")
 LINKS = (*CUTS, "swizzle", "slow")
 DISKS = (
-    "wipe", "torn", "power", "relapse", "forget", "rot", "block", "unreadable", "fsync", "full",
-)  # fmt: skip
+    "wipe",
+    "torn",
+    "power",
+    "relapse",
+    "forget",
+    "rot",
+    "block",
+    "unreadable",
+    "fsync",
+    "full",
+)
 CLOCKS = ("skew", "strobe")
 KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
 # Injected only on request: the first is beyond the guarantees, and the second has its own profile.
@@ -90,9 +99,14 @@ class Fault(NamedTuple):
 
 
 def schedule(
-    rng: random.Random, kinds: tuple[str, ...], hosts: list[str], clients: list[str],
-    until_ms: int, every_ms: int, longest_ms: int,
-) -> list[Fault]:  # fmt: skip
+    rng: random.Random,
+    kinds: tuple[str, ...],
+    hosts: list[str],
+    clients: list[str],
+    until_ms: int,
+    every_ms: int,
+    longest_ms: int,
+) -> list[Fault]:
     """Generate faults of these kinds at random times, one per `every_ms` on average."""
     found: list[Fault] = []
     at_ms = 0
@@ -171,9 +185,11 @@ def _sides(
 ) -> tuple[tuple[str, ...], ...]:
     count = len(mixed)
     at = {
-        "isolate": 1, "halves": count // 2, "majority": count // 2 + 1,
+        "isolate": 1,
+        "halves": count // 2,
+        "majority": count // 2 + 1,
         "third": max(1, (count - 1) // 3),
-    }.get(kind, rng.randrange(1, max(2, count)))  # fmt: skip
+    }.get(kind, rng.randrange(1, max(2, count)))
     sides: list[list[str]] = [mixed[:at], mixed[at:]]
     for client in clients:
         # A client on neither side reaches all hosts, as is usual for one in the same rack.

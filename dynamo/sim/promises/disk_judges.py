@@ -507,5 +507,13 @@ class Bounds(Judge):
 
 
 JUDGES: tuple[type[Judge], ...] = (
-    Dots, Rows, Hints, Counters, Bounds, Reach, Registers, Merging, Lasting,
-)  # fmt: skip
+    Dots,
+    Rows,
+    Hints,
+    Counters,
+    Bounds,
+    Reach,
+    Registers,
+    Merging,
+    Lasting,
+)

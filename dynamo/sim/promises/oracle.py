@@ -82,9 +82,18 @@ from dynamo.sim.promises.history import (
 )
 
 __all__ = [
-    "FAIL", "INFO", "NEVER_MS", "OK", "OPEN", "Enough", "KeyHistory", "Oracle", "Seen",
-    "Violation", "Write",
-]  # fmt: skip
+    "FAIL",
+    "INFO",
+    "NEVER_MS",
+    "OK",
+    "OPEN",
+    "Enough",
+    "KeyHistory",
+    "Oracle",
+    "Seen",
+    "Violation",
+    "Write",
+]
 
 OF_READS = ("I3", "I4", "I6", "I7", "I8")  # invariants that a read can violate
 _EMPTY = KeyHistory()
@@ -253,10 +262,11 @@ class Oracle:
         """
         if write is not None and write.payload is not None and write.payload != payload:
             self.accuse(
-                "I14", key,
+                "I14",
+                key,
                 f"{write} is shown with other bytes {where}: {len(payload)} instead of "
                 f"{len(write.payload)}, {payload[:24]!r}",
-            )  # fmt: skip
+            )
 
     def _known(self, key: bytes, uid: str, now_ms: int) -> Write | None:
         write = self.writes.get(uid)
@@ -280,10 +290,12 @@ class Oracle:
             for other in writes:
                 if other.bit & write.past:
                     self._came_back(
-                        "I4", other,
+                        "I4",
+                        other,
                         f"{other} was returned at {now_ms} as a sibling of {write}, which covers "
-                        "it", few,
-                    )  # fmt: skip
+                        "it",
+                        few,
+                    )
 
     def may_return(self, uid: str) -> bool:
         """Return whether a duplicate of this put is tolerated."""
@@ -324,9 +336,10 @@ class Oracle:
         for later in history.of(history.strict):
             if write.bit & later.past and later.ended_ms < begun_ms:
                 self._came_back(
-                    "I3" if later.delete else "I6", write,
+                    "I3" if later.delete else "I6",
+                    write,
                     f"a strict read at {now_ms} shows {write}, and {later} covers it",
-                )  # fmt: skip
+                )
                 return
 
     def session_read(
@@ -337,9 +350,11 @@ class Oracle:
             if self.may_return(write.uid):
                 continue  # a duplicate, hidden because it is known to be superseded
             self.accuse(
-                "I6", key, f"{who} has read or written {write} through the same node before, "
+                "I6",
+                key,
+                f"{who} has read or written {write} through the same node before, "
                 f"and misses it at {now_ms}",
-            )  # fmt: skip
+            )
 
     def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
         """Check a strict or final read of a set that its clients merge (I8)."""
@@ -463,9 +478,10 @@ class Oracle:
                 continue
             other = next(write for write in happened.values() if found.bit & write.past)
             self._came_back(
-                "I3" if other.delete else "I4", found,
+                "I3" if other.delete else "I4",
+                found,
                 f"{found} is shown at rest; {other} covers it",
-            )  # fmt: skip
+            )
 
     def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:
         """Check that replicas have identical rows (I5): partition -> replica -> key -> row."""

@@ -36,9 +36,14 @@ if TYPE_CHECKING:
     from dynamo.sim.cluster.world import World
 
 ANSWERS = (
-    errors.Overloaded, errors.TooManySiblings, errors.DiskFull, errors.BadContext,
-    errors.ConfigurationError, errors.KeyInvalid, errors.ValueTooLarge,
-)  # fmt: skip
+    errors.Overloaded,
+    errors.TooManySiblings,
+    errors.DiskFull,
+    errors.BadContext,
+    errors.ConfigurationError,
+    errors.KeyInvalid,
+    errors.ValueTooLarge,
+)
 # The time that peers need to adjust to a clock that was frozen.
 UNDERSTOOD_MS = 2 * frames.Ages.WINDOW_MS + frames.Ages.MOMENT_MS
 SLACK_MS = 60  # for node turns, round trips and the client's safety margin

@@ -277,22 +277,35 @@ def membership(seed: int) -> Draw:
     n = rng.choice((2, 3, 3, 3, 3, 4))
     r, w = rng.choice(((0, 0), (0, 0), (0, 0), (1, n), (n, 1)))
     config = replace(
-        drawn.config, n=n, r=r, w=w, partitions=rng.choice((4, 8, 16, 32)),
-        gossip_ms=rng.choice((50, 200, 500)), transfer_arcs=rng.choice((1, 4, 8)),
+        drawn.config,
+        n=n,
+        r=r,
+        w=w,
+        partitions=rng.choice((4, 8, 16, 32)),
+        gossip_ms=rng.choice((50, 200, 500)),
+        transfer_arcs=rng.choice((1, 4, 8)),
         transfer_bytes_per_s=rng.choice((20_000, 1 << 25)),
-    )  # fmt: skip
+    )
     load_ms = rng.choice((6_000, 10_000, 15_000))
     steps = growth.Growth(rng, drawn.names, load_ms, n).draw()
     return replace(
-        drawn, config=config, kinds=growth.kinds(rng), steps=steps, load_ms=load_ms, singly=False,
-        longest_ms=rng.choice((100, 500, 1_500)), every_ms=rng.choice((300, 1_000, 3_000)),
-        habits=besides(
-            seed, habits(rng, config, nodes, rng.random() < 0.5, rng.random() < 0.2)
-        ),
-        work_ms=rng.choice((0, 2, 3, 4, 6)), broken=(), core_ms=0,
-        durability="fsync", interval_ms=0, forced=(),
+        drawn,
+        config=config,
+        kinds=growth.kinds(rng),
+        steps=steps,
+        load_ms=load_ms,
+        singly=False,
+        longest_ms=rng.choice((100, 500, 1_500)),
+        every_ms=rng.choice((300, 1_000, 3_000)),
+        habits=besides(seed, habits(rng, config, nodes, rng.random() < 0.5, rng.random() < 0.2)),
+        work_ms=rng.choice((0, 2, 3, 4, 6)),
+        broken=(),
+        core_ms=0,
+        durability="fsync",
+        interval_ms=0,
+        forced=(),
         zones=rng.choice(((), (), ("a", "b"), ("a", "b", "c"))),
-    )  # fmt: skip
+    )
 
 
 def deletes(seed: int) -> Draw:
@@ -305,22 +318,26 @@ def deletes(seed: int) -> Draw:
     drawn = _drawn(seed, rng, nodes, "deletes")
     config = replace(_brief(rng, drawn.config), partitions=rng.choice((1, 2, 4, 8)))
     return replace(
-        drawn, config=config, load_ms=rng.choice((5_000, 8_000, 12_000)),
+        drawn,
+        config=config,
+        load_ms=rng.choice((5_000, 8_000, 12_000)),
         every_ms=rng.choice((200, 500, 1_000, 2_000)),
         longest_ms=min(rng.choice((300, 1_000, 3_000)), _longest_ms(drawn)),
         core_ms=1_000 if drawn.broken else 0,
         habits=tuple(habit and _deleting(rng, habit) for habit in drawn.habits),
-    )  # fmt: skip
+    )
 
 
 def turnover(seed: int) -> Draw:
     """A ring that changes while keys are deleted, collected and written again."""
     drawn, rng = membership(seed), random.Random(f"{seed}/turnover")
     return replace(
-        drawn, profile="turnover", config=_brief(rng, drawn.config),
+        drawn,
+        profile="turnover",
+        config=_brief(rng, drawn.config),
         forced=force.draw_chances(rng, force.OF_TREES, 0.5),
         habits=tuple(habit and _deleting(rng, habit) for habit in drawn.habits),
-    )  # fmt: skip
+    )
 
 
 def returns(seed: int) -> Draw:
@@ -333,9 +350,16 @@ def returns(seed: int) -> Draw:
     steps = (Step(rng.randrange(500, 2_000), "expel", cut),)
     config = replace(drawn.config, n=3, r=0, w=rng.choice((0, 0, 1)))
     return replace(
-        drawn, profile="returns", nodes=5, config=config, steps=steps, load_ms=14_000,
-        kinds=rng.choice(((), drawn.kinds)), drift=(), broken=(),
-    )  # fmt: skip
+        drawn,
+        profile="returns",
+        nodes=5,
+        config=config,
+        steps=steps,
+        load_ms=14_000,
+        kinds=rng.choice(((), drawn.kinds)),
+        drift=(),
+        broken=(),
+    )
 
 
 GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
@@ -369,10 +393,12 @@ def groups(seed: int) -> Draw:
 def _brief(rng: random.Random, config: Config) -> Config:
     """Shorten the deadlines so that tombstones are purged within a second or two."""
     return replace(
-        config, timeout_ms_max=rng.choice((150, 300, 600)),
-        background_timeout_ms=rng.choice((50, 150, 400)), exchange_ms=rng.choice((60, 200, 1_000)),
+        config,
+        timeout_ms_max=rng.choice((150, 300, 600)),
+        background_timeout_ms=rng.choice((50, 150, 400)),
+        exchange_ms=rng.choice((60, 200, 1_000)),
         ids_max=500_000,
-    )  # fmt: skip
+    )
 
 
 def _deleting(rng: random.Random, habit: Habit) -> Habit:
@@ -392,18 +418,34 @@ def clones(seed: int) -> Draw:
     config = replace(drawn.config, n=3, r=0, w=0, suspicion_ms=patience_ms, gossip_ms=100)
     late = Weather(delay_ms=1, jitter_ms=3, straggle=0.01, straggle_ms=300)
     return replace(
-        drawn, profile="clones", config=config, kinds=("clone", *rng.sample(BESIDE_CLONES, 3)),
-        weather=rng.choice((Weather(), late)), every_ms=rng.choice((100, 300, 800)),
+        drawn,
+        profile="clones",
+        config=config,
+        kinds=("clone", *rng.sample(BESIDE_CLONES, 3)),
+        weather=rng.choice((Weather(), late)),
+        every_ms=rng.choice((100, 300, 800)),
         longest_ms=rng.choice((500, 1_500, 4_000)),
-        durability="fsync", interval_ms=0, singly=False, broken=(), core_ms=0, forced=(),
-    )  # fmt: skip
+        durability="fsync",
+        interval_ms=0,
+        singly=False,
+        broken=(),
+        core_ms=0,
+        forced=(),
+    )
 
 
 PROFILES: dict[str, Callable[[int], Draw]] = {
-    "default": default, "short": short, "calm": calm, "membership": membership, "deletes": deletes,
-    "turnover": turnover, "clones": clones, "returns": returns, "conditions": conditions,
+    "default": default,
+    "short": short,
+    "calm": calm,
+    "membership": membership,
+    "deletes": deletes,
+    "turnover": turnover,
+    "clones": clones,
+    "returns": returns,
+    "conditions": conditions,
     "groups": groups,
-}  # fmt: skip
+}
 
 
 IN_TURN = ("short", "membership", "deletes")

@@ -64,11 +64,15 @@ def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
         cut = f", sides {sides}; traffic between them {how}" if groups else ""
         return host, f"{kind} at {host} for {for_ms} ms{cut}"
     words = {
-        "start": "starts", "killed": "is killed", "wiped": "has lost its disk",
-        "power lost": "has lost what was not synced", "taken back": "has an older disk",
-        "forgotten": "has silently lost a row", "rotten": "has a corrupt record",
+        "start": "starts",
+        "killed": "is killed",
+        "wiped": "has lost its disk",
+        "power lost": "has lost what was not synced",
+        "taken back": "has an older disk",
+        "forgotten": "has silently lost a row",
+        "rotten": "has a corrupt record",
         "unreadable": "has rows that cannot be read",
-    }  # fmt: skip
+    }
     if what in words and rest:
         return str(rest[0]), words[what]
     return "", " ".join(map(str, (what, *rest)))

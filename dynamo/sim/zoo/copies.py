@@ -261,13 +261,24 @@ def trees_keep_lost_rows(plant: Plant) -> None:
 
 
 @mistake(
-    "R4: a restart brings no row back", "I6", "I1", "I12",
+    "R4: a restart brings no row back",
+    "I6",
+    "I1",
+    "I12",
     near=near(
-        "block", "kill", nodes=3, r=1, w=3, strictly=True, every_ms=15, longest_ms=20, keys=8,
+        "block",
+        "kill",
+        nodes=3,
+        r=1,
+        w=3,
+        strictly=True,
+        every_ms=15,
+        longest_ms=20,
+        keys=8,
         forced=UNREPAIRED,
     ),
     rare=True,
-)  # fmt: skip
+)
 def loss_not_written_down(plant: Plant) -> None:
     """The loss of a block is forgotten on restart."""
     real = Identity.set_synced

@@ -102,10 +102,15 @@ def unclean_start_unnoticed(plant: Plant) -> None:
     "I12",
     "I6",
     near=near(
-        "before", every_ms=30, longest_ms=30, keys=4, weights=BLINDLY, forced=LONELY,
+        "before",
+        every_ms=30,
+        longest_ms=30,
+        keys=4,
+        weights=BLINDLY,
+        forced=LONELY,
         exchange_ms=100_000,
     ),
-)  # fmt: skip
+)
 def power_cut_unnoticed(plant: Plant) -> None:
     """A store ignores that peers may have writes that it lost in a power failure."""
     real = Identity._open

@@ -17,10 +17,17 @@ mistake = Shelf("groups")
 
 # Many writes reach only two of three replicas, and the third is repaired late.
 _LAGGING: dict[str, Any] = {
-    "weights": {"row": 1, "range": 1}, "strictly": True, "nodes": 3, "apart": True, "lanes": 4,
-    "forced": (*UNREPAIRED, ("copies lost", 0.3)), "exchange_ms": 3_000, "replica_timeout_ms": 400,
-    "timeout_ms": 60, "tries": 1,
-}  # fmt: skip
+    "weights": {"row": 1, "range": 1},
+    "strictly": True,
+    "nodes": 3,
+    "apart": True,
+    "lanes": 4,
+    "forced": (*UNREPAIRED, ("copies lost", 0.3)),
+    "exchange_ms": 3_000,
+    "replica_timeout_ms": 400,
+    "timeout_ms": 60,
+    "tries": 1,
+}
 DIVERGED = near(**_LAGGING)
 WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
 

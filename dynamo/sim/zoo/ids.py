@@ -37,13 +37,18 @@ def put_ids_not_remembered(plant: Plant) -> None:
 
 
 @mistake(
-    "D5: one dot superseded, the other lived on", "I4", "I3",
+    "D5: one dot superseded, the other lived on",
+    "I4",
+    "I3",
     near=dying(
-        weather=Weather(jitter_ms=8), weights={"modify": 4, "auto": 1, "read": 1}, keys=1,
-        load_ms=3_000, clients=6,
+        weather=Weather(jitter_ms=8),
+        weights={"modify": 4, "auto": 1, "read": 1},
+        keys=1,
+        load_ms=3_000,
+        clients=6,
     ),
     rare=True,
-)  # fmt: skip
+)
 def ids_compared_and_not_dots(plant: Plant) -> None:
     """A put counts as superseded only when no dot of it is left."""
 

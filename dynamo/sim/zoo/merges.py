@@ -16,9 +16,10 @@ mistake = Shelf()
 
 
 @mistake(
-    "T4: a second increment counts", "I7",
+    "T4: a second increment counts",
+    "I7",
     near=near("after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200),
-)  # fmt: skip
+)
 def update_repeated_elsewhere(plant: Plant) -> None:
     """A client retries a possibly applied CRDT update on another node."""
     real = Engine._pick

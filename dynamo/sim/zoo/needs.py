@@ -30,35 +30,58 @@ Needs = Callable[[Draw], Draw]
 
 NODES = 5
 CONFIG = Config(
-    n=3, partitions=4, timeout_ms_max=1_000, replica_timeout_ms=20, hedge_ms_max=10,
-    background_timeout_ms=100, probe_ms=50, probe_timeout_ms=20, suspicion_ms=60, hint_batch=4,
-    exchange_ms=200, exchange_rows=8, gossip_ms=1_000,
-)  # fmt: skip
+    n=3,
+    partitions=4,
+    timeout_ms_max=1_000,
+    replica_timeout_ms=20,
+    hedge_ms_max=10,
+    background_timeout_ms=100,
+    probe_ms=50,
+    probe_timeout_ms=20,
+    suspicion_ms=60,
+    hint_batch=4,
+    exchange_ms=200,
+    exchange_rows=8,
+    gossip_ms=1_000,
+)
 WEIGHTS = {
-    "read": 2, "modify": 4, "blind": 1, "auto": 1, "remove": 1, "cold": 1, "churn": 1, "chain": 1,
-    "borrow": 1, "set": 1,
-}  # fmt: skip
+    "read": 2,
+    "modify": 4,
+    "blind": 1,
+    "auto": 1,
+    "remove": 1,
+    "cold": 1,
+    "churn": 1,
+    "chain": 1,
+    "borrow": 1,
+    "set": 1,
+}
 HABIT = Habit(weights=WEIGHTS, keys=2, think_ms=5, timeout_ms=300, lanes=2)
 OF_CONFIG = {field.name for field in fields(Config)}
 OF_HABIT = {field.name for field in fields(Habit)}
 
 SETTLED_MS = 150
 WEIGHTS_MAX = (1, 3, 20)  # node weights, from an ordinary share to nearly everything
-LOSSY = Weather(
-    jitter_ms=3, loss=0.1, double=0.1, straggle=0.05, straggle_ms=300, replay=0.05
-)  # fmt: skip
+LOSSY = Weather(jitter_ms=3, loss=0.1, double=0.1, straggle=0.05, straggle_ms=300, replay=0.05)
 LATE = Weather(jitter_ms=1, straggle=0.4, straggle_ms=80)
 # Most attempts to repair the replicas fail.
 UNREPAIRED = (
-    ("page lost", 0.3), ("page answer lost", 0.2), ("comparison lost", 0.5), ("repair lost", 0.7),
-)  # fmt: skip
+    ("page lost", 0.3),
+    ("page answer lost", 0.2),
+    ("comparison lost", 0.5),
+    ("repair lost", 0.7),
+)
 LONELY = (*UNREPAIRED, ("copies lost", 0.4))  # and there is much to repair
 
 
 def near(
-    *kinds: str, clients: int = 4, apart: bool = False, strictly: bool = False,
-    restless_ms: int = 0, **changes: Any,
-) -> Needs:  # fmt: skip
+    *kinds: str,
+    clients: int = 4,
+    apart: bool = False,
+    strictly: bool = False,
+    restless_ms: int = 0,
+    **changes: Any,
+) -> Needs:
     """Describe a scenario with continuous faults of these kinds.
 
     `apart` gives each client its own coordinator. `strictly` uses overlapping quorums.
@@ -73,14 +96,22 @@ def near(
     if strictly:
         habit = replace(habit, levels=_overlapping(config, copies))
     many = [
-        replace(habit, forgetful=i == 0, sloppy=habit.sloppy and i != 1,
-                pinned=f"n{i % nodes + 1}" if apart else "")
+        replace(
+            habit,
+            forgetful=i == 0,
+            sloppy=habit.sloppy and i != 1,
+            pinned=f"n{i % nodes + 1}" if apart else "",
+        )
         for i in range(clients)
-    ]  # fmt: skip
+    ]
     loner = Habit(
-        weights={"read": 1, "modify": 5}, think_ms=10, timeout_ms=500, sloppy=False, loner=True,
+        weights={"read": 1, "modify": 5},
+        think_ms=10,
+        timeout_ms=500,
+        sloppy=False,
+        loner=True,
         levels=strict(config, copies),
-    )  # fmt: skip
+    )
     usual: dict[str, Any] = {
         "load_ms": 1_500, "every_ms": 100, "longest_ms": 300, "weather": Weather(jitter_ms=2),
         "encode": False, "split": False, "work_ms": 0, "singly": False, "durability": "fsync",
@@ -90,9 +121,13 @@ def near(
 
     def needs(drawn: Draw) -> Draw:
         found = replace(
-            drawn, nodes=nodes, config=config, habits=(*many, loner), kinds=kinds,
+            drawn,
+            nodes=nodes,
+            config=config,
+            habits=(*many, loner),
+            kinds=kinds,
             **{**usual, **others},
-        )  # fmt: skip
+        )
         if restless_ms:
             found = replace(found, steps=(*found.steps, *_restless(found, restless_ms)))
         return _settled(found) if found.steps else found
@@ -115,19 +150,36 @@ def _restless(drawn: Draw, every_ms: int) -> tuple[Step, ...]:
     """Pairs of operators change weights and change them back, through different nodes."""
     rng = random.Random(f"{drawn.seed}/restless")
     return tuple(
-        Step(at_ms + rng.choice((0, 30)), "reweight", (rng.choice(drawn.names),),
-             rng.randrange(drawn.nodes), rng.choice(WEIGHTS_MAX))
-        for at_ms in range(100, drawn.load_ms - 300, every_ms) for _ in range(2)
-    )  # fmt: skip
+        Step(
+            at_ms + rng.choice((0, 30)),
+            "reweight",
+            (rng.choice(drawn.names),),
+            rng.randrange(drawn.nodes),
+            rng.choice(WEIGHTS_MAX),
+        )
+        for at_ms in range(100, drawn.load_ms - 300, every_ms)
+        for _ in range(2)
+    )
 
 
 def moving(*kinds: str, **changes: Any) -> Needs:
     """Partitions move back and forth while clients check for missing data."""
-    return near(*kinds, **{
-        "apart": True, "strictly": True, "restless_ms": 250, "load_ms": 3_000, "gossip_ms": 100,
-        "partitions": 8, "keys": 6, "exchange_ms": 3_000, "transfer_arcs": 8,
-        "transfer_bytes_per_s": 1 << 25, **changes,
-    })  # fmt: skip
+    return near(
+        *kinds,
+        **{
+            "apart": True,
+            "strictly": True,
+            "restless_ms": 250,
+            "load_ms": 3_000,
+            "gossip_ms": 100,
+            "partitions": 8,
+            "keys": 6,
+            "exchange_ms": 3_000,
+            "transfer_arcs": 8,
+            "transfer_bytes_per_s": 1 << 25,
+            **changes,
+        },
+    )
 
 
 def _lost(*steps: Step) -> Needs:
@@ -143,28 +195,50 @@ FALLS = near("kill", "after", "sending", every_ms=80)
 
 def dying(**changes: Any) -> Needs:
     """One process at a time crashes before responding, to test how its clients react."""
-    return near("after", "sending", **{
-        "nodes": 3, "every_ms": 40, "longest_ms": 100, "weather": Weather(), "singly": True,
-        **changes,
-    })  # fmt: skip
+    return near(
+        "after",
+        "sending",
+        **{
+            "nodes": 3,
+            "every_ms": 40,
+            "longest_ms": 100,
+            "weather": Weather(),
+            "singly": True,
+            **changes,
+        },
+    )
 
 
 DYING = dying()
 # The contacted node is not a replica, and forwards to replicas that are slow or reject requests.
 FORWARDS = near(
-    nodes=6, n=2, wandering=True, tries=1, timeout_ms=500, weather=Weather(jitter_ms=60),
+    nodes=6,
+    n=2,
+    wandering=True,
+    tries=1,
+    timeout_ms=500,
+    weather=Weather(jitter_ms=60),
     forced=(("overloaded", 0.5),),
-)  # fmt: skip
+)
 BLINDLY = {"read": 1, "modify": 2, "blind": 10}
 
 
 def contested(**changes: Any) -> Needs:
     """Uncoordinated operators move the same partitions, with little client load."""
     lost = (("news lost", 0.7), ("register lost", 0.3), ("vote lost", 0.2), ("promise lost", 0.2))
-    return moving(**{
-        "restless_ms": 150, "gossip_ms": 500, "partitions": 16, "clients": 1, "lanes": 1,
-        "think_ms": 50, "exchange_ms": 500, "forced": lost, **changes,
-    })  # fmt: skip
+    return moving(
+        **{
+            "restless_ms": 150,
+            "gossip_ms": 500,
+            "partitions": 16,
+            "clients": 1,
+            "lanes": 1,
+            "think_ms": 50,
+            "exchange_ms": 500,
+            "forced": lost,
+            **changes,
+        }
+    )
 
 
 CONTESTED = contested()
@@ -175,18 +249,33 @@ BEREFT = _lost(Step(200, "join", ("n6",)), Step(500, "remove", ("n6",)))
 # A machine is permanently lost and force-removed while clients read keys that were written once.
 # Half of its last writes are on only one other disk, and only the move replicates them.
 GIVEN_UP = moving(
-    restless_ms=0, load_ms=2_500, keys=60, weights={"read": 4, "modify": 2}, partitions=16,
-    transfer_arcs=16, replica_timeout_ms=400, timeout_ms=900,
-    forced=(("copies lost", 0.4), ("repair lost", 0.7)), steps=(Step(800, "remove", ("n1",)),),
-)  # fmt: skip
+    restless_ms=0,
+    load_ms=2_500,
+    keys=60,
+    weights={"read": 4, "modify": 2},
+    partitions=16,
+    transfer_arcs=16,
+    replica_timeout_ms=400,
+    timeout_ms=900,
+    forced=(("copies lost", 0.4), ("repair lost", 0.7)),
+    steps=(Step(800, "remove", ("n1",)),),
+)
 # One node joins and another leaves, a few partitions at a time.
 SLOWLY = moving(
-    restless_ms=0, load_ms=2_000, gossip_ms=500, partitions=32, transfer_arcs=2, clients=1, lanes=1,
-    think_ms=50, steps=(
-        Step(200, "join", ("n6",)), Step(700, "leave", ("n1",)),
+    restless_ms=0,
+    load_ms=2_000,
+    gossip_ms=500,
+    partitions=32,
+    transfer_arcs=2,
+    clients=1,
+    lanes=1,
+    think_ms=50,
+    steps=(
+        Step(200, "join", ("n6",)),
+        Step(700, "leave", ("n1",)),
         Step(900, "reweight", ("n2",), 2, 20),
     ),
-)  # fmt: skip
+)
 # A node leaves and keeps running.
 LEAVING = moving(restless_ms=0, load_ms=1_500, steps=(Step(200, "leave", ("n5",)),))
 # A node's machine is replaced: it returns empty, with the same name, at another address.

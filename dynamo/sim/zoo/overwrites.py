@@ -23,9 +23,13 @@ UNREAD = near("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto":
 SAVING = near(weights={"save": 4, "blind": 1})
 # Each client has its own coordinator, and the replicas stay divergent for a long time.
 APART = near(
-    apart=True, weights={"blind": 1, "auto": 2, "modify": 2}, keys=8, load_ms=3_000,
-    forced=LONELY, exchange_ms=100_000,
-)  # fmt: skip
+    apart=True,
+    weights={"blind": 1, "auto": 2, "modify": 2},
+    keys=8,
+    load_ms=3_000,
+    forced=LONELY,
+    exchange_ms=100_000,
+)
 
 
 def _covering_all(plant: Plant, if_same: bool) -> None:
