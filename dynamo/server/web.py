@@ -79,7 +79,7 @@ class Reports:
         self._came.set()
 
     async def latest(self) -> dict[str, Any]:
-        "Return a report that is at most a second old. Raises Hangs."
+        """Return a report that is at most a second old. Raises Hangs."""
         if self._report and time.monotonic() - self._taken_s < FRESH_S:
             return self._report
         if not self._asked_s:
@@ -127,7 +127,7 @@ class Door:
             self._open.pop(transport, None)
 
     async def _answer(self, reader: asyncio.StreamReader) -> tuple[Answer, bool]:
-        "Return the response, and whether to send its body."
+        """Return the response, and whether to send its body."""
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             method, target, protocol = head.partition(b"\r\n")[0].decode("ascii").split(" ")
@@ -168,7 +168,7 @@ class Door:
 
 
 async def run(name: str, listener: socket.socket, node: socket.socket) -> None:
-    "Serve requests until the node exits."
+    """Serve requests until the node exits."""
     node.setblocking(False)
     reports = Reports(name, node)
     asyncio.get_running_loop().add_reader(node, reports.receive)

@@ -228,7 +228,7 @@ class Walk:
 
     def _owners(self, arc: int) -> list[str]:
         """The names of a partition's replicas."""
-        assert self._ring is not None, "learnt before anything is asked"
+        assert self._ring is not None, "the ring is fetched first"
         return [node.name for node in self._ring.owners[arc]]
 
     def _needed(self, arc: int, owners: int = 0) -> int:
@@ -236,7 +236,7 @@ class Walk:
 
         `owners` is the replica count, if it has changed since the ring was fetched.
         """
-        assert self._ring is not None, "learnt before anything is asked"
+        assert self._ring is not None, "the ring is fetched first"
         n = owners or len(self._ring.owners[arc])
         named = {m.DEFAULT: self._ring.r, m.QUORUM: n // 2 + 1, m.ALL: n}
         r = named.get(self._level, self._level)
@@ -339,7 +339,7 @@ class Walk:
         return _Listing(keys, upto, max(stamp, 0))
 
     def _page_op(self, name: str, arc: int, start: bytes, rows: int, patient: bool) -> Op:
-        assert self._ring is not None, "learnt before anything is asked"
+        assert self._ring is not None, "the ring is fetched first"
         # Leave the rest of the time for a retry, in case a node has just crashed.
         until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
         tail = (arc, self._ring.version, 0, self.match, start, rows)
@@ -473,7 +473,7 @@ class Walk:
 
         A partial scan reads all remaining replicas, or the ring's R if none is down.
         """
-        assert self._ring is not None, "learnt before anything is read"
+        assert self._ring is not None, "the ring is fetched first"
         return (self._few.get(arc) or self._ring.r) if self._partial else None
 
     def _unreadable(self, skey: bytes, error: Exception) -> Exception:

@@ -335,7 +335,7 @@ class Hints:
         assert indexed == {home: sorted(keys) for home, keys in stored.items()}, "H4"
         for home, owed in self.owed.items():
             arcs = Counter(skey_arc(skey) for skey in owed)
-            assert arcs == self.arcs[home], "H5: arcs in which something is owed"
+            assert arcs == self.arcs[home], "H5: partitions with pending hints"
 
 
 def _latest(gone: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:

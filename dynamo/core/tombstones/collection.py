@@ -85,7 +85,7 @@ WHY = {
     UNSYNCED: "{} has not synced yet",
     BUSY: "{} has an operation in flight",
     STRANGERS: "{} sees a different membership",
-    MARKED: "{} has answered a later sweep",
+    MARKED: "{} has responded to a later sweep",
 }
 
 SILENT = "does not answer"

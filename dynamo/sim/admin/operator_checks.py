@@ -194,7 +194,7 @@ class People(Asker):
     def judge(self) -> None:
         """Check that every request got a response."""
         for what, _ in self._open.values():
-            self._accuse(f"did not answer {what}")
+            self._accuse(f"did not respond to {what}")
 
     def judge_door(self, access: Access) -> None:
         """Check authorization directly: simulated connections are unauthenticated (A1, A2)."""

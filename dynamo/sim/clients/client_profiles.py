@@ -20,9 +20,7 @@ from dynamo.core.quorum.levels import quorum
 
 
 class Levels(NamedTuple):
-    """Consistency levels. 0 means the ring's default for r and w, and no requirement for pr
-    and pw.
-    """
+    """Consistency levels. 0 is the ring's default for r and w, and disables pr and pw."""
 
     r: int = 0
     w: int = 0

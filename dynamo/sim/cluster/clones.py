@@ -154,9 +154,7 @@ class Clones:
         return alias
 
     def answer(self, alias: str, client: Endpoint, frame: Frame) -> None:
-        """Deliver a clone's response from the address that the client used: the node's or
-        its own.
-        """
+        """Deliver a clone's response as coming from the address that the client used."""
         for message in frame.body:
             asked = (client.name, message.req) in self._by_node
             self._by_node.pop((client.name, message.req), None)

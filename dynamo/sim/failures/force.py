@@ -113,7 +113,7 @@ def _overloaded(real: Real, roll: Roll) -> Real:
     def admit(self: Dispatch, key: bytes) -> None:
         if roll():
             pending = len(self._operations.pending)
-            raise Refused(m.OVERLOADED, f"{self._me} has {pending} operations under way")
+            raise Refused(m.OVERLOADED, f"{self._me} has {pending} operations in flight")
         real(self, key)
 
     return admit

@@ -188,9 +188,7 @@ class Shrinker:
                 return
 
     def _quiet(self) -> Steps:
-        """Make probes and syncs as rare as the failure allows, since they are most of the
-        events.
-        """
+        """Make probes and syncs, which are most of the events, as rare as possible."""
         config = self.best.config
         slow = {"probe_ms": 1_000, "exchange_ms": 10_000, "partitions": 1}
         for names in (list(slow), *([name] for name in slow)):

@@ -58,7 +58,7 @@ def judge(world: World, rest: Callable[[], object], read_ms: int = READ_MS) -> N
     for reader in readers:
         for key, text in reader.failures.items():
             if not _is_named_lost(world, key):
-                oracle.accuse("I13", key, f"a healed ring did not answer {reader.name}: {text}")
+                oracle.accuse("I13", key, f"a healed ring did not respond to {reader.name}: {text}")
     rest()
     rows = {name: dict(world.hosts[name].disk.scan(OBJECTS)) for name in world.running}
     dead_at = cache(partial(_dead, world))

@@ -101,7 +101,7 @@ def hints_forgotten_at_restart(plant: Plant) -> None:
     plant.set(Hints, "__init__", init)
 
 
-@mistake("riak#1135: hints that stay for ever", "I9", near=FALLS)
+@mistake("riak#1135: hints that are never delivered", "I9", near=FALLS)
 def hints_never_delivered(plant: Plant) -> None:
     """Hints are stored but never delivered."""
     plant.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
