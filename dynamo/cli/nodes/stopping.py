@@ -163,9 +163,9 @@ def _listening_inode(port: int) -> str | None:
     except OSError:
         return None
     for line in lines:
-        fields = line.split()
-        if fields[3] == _LISTENING and int(fields[1].rpartition(":")[2], 16) == port:
-            return fields[9]
+        _, address, _, state, _, _, _, _, _, inode, *_ = line.split()
+        if state == _LISTENING and int(address.rpartition(":")[2], 16) == port:
+            return inode
     return None
 
 

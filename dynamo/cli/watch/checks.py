@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sized
+from operator import itemgetter
 from typing import NamedTuple
 
 from dynamo.cli.common import show, suggest
@@ -159,8 +160,8 @@ def comparing(facts: Facts) -> Iterator[Finding]:
         if answer["paused"]:
             yield Finding(f"anti-entropy is paused on {name}", suggest.command("repair resume"))
             continue
-        there = [pair for pair in answer["pairs"] if pair[1] not in away]
-        arc, peer, since_ms = max(there, key=lambda pair: pair[2], default=(0, "", 0))[:3]
+        ages_ms = {(arc, peer): ms for arc, peer, ms, *_ in answer["pairs"] if peer not in away}
+        (arc, peer), since_ms = max(ages_ms.items(), key=itemgetter(1), default=((0, ""), 0))
         age_s = since_ms / 1000
         if age_s > UNVERIFIED_S:
             yield Finding(

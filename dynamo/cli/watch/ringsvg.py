@@ -93,18 +93,14 @@ def _paths(made: Picture, place: int, outer: float, inner: float) -> dict[str, s
 
 
 def _runs(made: Picture, place: int, apart: bool) -> Iterator[tuple[str, int, int]]:
-    """(owner, first cell, cell behind the last) of neighbours with one owner; or one by one."""
-    run: tuple[str, int, int] | None = None
-    for at, arc in enumerate(made.cells):
-        node = made.owner(arc, place)
-        if run and node and not apart and run[0] == node.name and run[2] == at:
-            run = (run[0], run[1], at + 1)
-            continue
-        if run:
-            yield run
-        run = (node.name, at, at + 1) if node else None
-    if run:
-        yield run
+    """Yield (node, start, end) for each run of cells on one node, or for each cell if `apart`."""
+    names = [node.name if (node := made.owner(arc, place)) else None for arc in made.cells]
+    start = 0
+    for end, name in enumerate(names, 1):
+        if apart or end == len(names) or names[end] != name:
+            if name is not None:
+                yield name, start, end
+            start = end
 
 
 def _point(turn: float, radius: float) -> str:

@@ -40,6 +40,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fractions import Fraction
 from heapq import heapify, heappop, heappush
+from typing import NamedTuple
 
 import mmh3
 
@@ -77,6 +78,14 @@ def tie_of(cur: Sequence[str], nxt: Sequence[str]) -> int:
     names = [name.encode() for name in (*cur, *nxt)]
     head = ",".join(map(str, (len(cur), len(nxt), *map(len, names))))
     return mmh3.hash64(head.encode() + b";" + b"".join(names), signed=False)[0] >> 1
+
+
+class _Rank(NamedTuple):
+    """A node's position when nodes are sorted by load."""
+
+    excess: int
+    tie: int
+    name: str
 
 
 class Quota:
@@ -127,9 +136,9 @@ class Quota:
         """Return how far a load is above the node's share, scaled. It is negative if below."""
         return load * self.scale - self.share[name]
 
-    def key(self, name: str, load: int) -> tuple[int, int, str]:
+    def key(self, name: str, load: int) -> _Rank:
         """Sorts nodes from most under their share to most over; ties by hash, not by name."""
-        return self.excess(name, load), mmh3.hash(f"{name} {load}"), name
+        return _Rank(self.excess(name, load), mmh3.hash(f"{name} {load}"), name)
 
 
 def _check(members: Members, n: int) -> None:
@@ -250,7 +259,7 @@ class _Filler:
     def __init__(self, layout: _Layout) -> None:
         self.layout = layout
         self.quota = layout.quota
-        self.heaps: dict[str, list[tuple[int, int, str]]] = {}
+        self.heaps: dict[str, list[_Rank]] = {}
         for name in self.quota.names:
             key = self.quota.key(name, layout.load[name])
             self.heaps.setdefault(self.quota.zone[name], []).append(key)
@@ -275,38 +284,38 @@ class _Filler:
 
     def _fill_one(self, arc: int, owners: list[str]) -> None:
         popped = self._neediest(owners)
-        free = [entry for entry in popped if entry[2] not in owners]
+        free = [entry for entry in popped if entry.name not in owners]
         # Below `length` owners, some zone is below both its cap and its size.
         assert free, "P1"
-        best = min(free, key=lambda entry: (self._meetings(entry[2], owners), entry))
-        name = best[2]
+        best = min(free, key=lambda entry: (self._meetings(entry.name, owners), entry))
+        name = best.name
         self._meet(name, owners)
         self.layout.give(arc, name)
         for entry in popped:
             back = entry if entry is not best else self.quota.key(name, self.layout.load[name])
-            heappush(self.heaps[self.quota.zone[back[2]]], back)
+            heappush(self.heaps[self.quota.zone[back.name]], back)
 
     def _meetings(self, name: str, owners: list[str]) -> int:
         met = self.met[name]
         return sum(met.get(owner, 0) for owner in owners)
 
-    def _neediest(self, owners: list[str]) -> list[tuple[int, int, str]]:
+    def _neediest(self, owners: list[str]) -> list[_Rank]:
         """Pop up to `LOOK` equally underloaded nodes from zones with room, plus any owners passed.
 
         The caller pushes them back.
         """
-        popped: list[tuple[int, int, str]] = []
-        found: list[tuple[int, int, str]] = []
+        popped: list[_Rank] = []
+        found: list[_Rank] = []
         look = self.LOOK if owners else 1
         inside = [self.quota.zone[owner] for owner in owners]
         cap = self.quota.zone_cap
         tops = [heap[0] for zone, heap in self.heaps.items() if heap and inside.count(zone) < cap]
         heapify(tops)
-        while tops and len(found) < look and (not found or tops[0][0] == found[0][0]):
+        while tops and len(found) < look and (not found or tops[0].excess == found[0].excess):
             entry = heappop(tops)
-            heap = self.heaps[self.quota.zone[entry[2]]]
+            heap = self.heaps[self.quota.zone[entry.name]]
             popped.append(heappop(heap))
-            if entry[2] not in owners:
+            if entry.name not in owners:
                 found.append(entry)
             if heap:
                 heappush(tops, heap[0])
