@@ -20,6 +20,7 @@ import msgspec
 from dynamo.client.calls.answers import answered, left_ms
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.changes import PLAIN
+from dynamo.client.calls.conditional import Target, overtaken, put_if_same
 from dynamo.client.calls.operations import Operations
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level
@@ -32,6 +33,7 @@ WRAPPER = "dynamo.session"
 # How long revocations and field removals outlive a session: the longest tolerated partition.
 GRACE_DAYS = 7
 GRACE_MS = GRACE_DAYS * 86_400_000
+LARGE_BYTES = 64 << 10
 
 
 class Field(NamedTuple):
@@ -95,15 +97,26 @@ def read(bucket: Operations[Any], key: str, pr: Level | None = None) -> Flow[Sto
     return Stored(record, answer.context, bool(siblings) and not record.ended and not expired)
 
 
-def write(bucket: Operations[Any], key: str, record: Record, context: bytes) -> Flow[Record]:
-    """Replace what `context` covers. Returns the record merged with any concurrent ones."""
+def write(
+    bucket: Operations[Any], key: str, record: Record, context: bytes, can_retry: bool = False
+) -> Flow[Record]:
+    """Replace what `context` covers. Returns the record merged with any concurrent ones.
+
+    With `can_retry`, a large record raises Overtaken instead of becoming a sibling, because every
+    later write would have to copy all the siblings.
+    """
     ttl_ms = record.lifetime_ms if record.ended else max(1, record.expires_ms - bucket._wall_ms())
     if record.ended or not all(field.data for field in record.fields.values()):
         ttl_ms += GRACE_MS  # outlive siblings that still hold what this record removes
-    tail = *bucket._put_tail(None, None, None, None, ttl_ms / 1000), _encode(record)
+    tail, payload = bucket._put_tail(None, None, None, None, ttl_ms / 1000), _encode(record)
     full, until = bucket._full(key), bucket._until(None)
-    op = Op(m.Put, full, until, tail, context=context, tries=bucket._options.tries)
-    yield op
+    if can_retry and len(payload) >= LARGE_BYTES:
+        op = yield from put_if_same(bucket, Target(full, tail, until), payload, context, None)
+        if isinstance(op.answer, m.Conflict):
+            raise overtaken(full, op.maybe_applied)
+    else:
+        op = Op(m.Put, full, until, (*tail, payload), context=context, tries=bucket._options.tries)
+        yield op
     return merge([record, *_decode(answered(op).values)])
 
 

@@ -27,7 +27,13 @@ from msgspec.structs import replace
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.changes import PLAIN, check_codec
 from dynamo.client.calls.operations import Operations
-from dynamo.client.errors import CodecError, OperationError, QuorumTimeout, QuorumUnavailable
+from dynamo.client.errors import (
+    CodecError,
+    OperationError,
+    Overtaken,
+    QuorumTimeout,
+    QuorumUnavailable,
+)
 from dynamo.integrations.session_records import GRACE_MS, Field, Record, read, write
 
 log = logging.getLogger("dynamo.integrations")
@@ -37,6 +43,7 @@ Data = dict[str, Any]
 
 BUCKET = "sessions"
 REFRESH_MS_MAX = 3_600_000
+SAVE_ATTEMPTS = 10  # of a large session; the last one may add a sibling
 UNVERIFIED_MAX = 8  # per session; each costs a load up to two more reads
 _ID = re.compile(r"[A-Za-z0-9_-]{8,128}")
 
@@ -150,14 +157,17 @@ class WebSession:
             if (yield from read(self._bucket, key)).record.late_logout:
                 yield from self.revoke()
                 raise SessionEnded
-        record, context, live = yield from read(self._bucket, self.key)
-        if not live:
-            raise SessionEnded
-        record = self._updated(record, changes)
-        if record.revoked:  # the application set an expiry in the past
-            yield from self._end(self.key, record, context)
-            return
-        self._stored = yield from write(self._bucket, self.key, record, context)
+        for left in reversed(range(SAVE_ATTEMPTS)):
+            record, context, live = yield from read(self._bucket, self.key)
+            if not live:
+                raise SessionEnded
+            record = self._updated(record, changes)
+            if record.revoked:  # the application set an expiry in the past
+                yield from self._end(self.key, record, context)
+                return
+            with suppress(Overtaken):
+                self._stored = yield from write(self._bucket, self.key, record, context, left > 0)
+                break
         if self._stored.ended:
             yield from self.load()
             raise SessionEnded

@@ -10,7 +10,16 @@ import pytest
 
 import dynamo
 from dynamo.examples import websessions
-from dynamo.integrations.session_records import GRACE_MS, Field, Record, merge, read
+from dynamo.integrations import sessions
+from dynamo.integrations.session_records import (
+    GRACE_MS,
+    LARGE_BYTES,
+    WRAPPER,
+    Field,
+    Record,
+    merge,
+    read,
+)
 from dynamo.integrations.sessions import UNVERIFIED_MAX, Cookie, SessionDict, WebSession
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient, check_merge
@@ -117,6 +126,18 @@ def test_racing_requests_keep_every_field(ring: Ring) -> None:
     key = Request(ring.client()).save(**ADA)
     ring.run(*(lambda kv, name=name: Request(kv, key).save(**{name: 1}) for name in "abcdefgh"))
     assert Request(ring.client(), key) == ADA | dict.fromkeys("abcdefgh", 1)
+
+
+@pytest.mark.parametrize("attempts", [2, 10])
+def test_racing_saves_of_a_large_session_add_siblings_only_as_a_last_resort(
+    ring: Ring, attempts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sessions, "SAVE_ATTEMPTS", attempts)
+    kv, large = ring.client(), {"draft": "x" * LARGE_BYTES}
+    key = Request(kv).save(**large)
+    ring.run(*(lambda kv, name=name: Request(kv, key).save(**{name: 1}) for name in "abcdef"))
+    assert Request(kv, key) == large | dict.fromkeys("abcdef", 1)
+    assert (len(kv.bucket("sessions")[key][WRAPPER]) == 1) == (attempts == 10)
 
 
 def test_rotations_during_an_outage_are_verified_afterwards(ring: Ring) -> None:
