@@ -7,6 +7,7 @@ else, and can print an address that already accepts connections.
 from __future__ import annotations
 
 import errno
+import logging
 import signal
 import socket
 import threading
@@ -65,10 +66,18 @@ def configure(app: ASGIApp | str, **options: Any) -> uvicorn.Config:
         "access_log": False,
         "server_header": False,
         "proxy_headers": False,
+        # httptools, which uvicorn prefers if it is installed, drops the body of an upgrade request.
+        "http": "h11",
         "ws": "none",
         "timeout_graceful_shutdown": SHUTDOWN_S,
     }
+    logging.getLogger("uvicorn.error").addFilter(_is_not_about_upgrades)
     return uvicorn.Config(app, **defaults | options)
+
+
+def _is_not_about_upgrades(record: logging.LogRecord) -> bool:
+    """Some clients offer HTTP/2 with every request, and uvicorn warns each time it declines."""
+    return not str(record.msg).startswith(("Unsupported upgrade", "No supported WebSocket"))
 
 
 class _Server(uvicorn.Server):

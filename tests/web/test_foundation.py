@@ -86,6 +86,19 @@ def test_bearer_token(url, header, expected):
     assert fetch(url, headers={"Authorization": header}).json() == expected
 
 
+def test_an_offer_to_upgrade_keeps_the_body_and_logs_nothing(monkeypatch, caplog):
+    async def echo(request):
+        return json_response((await request.body()).decode())
+
+    # The automatic choice depends on whether httptools is installed, so it must not be used.
+    monkeypatch.setattr("uvicorn.protocols.http.auto.AutoHTTPProtocol", None)
+    app = application([Route("/", echo, methods=["PUT"])])
+    with serve_in_thread(app, listen(LOOPBACK, 0)) as url:
+        offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": ""}
+        assert fetch(url, "/", "PUT", offer, b"tea").json() == "tea"
+    assert not [record for record in caplog.records if record.name == "uvicorn.error"]
+
+
 def test_a_port_in_use_is_reported_with_a_fix():
     with listen(LOOPBACK, 0) as taken, pytest.raises(ServerError, match=r"in use.*--port 0"):
         listen(LOOPBACK, taken.getsockname()[1])
