@@ -122,6 +122,9 @@ def parse_context(token: str | None) -> Context | Auto:
 
 
 async def put(call: Call) -> Response:
+    if b"content-range" in call.headers:
+        message = "partial writes are not supported: send the whole value without Content-Range"
+        raise HttpError(400, message, error="InvalidHeader")
     return await _write(call, values.from_body(call.media_type(), await call.body()))
 
 

@@ -220,6 +220,7 @@ def test_an_invalid_url_is_rejected(api, kv, path, error):
         *((body, {"content_type": STORED}, 400) for body in (b"", b"\x01\xc1", b"\x05x", b"\x07")),
         (b"1", {"dynamo_context": ""}, 400),
         (b"1", {"if_match": '"a'}, 400),
+        (b"1", {"content_range": "bytes 1-1/2"}, 400),
         (b"1", {"content_type": "application/x-www-form-urlencoded"}, 415),
         (b"1", {"content_type": "text/plain; charset=latin-1"}, 415),
         (b"1", {"content_encoding": "gzip"}, 415),
