@@ -11,6 +11,7 @@ ANY = "*"
 WEAK = "W/"
 # Quotes are optional, because shells remove them and `dynamo get --json` prints none.
 _TAG = re.compile(r'(W/)?(?:"([^"]*)"|([^"\s*]+))')
+_ITEM = re.compile(r'(?:"[^"]*"|[^,])+')  # a quoted tag can contain commas
 
 
 class Conditions(NamedTuple):
@@ -42,7 +43,7 @@ def _tags(name: str, header: str | None) -> tuple[str, ...] | None:
     if header == ANY:
         return (ANY,)
     tags = []
-    for item in header.split(","):
+    for item in _ITEM.findall(header) or [""]:
         found = _TAG.fullmatch(item.strip())
         if found is None:
             message = f"{name} must be * or a list of ETag values, not {header!r:.60}"

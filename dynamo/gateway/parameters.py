@@ -58,9 +58,8 @@ def _level(description: str) -> Parameter:
                 return level
         raise ValueError("a number of replicas, one, quorum or all")
 
-    return Parameter(
-        parse, {"type": "string", "pattern": "^([1-9][0-9]*|one|quorum|all)$"}, description
-    )
+    schema = {"type": "string", "pattern": "^([1-9][0-9]{0,2}|one|quorum|all)$"}
+    return Parameter(parse, schema, f"{description} A number must not exceed the ring's N.")
 
 
 def _duration(description: str, most_s: int) -> Parameter:
@@ -73,8 +72,9 @@ def _duration(description: str, most_s: int) -> Parameter:
             raise ValueError(f"at most {most_s}s")
         return seconds
 
-    schema = {"type": "string", "pattern": r"^([0-9]*\.)?[0-9]+(ms|s|m|h|d)?$"}
-    return Parameter(parse, schema, description)
+    positive = r"0*[1-9][0-9]*(\.[0-9]+)?|0*\.0*[1-9][0-9]*"
+    schema = {"type": "string", "pattern": f"^({positive})(ms|s|m|h|d)?$"}
+    return Parameter(parse, schema, f"{description} The maximum is {most_s:,} seconds.")
 
 
 def _limit(raw: bytes) -> int:

@@ -1,6 +1,7 @@
 """Keys, values, contexts and conditions, against a real ring."""
 
 import json
+import re
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -162,7 +163,7 @@ def test_conditions(api, kv):
     assert cause(api.put("/keys/k", 0, if_none_match="*")) == (412, "PreconditionFailed")
     etag = api.get("/keys/k").headers["ETag"]
     assert etag == f'"{kv.read("k").etag}"'
-    for header in (etag, f"W/{etag}", f'"other", {etag}', "*"):
+    for header in (etag, f"W/{etag}", f'"a,b",, {etag}', "*"):
         assert api.get("/keys/k", if_none_match=header).status == 304
         assert api.put("/keys/k", 0, if_none_match=header).status == 412
     for header in ('"other"', f"W/{etag}", '""'):
@@ -239,6 +240,16 @@ def test_the_largest_and_deepest_values_are_accepted(api, kv):
     assert api.get("/keys/large").body == large
     api.put("/keys/deep", nested(64), content_type=JSON)
     assert kv.modify("deep", lambda value: value) == json.loads(nested(64))
+
+
+@pytest.mark.parametrize("text", ["0", "0s", ".0", "0.00m", "1.", ".5", "0.05s", "10ms", "1.0"])
+def test_openapi_accepts_the_same_durations_as_the_server(api, url, text):
+    paths = fetch(url, "/openapi.json").json()["paths"]
+    parameters = paths["/v1/buckets/{bucket}/keys/{key}"]["get"]["parameters"]
+    (wait,) = (each for each in parameters if each["name"] == "wait")
+    is_accepted = api.get(f"/keys/k?wait={text}").status != 400
+    assert bool(re.search(wait["schema"]["pattern"], text)) == is_accepted
+    assert "maximum is 300 seconds" in wait["description"]
 
 
 def test_unknown_routes_methods_and_origins_are_json_errors(api, url):

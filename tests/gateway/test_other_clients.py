@@ -59,7 +59,8 @@ def test_node_fetch(url, kv):
     assert (kv[b"\xff"], kv["text"], kv["cart"]) == (b"\0\xff", "é", ["jam", "tea"])
 
 
-# A schema cannot say which contexts and cursors are valid, or that a value may expire at once.
+# A schema cannot say which contexts and cursors are valid, which keys suit `key_type`, or that a
+# value may expire at once.
 EXCLUDED_CHECKS = "positive_data_acceptance,ensure_resource_availability"
 SCHEMATHESIS = """
 [parameters]
