@@ -75,7 +75,10 @@ class Cache:
         if _is_expired(ttl):
             return self.delete(key)
         with request():
-            return self._bucket.touch(self._key(key), ttl)
+            try:
+                return self._bucket.touch(self._key(key), ttl)
+            except Overtaken:
+                return True  # the key existed, and a concurrent write has set its expiry since
 
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""

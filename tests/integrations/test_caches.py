@@ -11,6 +11,7 @@ import pytest
 from cachelib.serializers import JSONSerializer
 
 import dynamo
+from dynamo.client.calls import conditional
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
@@ -66,6 +67,15 @@ def test_racing_adds_and_increments() -> None:
     with Ring(nodes=3) as ring:
         assert sum(ring.run(*[work] * 6)) == 1
         assert DynamoCache(ring.client(), {}).get("hits") == 60
+
+
+def test_a_touch_that_loses_every_race_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conditional, "is_last", lambda *_: True)  # no time for another attempt
+    with Ring(nodes=3) as ring:
+        DynamoCache(ring.client(), {}).set("a", 1, None)
+        assert all(ring.run(*[lambda kv: DynamoCache(kv, {}).touch("a", 10)] * 6))
+        ring.advance(11)
+        assert DynamoCache(ring.client(), {}).get("a") is None
 
 
 def test_every_call_resolves_siblings_and_an_outage_raises() -> None:
