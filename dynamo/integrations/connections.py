@@ -20,6 +20,10 @@ from dynamo.client.origin import Lineage, after_atexit, freed_in_children
 # A bucket, a URL or a directory. None selects DYNAMO_URL.
 Store = Bucket[Any] | str | os.PathLike[str] | None
 
+DIRECTORY_TIMEOUT_S = (
+    10  # a directory takes no options, and its node has no replica to fail over to
+)
+
 _lock = freed_in_children(threading.RLock())
 # By process id too, because a forked worker must open an embedded ring to keep it running.
 _clients: dict[tuple[int, str], Client] = {}
@@ -76,7 +80,7 @@ def _embedded(path: str) -> Client:
     from dynamo.embedded.shape import whole_path
 
     exists = (whole_path(path) / "ring.json").exists()
-    return local(nodes=None if exists else 1, path=path).client()
+    return local(nodes=None if exists else 1, path=path).client(timeout=DIRECTORY_TIMEOUT_S)
 
 
 def close_all() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -78,7 +79,7 @@ def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch, capsy
 def secure(tmp_path):
     """A one-node ring with authentication: its URL, and a function that runs an admin command."""
     client_port, peer_port = map(str, free_ports(2))
-    url = f"dynamo://127.0.0.1:{client_port}"
+    url = f"dynamo://127.0.0.1:{client_port}?timeout=10s"
     env = os.environ | {"DYNAMO_URL": url, "DYNAMO_KEY": str(tmp_path / "ring/admin.key")}
     program, options = [sys.executable, "-m", "dynamo"], {"cwd": tmp_path, "env": env}
 
@@ -109,8 +110,8 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
         for headers in ({}, {"authorization": "Bearer " + "d" * 32}):
             reply = carts.get("/keys/k", **headers)
             assert (cause(reply)[0], reply.headers["WWW-Authenticate"]) == (401, "Bearer")
-        assert carts.put("/keys/k?timeout=10", 1, **writer).status == 204
-        assert carts.get("/keys/k?timeout=10", **reader).json() == 1
+        assert carts.put("/keys/k", 1, **writer).status == 204
+        assert carts.get("/keys/k", **reader).json() == 1
         for denied in (
             carts.put("/keys/k", 2, **reader),
             carts.post("/counters/c", {"increment": 1}, **reader),
@@ -120,7 +121,7 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
             other.get("/groups/g/keys", **writer),
         ):
             assert cause(denied) == (403, "AccessDenied")
-        assert carts.get("/keys/k", **keyless).status == 503
+        assert carts.get("/keys/k?timeout=1", **keyless).status == 503
         run("keys revoke reader")
         until(lambda: carts.get("/keys/k", **reader).status == 403)
 
@@ -185,4 +186,4 @@ def test_the_gateway_starts_before_its_ring(tmp_path):
             api = Api(url, "b")
             for reply in (api.put("/keys/k", 1), api.get("/keys"), api.get("/keys/k?wait=300")):
                 assert cause(reply)[0] == 503
-    assert "Warning: no node could be reached" in (tmp_path / "log").read_text()
+    assert re.search("Warning: .*503 until the ring responds", (tmp_path / "log").read_text(), re.S)

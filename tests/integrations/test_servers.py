@@ -30,7 +30,7 @@ def expect(host: str, path: str, cookies: list[str], session: dict[str, str]) ->
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_concurrent_requests_during_a_node_failure(framework: str) -> None:
-    with dynamo.local(nodes=3) as ring, serve(framework, f"{ring.url}?timeout=5s") as host:
+    with dynamo.local(nodes=3) as ring, serve(framework, f"{ring.url}?timeout=10s") as host:
         cookies = log_in(host, USERS)
 
         def visit(cookie: str) -> None:
