@@ -61,6 +61,26 @@ def test_a_put_that_was_not_applied_does_not_send_reads_to_the_primary() -> None
     assert list(reads.values()) == pytest.approx([200] * 3, rel=0.2)
 
 
+def test_rejected_reads_go_to_one_node_until_the_overload_ends() -> None:
+    engine = Engine([PRIMARY], random.Random(1))
+    requests(engine, 1, m.Get, (1, 0, m.SLOPPY))
+
+    def direct_reads(overloaded: bool) -> int:
+        count = 0
+        for key in KEYS:
+            engine.submit(2, Op(m.Get, key, 900, (2, 0, m.SLOPPY)))
+            for address, (get,) in engine.outgoing(2):
+                assert isinstance(get, m.Get)
+                count += bool(get.flags & m.BRIEF)
+                found = m.GetOk(get.req, b"", [], [], 2 if get.flags & m.DIRECT else 0)
+                rejected = m.Failed(get.req, m.OVERLOADED, "", retry_after_ms=50)
+                engine.handle(2, address, [rejected if overloaded else found])
+        return count
+
+    assert direct_reads(overloaded=True) < len(KEYS) / 4
+    assert direct_reads(overloaded=False) > len(KEYS) - 20
+
+
 def test_recent_writes_are_bounded() -> None:
     recent, keys = RecentWrites(), [b"%d" % i for i in range(2 * KEYS_MAX + 1)]
     for key in keys:

@@ -8,7 +8,7 @@ HEDGE_LATENCIES, HEDGE_MS_MIN = 8, 30
 # (share of the requests, burst). A burst of retries is as many as a batch has under way.
 HEDGES = (1 / 16, 32.0)
 RETRIES = (1 / 10, 512.0)
-# Reads whose copies differed, and were read once more.
+# Direct reads that failed because the replicas differed or one was overloaded.
 UNEQUAL = (1 / 8, 64.0)
 
 

@@ -4,6 +4,9 @@ The client asks R replicas at once, the first for the context and values and the
 checksum. That takes one round trip instead of a coordinator's two. If the checksums match, the read
 is complete. If they differ, or a replica cannot vouch for its data, a node coordinates the read.
 Nodes that predate direct reads coordinate every read they receive.
+
+While many direct reads fail, most reads go to a coordinator from the start. That includes overload:
+a direct read needs all R replicas to admit it, and one rejection wastes the work of the others.
 """
 
 from __future__ import annotations
@@ -22,24 +25,24 @@ if TYPE_CHECKING:
 class DirectReads:
     """Sends direct reads for the engine and combines the responses."""
 
-    __slots__ = ("_engine", "_unequal")
+    __slots__ = ("_engine", "_fallbacks")
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._unequal = Budget(*UNEQUAL)
+        self._fallbacks = Budget(*UNEQUAL)
 
     def ask(self, now_ms: int, op: Op) -> bool:
         """Send the read to R replicas. Return False if a node must coordinate it instead."""
-        engine, unequal = self._engine, self._unequal
+        engine, fallbacks = self._engine, self._fallbacks
         ring = engine.ring
         assert ring is not None, "parked until there is one"
         r, pr, flags = op.tail
-        unequal.asked += 1
+        fallbacks.asked += 1
         if pr or flags != m.SLOPPY or op.pin or op.notes is not None:
             return False
         needed = level(r, ring.r, ring.n)
         owners = (ring.readers if op.spread else ring.owners)[op.arc][:needed]
-        if needed < 2 or len(owners) < needed or (unequal.owed and not unequal.allows()):
+        if needed < 2 or len(owners) < needed or (fallbacks.owed and not fallbacks.allows()):
             return False
         for node in owners:
             if node.avoided or node.blocked_ms > now_ms:
@@ -57,7 +60,7 @@ class DirectReads:
         op = item.op
         assert op is not None, "an operation asked"
         if not answer.part:
-            self._unequal.spend()  # rather ask one than several, if that is usual
+            self._fallbacks.spend()  # the node coordinated it, so the other requests were wasted
             op.coordinator = item.node.name
             self._engine.end(now_ms, op, answer=answer)
             return
@@ -67,7 +70,7 @@ class DirectReads:
         parts, whole = op.parts, op.whole
         parts.append(answer)
         if answer.part != parts[0].part or answer.check != parts[0].check:
-            self._unequal.spend()
+            self._fallbacks.spend()
         elif whole is not None and len(parts) >= answer.part & 0xFF:
             acked = [name for part in parts for name in part.acked]
             found = m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)
@@ -77,6 +80,10 @@ class DirectReads:
             return
         if all(other.flags for other in op.open):  # else a node has the read already
             self._have_read(now_ms, op)
+
+    def rejected(self) -> None:
+        """Record that an overloaded replica rejected its part of a read."""
+        self._fallbacks.spend()
 
     def _have_read(self, now_ms: int, op: Op) -> None:
         """Fall back to a read coordinated by a node."""
