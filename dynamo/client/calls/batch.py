@@ -130,7 +130,8 @@ def stream(
             if job is None:
                 exhausted = True
             else:
-                state.advance(*job, None)
+                key, flow = job
+                state.advance(key, flow, None)
         if not state.active:
             return
         issue, state.issue = state.issue, []
@@ -171,3 +172,9 @@ def batch(
 def later(begin: Callable[[], Flow[Any]]) -> Flow[Any]:
     """Create a flow lazily, so that a value that cannot be encoded fails only its own key."""
     return (yield from begin())
+
+
+def failing(error: Exception) -> Flow[Any]:
+    """A flow that raises `error` when it starts."""
+    yield from ()
+    raise error

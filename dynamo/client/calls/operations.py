@@ -12,13 +12,22 @@ The most specific merge function applies: the call's, then the bucket's, then th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from dynamo.client import merge as merges
 from dynamo.client.calls import writing
 from dynamo.client.calls.answers import Identical, answered, left_ms
-from dynamo.client.calls.batch import MISSING, BatchFlow, Flow, Progress, batch, later
+from dynamo.client.calls.batch import (
+    BATCH_BYTES,
+    MISSING,
+    BatchFlow,
+    Flow,
+    Progress,
+    batch,
+    failing,
+    later,
+)
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found, Position, Walk
@@ -400,12 +409,26 @@ class Operations(View[T]):
     ) -> BatchFlow:
         if not isinstance(items, Mapping):
             raise WrongType(f"put_many takes a mapping, not {type(items).__name__}")
+        payloads: dict[Key, bytes] = {}  # the first BATCH_BYTES, which need not be encoded again
         if not raise_on_error:  # reject invalid keys and values before sending anything
+            size = 0
             for key, value in items.items():
                 self._full(key)
-                self._coder.encode(key, value)
-        options = context, w, pw, sloppy, durable, ttl, timeout
-        flows = ((k, later(partial(self._put, k, value, *options))) for k, value in items.items())
+                payload = self._coder.encode(key, value)
+                if (size := size + len(payload)) <= BATCH_BYTES:
+                    payloads.setdefault(key, payload)
+        tail = cache(partial(self._put_tail, w, pw, sloppy, durable, ttl))
+
+        def put(key: Key, value: Any) -> Flow[Written]:
+            try:
+                full = self._full(key)
+                payload = payloads.pop(key, None) or self._coder.encode(key, value)
+                until = self._until(timeout)
+                return writing.put(self, key, full, value, payload, context, tail(), until)
+            except Exception as error:  # fails only this key
+                return failing(error)
+
+        flows = ((key, put(key, value)) for key, value in items.items())
         return batch(flows, raise_on_error, self._options, progress)
 
     def _delete_many(

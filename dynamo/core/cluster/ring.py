@@ -35,6 +35,7 @@ Sources: DeCandia et al. 2007, §4.2-4.3, §6.2.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import NamedTuple
@@ -48,6 +49,7 @@ BUCKET_BYTES_MAX = groups.BUCKET_BYTES_MAX
 LEAVES = 4096
 
 _digest = mmh3.mmh3_x64_128_digest
+_halves, _position = struct.Struct(">HH").unpack_from, struct.Struct(">HH").pack
 
 
 class Member(NamedTuple):
@@ -140,10 +142,8 @@ def arc_of(full: bytes, partitions: int) -> int:
 
 def storage_key(full: bytes, partitions: int) -> bytes:
     """Return the key under which a row is stored: partition, leaf, full key."""
-    digest = _digest(groups.prefix_of(full) if full and not full[0] else full)
-    # The same partition as `arc_of`, in the upper 16 bits.
-    arc = (digest[0] << 8 | digest[1]) * partitions & 0xFFFF_0000
-    return (arc | digest[2] << 4 | digest[3] >> 4).to_bytes(4, "big") + full
+    high, low = _halves(_digest(groups.prefix_of(full) if full and not full[0] else full))
+    return _position(high * partitions >> 16, low >> 4) + full  # the same partition as `arc_of`
 
 
 def arc_range(arc: int) -> tuple[bytes, bytes]:
