@@ -64,9 +64,9 @@ from dynamo.storage.names import is_name
 
 log = logging.getLogger("dynamo.server")
 
-# What one turn takes in at most; more waits in the sockets.
+# The input limits of one turn. The rest waits in the sockets.
 TURN_MESSAGES = 2_000
-FRAME_COST = 4_096  # in bytes, on top of its own: so many empty frames end a turn, too
+FRAME_COST = 4_096  # bytes added per frame, so that empty frames also end a turn
 TURN_CLIENT_BYTES = 8 << 20
 TURN_PEER_BYTES = 32 << 20
 
@@ -76,12 +76,12 @@ CLIENT_FRAME_SPARE_BYTES = 2 << 20
 CLIENT_BACKLOG_BYTES = 16 << 20
 CLIENTS_BACKLOG_BYTES = 256 << 20
 SOCKETS_MAX = 8_192  # ZeroMQ's own limit is 1,023, and there is one per peer
-SLOW_RETRY_MS = 20  # so often the socket of a client is tried that does not read
+SLOW_RETRY_MS = 20  # how often to retry sending to a client that is not reading
 STEP_SLOW_MS = 1_000
 OPEN_DOOR = "--insecure: any host that can reach this node can read and change all data"
 
 MORE = int(zmq.RCVMORE)
-NO_TAG = bytes(8)  # a client that has not yet learnt its ring
+NO_TAG = bytes(8)  # sent by a client that does not know its ring yet
 
 
 class StartError(Exception):
@@ -110,7 +110,7 @@ class Core(Protocol):
     def lost(self, peer: str) -> None: ...
 
 
-# Goes on while the machine is suspended: a frame's age is the difference of two such clocks.
+# This clock runs during suspend, because a frame's age is the difference of two such clocks.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -174,7 +174,7 @@ class Server:
             settings.config.suspicion_ms,
             node.detector.mute_since_ms,
         )
-        # Peers before clients: what they send completes requests that are already under way.
+        # Peers come before clients, because their messages complete requests in flight.
         zap = [] if self._guard is None else [self._guard.zap]
         self._poller = Poller([self._pull, self._router, *self._watch, *zap])
 
@@ -185,8 +185,8 @@ class Server:
         socket.linger = 0
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.HANDSHAKE_IVL, 5_000)
-        # Who is gone with its machine is noticed by the kernel, and who merely answers nothing by
-        # the core's probes (`peers`, PC3); never by ZeroMQ's heartbeats (see `wires`).
+        # TCP keepalive detects dead hosts, and the core's probes detect unresponsive nodes
+        # (`peers`, PC3). ZeroMQ's heartbeats are not used (see `wires`).
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
         socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, 2)
         socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, 1)
@@ -198,7 +198,7 @@ class Server:
         self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self._router.setsockopt(zmq.MAXMSGSIZE, config.value_bytes_max + CLIENT_FRAME_SPARE_BYTES)
         self._router.setsockopt(zmq.BACKLOG, 512)
-        # Else a client whose machine vanished keeps a connection, and some MiB, for 15 minutes.
+        # Otherwise a client on a dead host holds a connection and several MiB for 15 minutes.
         self._router.setsockopt(zmq.TCP_MAXRT, 5_000)
         # In frames per client, and a frame may be as large as a value.
         self._router.setsockopt(zmq.RCVHWM, 64)
@@ -207,7 +207,7 @@ class Server:
         self._pull.setsockopt(zmq.RCVHWM, 256)
 
     def _keep_doors(self) -> Guard | None:
-        """Keys for both ports, if this node has one; before anything is bound."""
+        """Enable authentication on both ports if the node has a key. Call this before binding."""
         settings = self._settings
         if settings.key is None:
             return None
@@ -221,16 +221,16 @@ class Server:
         socket = self._socket(zmq.PUSH)
         socket.setsockopt(zmq.SNDHWM, 256)
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
-        # No slower than probes: a peer that is back is probed, and found, once per probe_ms.
+        # Reconnect at least once per probe_ms, so that probes find a restarted peer.
         slowest = min(1_000, max(50, self._settings.config.probe_ms))
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, slowest)
         if self._guard is not None:
             self._guard.present(socket, f"tcp://{address}")
         try:
-            if not is_name(str(address)):  # else `Peers` does, once it knows where that leads
+            if not is_name(str(address)):  # `Peers` connects once a host name is resolved
                 socket.connect(f"tcp://{address}")
         except zmq.ZMQError:
-            # A record may name any host; one that cannot be is as good as one where nobody lives.
+            # The cluster state may contain any address. An invalid one is treated as unreachable.
             self._quiet.say(
                 "cannot connect to a peer: its address is invalid", "address", monotonic_ms()
             )
@@ -354,7 +354,7 @@ class Server:
         socket, budget = self._router, TURN_CLIENT_BYTES
         try:
             while budget > 0 and len(inbox) < TURN_MESSAGES:
-                client = socket.recv(NOW)  # ZeroMQ's name for it, always followed by a part
+                client = socket.recv(NOW)  # the routing id, always followed by a frame
                 frame, public = self._receive(socket)
                 budget -= len(frame) + FRAME_COST
                 if socket.get(MORE):
@@ -368,7 +368,7 @@ class Server:
             return
 
     def _receive(self, socket: zmq.Socket[bytes]) -> tuple[bytes, str]:
-        """A part, and the public key of its sender where keys are asked for."""
+        """Receive a frame and, with authentication, its sender's public key."""
         if self._guard is None:
             return socket.recv(NOW), ""
         frame = socket.recv(NOW, copy=False)
@@ -438,7 +438,7 @@ class Server:
     def _permitted(
         self, guard: Guard, client: bytes, public: str, messages: list[m.Request], now_ms: int
     ) -> list[m.Request]:
-        """Those requests that the client may make; the others are answered."""
+        """Return the requests that the client is permitted to make, and reject the others."""
         holder = guard.holder(public)
         permitted = []
         for message in messages:
@@ -458,12 +458,12 @@ class Server:
         return decode_frame(frame, NO_TAG, FROM_CLIENT)
 
     def _refuse(self, port: str, reason: str, text: str, now_ms: int) -> None:
-        """Count bytes that will not do, and say so now and then."""
+        """Count an invalid frame and log it, with a rate limit."""
         self._stats[f"refused_{reason}"] += 1
         self._quiet.say(f"refused a frame: {text}", f"{port} {reason}", now_ms)
 
     def _on_faults(self, client: bytes, message: m.Faults) -> None:
-        """Cut this node off from the named peers, both ways, until told otherwise."""
+        """Block all traffic to and from the named peers until the next such request."""
         req, names = message.req, message.blocked
         if self._settings.faults:
             blocked = frozenset(name for name in names if type(name) is str)
@@ -477,7 +477,7 @@ class Server:
     # --- out --------------------------------------------------------------------------------------
 
     def _shed(self, now_ms: int) -> None:
-        """Answer those for whom there is no time, before the work of this turn."""
+        """Reject the requests that were not admitted, before doing this turn's work."""
         refused, self._intake.refused = self._intake.refused, []
         self._stats["overloaded"] += len(refused)
         text = f"{self._name} is overloaded"
@@ -529,7 +529,7 @@ class Server:
             stamped = batch if self._lineage is None else self._lineage.stamp(batch)
             frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, stamped, grouped)
             if len(frame) > PEER_FRAME_BYTES_MAX:
-                # The receiver would close the connection, and lose innocent frames with this one.
+                # The receiver would close the connection, and lose other frames with this one.
                 self._quiet.say(
                     "dropped an outgoing frame that exceeds the size limit",
                     "huge",

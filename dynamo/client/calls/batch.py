@@ -21,7 +21,7 @@ Key = SortKey
 Flow = Generator[Op, Op, R]
 BatchFlow = Generator[list[Op], list[Op], Results]
 Progress = Callable[[int], Any]  # receives the number of finished keys
-Ended = Callable[[Any, Any, Exception | None], None]  # under which key, the value or the error
+Ended = Callable[[Any, Any, Exception | None], None]  # receives the key, and the value or the error
 
 BATCH_OPS = 512
 BATCH_BYTES = 16 << 20
@@ -37,7 +37,7 @@ WRITE_STEP = 0.25  # per response, so the window changes by a quarter per round 
 # Drivers resume this many operations at a time, and send their successors before taking more. If a
 # whole window travelled together, the client, coordinator and replicas would take turns to idle.
 SLICE_OPS = 128
-PROGRESS_KEYS = 100  # are done between two calls of `progress`
+PROGRESS_KEYS = 100  # finished keys between calls of `progress`
 MISSING: Any = object()  # what a get in a batch returns for a key without a value
 
 

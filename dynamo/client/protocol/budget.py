@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-# A read is slow after so many times its node's usual latency.
+# A read is hedged after this multiple of its node's usual latency.
 HEDGE_LATENCIES, HEDGE_MS_MIN = 8, 30
 
-# (share of the requests, burst). A burst of retries is as many as a batch has under way.
+# (share of the requests, burst). The burst of retries equals a batch's largest window.
 HEDGES = (1 / 16, 32.0)
 RETRIES = (1 / 10, 512.0)
 # Direct reads that failed because the replicas differed or one was overloaded.
@@ -20,8 +20,8 @@ class Budget:
     def __init__(self, share: float, burst: float) -> None:
         self._share = share
         self._burst = burst
-        self.asked = 0  # requests so far: whoever makes one adds it here
-        self._paid = 0  # how many of them have paid for what is not owed any more
+        self.asked = 0  # requests so far, incremented by the caller
+        self._paid = 0  # how many of them have been credited
         self.owed = 0.0
 
     def allows(self) -> bool:

@@ -35,7 +35,7 @@ class DirectReads:
         """Send the read to R replicas. Return False if a node must coordinate it instead."""
         engine, fallbacks = self._engine, self._fallbacks
         ring = engine.ring
-        assert ring is not None, "parked until there is one"
+        assert ring is not None, "operations wait until the ring is known"
         r, pr, flags = op.tail
         fallbacks.asked += 1
         if pr or flags != m.SLOPPY or op.pin or op.notes is not None:
@@ -48,7 +48,7 @@ class DirectReads:
             if node.avoided or node.blocked_ms > now_ms:
                 return False
         if op.tries < needed + 2:
-            op.tries = needed + 2  # asking them counts as one
+            op.tries = needed + 2  # the direct read counts as one attempt
         extra = m.DIRECT
         for node in owners:
             engine.hand(now_ms, op, node, extra)
@@ -58,7 +58,7 @@ class DirectReads:
     def answered(self, now_ms: int, item: Try, answer: m.GetOk) -> None:
         """Handle a replica's local result, or the result of a read that it coordinated."""
         op = item.op
-        assert op is not None, "an operation asked"
+        assert op is not None, "a direct read belongs to an operation"
         if not answer.part:
             self._fallbacks.spend()  # the node coordinated it, so the other requests were wasted
             op.coordinator = item.node.name
@@ -78,7 +78,7 @@ class DirectReads:
             return
         elif op.open:
             return
-        if all(other.flags for other in op.open):  # else a node has the read already
+        if all(other.flags for other in op.open):  # otherwise a node is already coordinating it
             self._have_read(now_ms, op)
 
     def rejected(self) -> None:

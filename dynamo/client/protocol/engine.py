@@ -98,7 +98,7 @@ class Engine:
         self._submitted_ms = -1  # the ring's age is checked once per millisecond
         self._queues = Queues()
         self._written = RecentWrites()
-        self._admitted: list[Op] = []  # whose turn has come, while they are being sent
+        self._admitted: list[Op] = []  # released from their key's queue, and being sent
 
     # --- requests in --------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ class Engine:
             self.end(now_ms, op, error=failure)
 
     def take_completed(self) -> list[Op]:
-        """Operations that have ended since the last call, in that order."""
+        """The operations that have finished since the last call, in order."""
         done, self.completed = self.completed, []
         return done
 
@@ -171,7 +171,7 @@ class Engine:
         return bool(self._outbox)
 
     def frame(self, now_ms: int, messages: list[Message]) -> bytes:
-        """One batch of `outgoing` as bytes."""
+        """Encode one batch from `outgoing`."""
         return frames.encode_frame(self.tag, self.id, 0, now_ms, messages)
 
     def unsent(
@@ -197,7 +197,7 @@ class Engine:
             op.sent -= 1
             op.note(now_ms, node.shown, "cannot be reached")
             if op.open:
-                continue  # another try of it is under way
+                continue  # another attempt is in flight
             if first:
                 self._rest_at(now_ms, op, node)
             else:
@@ -209,7 +209,7 @@ class Engine:
     # --- frames in ----------------------------------------------------------------------------
 
     def receive(self, now_ms: int, address: str, frame: bytes) -> None:
-        """A frame from a node. What is malformed is counted and dropped."""
+        """Process a frame from a node. A malformed one is counted and dropped."""
         node = self._nodes.get(address)
         if node is None:
             return
@@ -271,18 +271,18 @@ class Engine:
             self.end(now_ms, op, error=outcomes.refused(op, node, failed, now_ms))
             return
         if failed.code in outcomes.ELSEWHERE:
-            op.asked.remove(node)  # it does not count: a ring that starts has many of them
+            op.asked.remove(node)  # not counted as an attempt: common while a ring starts
             if failed.code == m.NOT_A_MEMBER:
                 node.outside(now_ms)
                 self._finder.refresh(now_ms)
             else:
                 node.failed(now_ms)
         elif failed.code == m.OVERLOADED and op.slot is not None:
-            op.asked.remove(node)  # of a batch, which waits, and has fewer under way from now on
+            op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
         self._again(now_ms, op, failed.retry_after_ms)
 
     def _again(self, now_ms: int, op: Op, at_least_ms: int) -> None:
-        """Try another node after a pause, unless another try is open or none is left."""
+        """Retry on another node after a backoff, unless an attempt is open or none is left."""
         if op.open:
             return
         step = min(BACKOFF_MS_MIN << min(max(op.sent - 1, 0), 8), BACKOFF_MS_MAX)
@@ -315,7 +315,7 @@ class Engine:
                 self._finder.unanswered(now_ms, node)
                 continue
             if op.done:
-                continue  # ended by the loss of an earlier try
+                continue  # finished by the loss of an earlier attempt
             self.stats["lost"] += 1
             op.uncertain = op.uncertain or op.kind is m.Put
             op.open.remove(item)
@@ -360,7 +360,7 @@ class Engine:
         return [a for a, node in self._nodes.items() if 0 <= node.silent_ms <= since_ms]
 
     def let_go(self, address: str) -> bool:
-        """Forget a node that is not needed any more; False while a request waits for it."""
+        """Forget a node that is no longer needed. Return False while a request waits for it."""
         node = self._nodes.get(address)
         if node is None:
             return True
@@ -415,7 +415,7 @@ class Engine:
     def _hedge(self, now_ms: int, op: Op) -> None:
         """Ask one more node for a slow read, if the budget allows and there is another."""
         if not self._hedges.allows() or op.pin or self._via:
-            return  # nobody else is to be asked; and the one that is may have left the ring
+            return  # only the pinned node may be asked, and it may have left the ring
         node = self._pick(now_ms, op)
         if node not in op.asked and node.blocked_ms <= now_ms:
             self._hedges.spend()
@@ -473,7 +473,7 @@ class Engine:
         self.queued_bytes -= op.size
         if op.place is not None and (following := self._queues.ended(op)) is not None:
             self._admitted.append(following)
-            if len(self._admitted) == 1:  # else whoever sends them comes to this one, too
+            if len(self._admitted) == 1:  # otherwise an outer call is already in this loop
                 while self._admitted:
                     self.route(now_ms, self._admitted[0])
                     self._admitted.pop(0)
@@ -523,7 +523,7 @@ class Engine:
         self._wheel.add(op, due_ms)
 
     def hand(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
-        """Give an operation to a node, with `flags` besides its own."""
+        """Queue an attempt for a node, adding `flags` to the operation's own."""
         op.home = node.address
         op.asked_ms = now_ms
         op.open.append(self._outbox.add(op, node, flags))
@@ -534,12 +534,12 @@ class Engine:
     def _admit(self, now_ms: int, op: Op) -> bool:
         """Check the operation against the ring's limits and find its partition."""
         ring = self.ring
-        assert ring is not None, "parked until there is one"
+        assert ring is not None, "operations wait until the ring is known"
         if not op.key:
             op.arc = 0
             return True
         w, pw = op.levels  # or r and pr
-        # Both sizes are of more than what counts: `impossible` looks closely.
+        # Both sizes are overestimates. `impossible` makes the exact check.
         big = op.size > ring.value_bytes_max or len(op.key) > ring.key_bytes_max
         if big or w > ring.n or pw > ring.n:
             error = outcomes.impossible(op, ring, now_ms)
@@ -557,7 +557,7 @@ class Engine:
 
     def _pick(self, now_ms: int, op: Op) -> Node:
         ring = self.ring
-        assert ring is not None, "parked until there is one"
+        assert ring is not None, "operations wait until the ring is known"
         if op.pin or self._via:
             return ring.pinned(op.pin or self._via, self._nodes)
         if op.once and (op.open or op.maybe_applied):
@@ -594,5 +594,5 @@ class Engine:
             self.route(now_ms, op)
         for node in self._finder.outsiders():
             for op in list(node.resting):
-                self.route(now_ms, op)  # whoever left need not be waited for
+                self.route(now_ms, op)  # do not wait for a node that has left
             self.let_go(node.address)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dynamo.client.protocol.op import Op
     from dynamo.client.protocol.routing import Node
 
-# By the number of the answer: what was asked for, and how it ended.
+# The request kind and outcome for each response type.
 ANSWERS = {
     NUMBERS[m.GetOk]: ("get", "ok"),
     NUMBERS[m.PutOk]: ("put", "ok"),
@@ -28,10 +28,10 @@ ANSWERS = {
     NUMBERS[m.RangeIs]: ("range", "ok"),
 }
 KINDS: dict[type[m.Message], str] = {m.Get: "get", m.Put: "put", m.Scan: "scan", m.Range: "range"}
-# Upper bounds of the buckets in ms, those of the nodes.
+# The upper bounds of the histogram buckets in ms, the same as on the nodes.
 BOUNDS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
-ANSWER_BITS = 8  # a key of `took` is the ms above so many bits with the number of the answer
-# Beyond so many numbers, long times are told by their leading bits.
+ANSWER_BITS = 8  # a key of `took` is the latency in ms << ANSWER_BITS | response type
+# Beyond this many entries, long latencies are rounded to their leading bits.
 TOOK_MAX, LEADING_BITS = 2_000, 6
 EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed")
 
@@ -88,7 +88,7 @@ class Figures:
         return self.took
 
     def metrics(self, session: Engine | None) -> dict[str, Any]:
-        """Everything as plain data; see `View.metrics`."""
+        """Return all metrics as plain data; see `View.metrics`."""
         kinds = KINDS.values()
         requests: dict[str, dict[str, int]] = {kind: {"ok": 0} for kind in kinds}
         took: dict[str, Counter[int]] = {kind: Counter() for kind in kinds}
@@ -117,7 +117,7 @@ class Figures:
 
 
 def _shortened(ms: int) -> int:
-    """Without all but its leading bits, and in the same bucket."""
+    """Round a latency down to its leading bits, without changing its bucket."""
     spare = max(ms.bit_length() - LEADING_BITS, 0)
     below_ms = (-1, *BOUNDS_MS)[bisect_left(BOUNDS_MS, ms)]
     return max(ms >> spare << spare, below_ms + 1)
@@ -140,7 +140,7 @@ def _latency(took: Counter[int], cut_ms: int) -> dict[str, Any]:
 
 
 def _quantile(took: Counter[int], rank: int) -> int:
-    """The ms of the answer that `rank` others were faster than."""
+    """The latency in ms at this rank, counted from the fastest response."""
     for ms, count in sorted(took.items()):
         rank -= count
         if rank < 0:

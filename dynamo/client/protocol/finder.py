@@ -30,7 +30,7 @@ from dynamo.core.base.messages import Malformed, Message
 
 ASK_MS = 100
 REFRESH_MS = 1_000
-HURRY_MS = 100  # between two questions, however many nodes fail
+HURRY_MS = 100  # the minimum time between RING requests, however many nodes fail
 
 
 class Finder:
@@ -50,16 +50,16 @@ class Finder:
     )
 
     def __init__(self, seeds: Iterable[str], via: str, outbox: Outbox) -> None:
-        # A node that is pinned by its address is the only seed: nobody else is ever contacted.
+        # A node pinned by its address is the only seed, and no other node is contacted.
         self.seeds = [Node(address) for address in ([via] if ":" in via else seeds)]
         self.nodes = {node.address: node for node in self.seeds}
         self.ring: Ring | None = None
         self.due_ms = NEVER_MS  # when the next seed is asked
         self._via = via
         self._outbox = outbox
-        self._heard: m.RingIs | None = None  # the answer that made the ring, without its number
+        self._heard: m.RingIs | None = None  # the ring's response, without its request number
         self._asked_ms = -NEVER_MS
-        self._hurried = False  # somebody wants the ring asked for as soon as that may be
+        self._hurried = False  # a refresh is wanted as soon as possible
         self._next = 0
 
     def addresses(self) -> list[str]:
@@ -100,7 +100,7 @@ class Finder:
         node.waiting.pop(node.probe_req, None)
         node.probe_req = self._outbox.add(None, node).req
         if node.avoided:
-            node.failed(now_ms)  # until it answers; the next probe comes later
+            node.failed(now_ms)  # avoid it until it responds, and delay the next probe
 
     def unanswered(self, now_ms: int, node: Node) -> None:
         """Move on to the next seed after a RING request failed."""
@@ -135,7 +135,7 @@ class Finder:
                 self.probe(now_ms, busy)
 
     def guide(self, since_ms: int) -> Node | None:
-        """A seed that has answered since then and named other nodes, none of which was reached."""
+        """A seed that has responded since then and listed nodes, none of which was reached."""
         if self.ring is None or self._via or any(node.reached for node in self.ring.nodes):
             return None
         return next((seed for seed in self.seeds if seed.answered_ms >= since_ms), None)
@@ -160,7 +160,7 @@ class Finder:
         if replace(message, req=0) == self._heard:
             return False
         if self.ring is not None and message.version < self.ring.version:
-            return False  # from a node that is behind
+            return False  # the node's ring is outdated
         if self._same(message):
             return False
         try:
@@ -173,7 +173,7 @@ class Finder:
         return True
 
     def _same(self, message: m.RingIs) -> bool:
-        """Whether an answer without owners tells nothing new of the nodes either."""
+        """Whether a response without replica lists also has no changes to the members."""
         if self.ring is None or message.owners or message.version != self.ring.version:
             return False
         assert self._heard is not None

@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 CLIENT = "client"  # what this client is called in traces
 PAUSE = Message  # a kind that is never sent: it ends at its deadline, and a flow has waited
 RING_TIMEOUT_MS = 1_000
-# Kept back from a request's time, so that the coordinator's own account of a timeout (who
-# answered, who did not) arrives before the client gives up. At most a tenth of the time.
+# Subtracted from a request's timeout, so that the coordinator's timeout report arrives before the
+# client gives up. It is at most a tenth of the timeout.
 ACCOUNT_MS = 50
 # Positions in `Op.tail`, which is a plain tuple because one is built for every request.
 _FLAGS: Final = 2
 _VALUE: Final = 4
 
-# Kind -> what may answer it.
+# The valid response types for each request type.
 ANSWERS = {
     m.Put: (m.PutOk, m.Conflict),
     m.Get: (m.GetOk,),
@@ -123,8 +123,8 @@ class Op:
         self.tries = tries
         self.pin = pin
         self.size = len(key)
-        # An update that counts goes to one node only, that at `home`, once it may have been applied
-        # (T4). Who knows that it does not says so.
+        # A non-idempotent update goes only to the node at `home` once it may have been applied
+        # (T4). Callers reset this for idempotent updates.
         self.once = False
         if kind is m.Put:
             self.size += len(context) + len(tail[_VALUE])
@@ -135,22 +135,22 @@ class Op:
         self.put_id = b""
         self.started_ms = self.due_ms = self.patience_ms = self.ended_ms = 0
         self.stalled_ms = 0  # how long the driver was kept from running
-        self.asked_ms = 0  # when a node was asked last
-        self.sent = 0  # tries handed over
-        self.uncertain = False  # some try may have been applied, and its answer will not come
+        self.asked_ms = 0  # when the latest attempt was queued
+        self.sent = 0  # the number of attempts sent
+        self.uncertain = False  # an attempt may have been applied, and will get no response
         self.done = False
-        self.answer: Any = None  # of a kind in `ANSWERS`, if one came
+        self.answer: Any = None  # a type in `ANSWERS`, or None
         self.error: DynamoError | None = None
         self.coordinator = ""
-        self.failure: tuple[Node, m.Failed] | None = None  # the one to be told
+        self.failure: tuple[Node, m.Failed] | None = None  # the failure to report
         self.asked: list[Node] = []
         self.open: list[Try] = []
         self.resting_at: Node | None = None
-        # Of a read whose client asks the owners itself: what they hold, and the one with values.
+        # For a direct read: the replicas' responses, and the one that has the values.
         self.parts: list[m.GetOk] = []
         self.whole: m.GetOk | None = None
         self.notes: list[tuple[int, str, str]] | None = None  # if its caller asked for a trace
-        self.place: Place | None = None  # of its call, in the queue of its key
+        self.place: Place | None = None  # its call's place in the key's queue
         self.waiter: Any = None  # the driver's
         self.slot: Any = None  # the flow's
 
@@ -222,14 +222,14 @@ class Try:
         self.req = req
         self.op = op
         self.node = node
-        self.flags = flags  # besides those of its operation
+        self.flags = flags  # added to the operation's flags
         self.sent = False
         self.sent_ms = 0
 
     def message(self, now_ms: int, ring: Ring | None) -> Message:
         """Build the request message and mark the attempt as sent."""
         op = self.op
-        # Whoever gets an update that nobody can have applied need not wonder.
+        # An update that cannot have been applied is sent as a first attempt.
         first = op is not None and op.once and not op.maybe_applied
         self.sent = True
         self.sent_ms = now_ms

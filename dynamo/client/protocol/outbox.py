@@ -6,7 +6,7 @@ from dynamo.client.protocol.op import Op, Try
 from dynamo.client.protocol.routing import Node, Ring
 from dynamo.core.base.messages import Message
 
-# A frame is cut here: a longer one would hold up everything behind it (32 KiB take 13 us to send).
+# A larger frame would delay everything behind it (32 KiB take 13 us to send).
 FRAME_BYTES_MAX = 256 << 10
 
 
@@ -24,7 +24,7 @@ class Outbox:
         return bool(self._dirty)
 
     def add(self, op: Op | None, node: Node, flags: int = 0) -> Try:
-        """A new try under a number of its own. `op` None asks for the ring."""
+        """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
         self._req += 1
         item = Try(self._req, op, node, flags)
         node.waiting[self._req] = item
@@ -33,7 +33,7 @@ class Outbox:
         return item
 
     def take(self, now_ms: int, ring: Ring | None) -> list[tuple[str, list[Message]]]:
-        """Everything, as (address, messages of one frame). Tries count as sent from here on."""
+        """Return all attempts as (address, messages of one frame), and mark them as sent."""
         frames: list[tuple[str, list[Message]]] = []
         dirty, self._dirty = self._dirty, {}
         for node in dirty:

@@ -34,7 +34,7 @@ _NOTHING_DONE: dict[int, type[errors.OperationError]] = {
     m.NOT_A_MEMBER: errors.QuorumUnavailable,
 }
 RETRIED = frozenset((m.TIMED_OUT, *_NOTHING_DONE))
-# About the node and not about the request: another one answers instead.
+# These describe the node rather than the request, so another node is asked instead.
 ELSEWHERE = frozenset((m.NOT_READY, m.NOT_A_MEMBER))
 _NO_GROUPS = "not a full key"  # how releases before 0.4.0 reject a grouped key
 NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
@@ -239,7 +239,7 @@ def tells_more(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:
 
 
 def late(op: Op, now_ms: int) -> errors.QuorumTimeout:
-    """The error of an operation whose deadline was over before it began."""
+    """The error for an operation whose deadline passed before it started."""
     return errors.DeadlineExceeded(
         f"{_subject(op)} was not sent: its deadline had already passed",
         hint="The timeout includes earlier steps, such as a modify or merge function, or other "
@@ -270,7 +270,7 @@ def oversized(op: Op, now_ms: int, limit: int) -> errors.OperationError:
 
 
 def overloaded(op: Op, now_ms: int, in_flight: int, queued: int) -> errors.Overloaded:
-    """The error of an operation that this client has no room for."""
+    """The error for an operation that exceeds this client's limits."""
     return errors.Overloaded(
         f"{_subject(op)} was not sent: this client has {in_flight:,} operations with "
         f"{queued:,} bytes in flight",

@@ -67,7 +67,7 @@ class Queues:
         following = next(iter(waiting))
         self._stop_waiting(following)
         place = following.place
-        assert place is not None, "who waits has a place"
+        assert place is not None, "a waiting operation has a place"
         self._turns[key] = place
         place.begun = True
         if answer is not None and not answer.values and following.mode == m.AUTO:

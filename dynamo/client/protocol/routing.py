@@ -20,10 +20,9 @@ NEVER_MS = 1 << 60
 PROBE_MS_MIN = 100
 PROBE_MS_MAX = 4_000
 BLOCK_MS_MAX = 64
-# A node that was never reached may need this long for its first connection; before that its
-# refusals say nothing.
+# The first connection to a node may take this long, so earlier send failures are ignored.
 GRACE_MS = 150
-# A node that said it does not belong to the ring is not believed to be back because it answers.
+# How long to avoid a node that reported that it is not a member, even if it responds.
 OUTSIDE_MS = 1_000
 _MEMBERS_MAX = 4_096
 
@@ -63,18 +62,18 @@ class Node:
         self.latency_ms = 1.0  # moving average
         self.failures = 0  # in a row
         self.avoided = False
-        self.probe_ms = 0  # not probed before
+        self.probe_ms = 0  # the earliest time of the next probe
         self.probe_req = 0
-        self.reached = False  # a frame has been handed over at least once
-        self.blocked_ms = 0  # nothing can be handed over before
-        self.refused_ms = -1  # when it first refused a frame, since it was last reachable
+        self.reached = False  # it has been connected at least once
+        self.blocked_ms = 0  # no send is attempted before this time
+        self.refused_ms = -1  # the first failed send since it was last reachable
         self.answered_ms = -1
-        self.silent_ms = -1  # since when it takes questions and answers none
-        self.outside_ms = 0  # it is no member, by its own word, until then
-        self.denied = False  # it does not know this client's key
-        self.note = "not tried"  # the reason given when nobody can be reached
-        self.cause = ""  # why there is no connection, as far as the driver has found out
-        self.unknown = False  # there is no host of its name
+        self.silent_ms = -1  # since when it has accepted requests without responding
+        self.outside_ms = 0  # treated as a non-member until this time
+        self.denied = False  # it rejected this client's access key
+        self.note = "not tried"  # reported if no node can be reached
+        self.cause = ""  # why there is no connection, if the driver knows
+        self.unknown = False  # its host name does not resolve
 
     def __repr__(self) -> str:
         state = "avoided" if self.avoided else "ok"
@@ -161,9 +160,9 @@ class Ring:
     )
 
     def __init__(self, said: m.RingIs, nodes: dict[str, Node], before: Ring | None = None) -> None:
-        """Raises Malformed for a message that makes no ring. `nodes` keep what is known.
+        """Raises Malformed for an invalid ring. Existing entries of `nodes` keep their state.
 
-        An answer without owners means those of `before`, the ring of the same version.
+        A response without replica lists reuses those of `before`, the ring of the same version.
         """
         members, n = said.members, said.n
         self.cluster = said.cluster
@@ -253,7 +252,7 @@ def _nowhere(name: str) -> Node:
 
 
 def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[tuple[Node, ...]]:
-    """The same owners, wherever they are now."""
+    """Return the same replica lists with the nodes' current addresses."""
     shared: dict[tuple[Node, ...], tuple[Node, ...]] = {}
     try:
         for arc in owners:
@@ -267,7 +266,7 @@ def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[t
 def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tuple[Node, ...]]:
     found = []
     at = 0
-    shared: dict[bytes, tuple[Node, ...]] = {}  # many arcs have the same owners
+    shared: dict[bytes, tuple[Node, ...]] = {}  # many partitions have the same replicas
     try:
         for _ in range(partitions):
             end = at + 1 + 2 * owners[at]

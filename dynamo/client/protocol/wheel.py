@@ -27,7 +27,7 @@ class Wheel:
         self._heap: list[int] = []
 
     def add(self, op: Op, due_ms: int) -> None:
-        """Make `op` due then, or at its deadline if that is earlier, and at no other time."""
+        """Replace the operation's timer. It is never later than the deadline."""
         if due_ms > op.deadline_ms:
             due_ms = op.deadline_ms
         op.due_ms = due_ms
@@ -52,7 +52,7 @@ class Wheel:
         return NEVER_MS
 
     def due(self, now_ms: int) -> Iterable[Op]:
-        """Operations due by now, in order. The caller may add others while it goes through."""
+        """The operations that are due, in order. The caller may add others while iterating."""
         return self._take(now_ms) if self._heap and self._heap[0] <= now_ms else ()
 
     def _take(self, now_ms: int) -> Iterator[Op]:

@@ -84,7 +84,7 @@ class Dispatch:
         """Handle a request that another node forwarded to this replica."""
         req = message.req
         asked: m.Put | m.Get = unpack(message.request, FORWARDED)
-        # A node that is out of the ring says so whatever it still believes about the arc.
+        # A node that has left the ring reports that, whatever its ownership record says.
         if self._cluster.closed is None:
             arc = ring.arc_of(asked.key, self._table.partitions)
             if self._routing.stale(sender, req, arc, message.ver, message.phase):
@@ -102,7 +102,7 @@ class Dispatch:
         most_ms = self._config.timeout_ms_max
         deadline_ms = born_ms + (asked.timeout_ms if asked.timeout_ms < most_ms else most_ms)
         if deadline_ms <= self._turn.now_ms:
-            self._stats["expired"] += 1  # nobody is waiting any more
+            self._stats["expired"] += 1  # the client has given up
             return
         try:
             if self._cluster.closed is not None:
@@ -174,7 +174,7 @@ class Dispatch:
             )
 
     def _as_of_bucket(self, asked: m.Put | m.Get) -> m.Put | m.Get:
-        """The request with what the properties of its bucket say, where it does not."""
+        """Return the request, with its bucket's properties as the defaults."""
         held = properties_of(self._cluster.properties, asked.key)
         if held is NO_PROPERTIES:
             return asked

@@ -34,7 +34,7 @@ from dynamo.core.cluster.ring import Register
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 
-REFUSALS_MAX = 32  # every owner, old and new, at every phase of a move, with room to spare
+REFUSALS_MAX = 32  # enough for every old and new replica at every phase of a move
 
 
 class EpochCheck:
@@ -53,12 +53,12 @@ class EpochCheck:
     def on_refused(self, sender: str, message: m.Refused, born_ms: int) -> None:
         """Adopt the peer's ownership record or send it ours, then retry."""
         arc = message.arc
-        # Who has heard nothing of the arc yet refuses with a register that names nobody.
+        # A node that does not know the partition yet rejects with an empty record.
         theirs = self.learn(arc, message.register) if message.ver else self._unknown(arc)
         held = self._table.registers[arc]
         if theirs[:3] < held[:3]:
             self.stats["registers_taught"] += 1
-            # Ahead, as the question below is: behind it, that would be refused once more.
+            # Sent before the commit, like the retry below, which would otherwise overtake it.
             self._replies.ahead.append((sender, m.Register(0, arc, *held.fields)))
         op = self._operations.pending.get(message.req)
         if op is None or op.arc != arc or sender not in op.waiting:
@@ -89,6 +89,6 @@ class EpochCheck:
             raise Malformed("the ownership record's round is too far ahead")
         if self._cluster.adopt(arc, register):
             self.stats["registers_learnt"] += 1
-            # Or power fails, the register is forgotten, and what was refused under it is served.
+            # Otherwise a power failure could lose the record, and the old epoch would be served.
             self._turn.sync = True
         return register

@@ -50,5 +50,5 @@ class Explanation(dict[str, str]):
 
 def told(op: Operation, behind: list[str]) -> list[Any]:
     """The names of the nodes that responded, followed by the trace."""
-    assert isinstance(op.waiting, Explanation), "of requests with EXPLAIN"
+    assert isinstance(op.waiting, Explanation), "only requests with EXPLAIN have a trace"
     return [*op.acked, op.waiting.told(op, behind)]

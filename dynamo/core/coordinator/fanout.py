@@ -130,7 +130,7 @@ class Fanout:
             else:
                 missing.append(name)
         if kept:
-            for name in homes:  # a stand-in, or this node, keeps it for them
+            for name in homes:  # a fallback node, or this one, has a hint for them
                 op.uncovered.pop(name, None)
             missing = [name for name in missing if name in op.uncovered]
         if missing:
@@ -138,10 +138,10 @@ class Fanout:
 
     @staticmethod
     def _within_reach(op: Put) -> bool:
-        """Whether W is met if all owners store it that have been asked: no hint is needed then.
+        """Whether the replicas asked so far can meet W, which makes hints optional.
 
-        When a hint is sent, W is not met yet. If that alone made it needed, neither the window nor
-        the cap would ever refuse one, and hints for a node that stays away would fill the disks.
+        W is never met yet when a hint is sent. If that alone made it required, no limit would ever
+        reject one, and hints for a node that stays down would fill the disks.
         """
         asked = [name for name, home in op.waiting.items() if not home]
         return op.quorum.within(op.homes.keys() | asked)
@@ -185,8 +185,8 @@ class Fanout:
             if nodes:
                 self.send(op, nodes.pop(0), home, spare)
             elif op.is_owner and home in op.uncovered:
-                # Nobody beyond the owners is left: keep the mark beside the own row. It is the
-                # same disk, so it does not count a second time.
+                # No fallback node is left, so store a hint that refers to the local row. It is on
+                # the same disk, and does not count twice.
                 self.copy.keep_for(op, home)
                 del op.uncovered[home]
         self._finish(op)
@@ -217,7 +217,7 @@ class Fanout:
         op.spared.clear()
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.is_owner and self._me not in op.homes:
-            # It coordinated as a stand-in and owns the arc now: what it minted is its own row, too.
+            # This node coordinated as a fallback and is now a replica, so it needs the row too.
             self._replica.merge(op.arc, op.skey, op.obj, op.gone)
             op.step = self._turn.step
             op.count(self._me, "")
@@ -232,7 +232,7 @@ class Fanout:
         self.cover_spared(op)
         self.cover(op, list(op.uncovered))
         if not op.uncovered:
-            return op.deadline_ms  # nobody is left who could be covered
+            return op.deadline_ms  # no replica needs a hint
         return now_ms + self._config.replica_timeout_ms
 
     def again(self, op: Put, peer: str) -> None:
@@ -265,7 +265,7 @@ class Fanout:
         self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
             op.uncovered.pop(home, None)
-            self.copy.hints.leave(home)  # who refused it need be no owner, and compares nothing
+            self.copy.hints.leave(home)  # a fallback node runs no anti-entropy for it
             if not op.done:
                 op.spared[home] = None
                 op.used.pop(sender, None)
@@ -274,17 +274,17 @@ class Fanout:
             self.cover(op, [home or sender])
 
     def _learn(self, op: Put, returned: bytes) -> None:
-        # The receiver knew more than was sent. The client is told of it, as of a read.
+        # The receiver had more versions. The client receives them, as it would from a read.
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.take_in(op, returned)
         op.clock = dvv.shed(dvv.merge(op.clock, theirs), self._replica.dead)
 
     def _forgot(self, op: Put, returned: bytes) -> bool:
-        """Whether a counter above the own one proves amnesia; then mint anew (C1 still holds).
+        """If a peer's higher counter proves a local rollback, assign a new dot and return True.
 
-        Not if the own row has let the value go under an actor that is still good: then later
-        writes of this node have overtaken the message, and the receiver saw them first.
+        It is no proof if the local row has superseded the value under a current actor. In that
+        case, later writes from this node reached the receiver first.
         """
         replica = self._replica
         if not op.is_owner:
@@ -296,11 +296,11 @@ class Fanout:
             replica.identity.retire(op.arc, "a peer has a higher counter")
             self._stats["amnesia"] += 1
         elif op.once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
-            # Rows were lost here since: what the receiver holds may well have this change in it.
+            # Rows have since been lost here, and the receiver's state may include this update.
             self._operations.close(op)
             op.expired()
             return True
-        # A new number: acknowledgements of the first object must not count for this one.
+        # Use a new request number, so that acknowledgements of the first object do not count.
         self._operations.close(op)
         op.aim(self._routing, self._config.w)
         replica.ids.revive(op.value[dvv.PUT_ID])
@@ -309,7 +309,7 @@ class Fanout:
             op.clock, op.obj, op.actor, op.n, op.gone = replica.put(
                 op.arc, op.skey, record, clock, op.context, op.value, op.update, op.mode != BLIND
             )
-        except Refused:  # an update, of what others know to be something else by now
+        except Refused:  # the key's type has changed on other replicas
             op.expired()
             return True
         op.step = self._turn.step
@@ -334,7 +334,7 @@ class Fanout:
             self._finish(op)
 
     def _finish(self, op: Put) -> None:
-        # Every owner holds it or is owed it, or there is nobody left to wait for.
+        # Finish if every replica has the write or a hint, or if no node is left to wait for.
         if not op.uncovered and op.done:
             self._operations.close(op)
         elif not op.waiting and not op.done and not op.uncovered and not op.met:

@@ -29,7 +29,7 @@ from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations
 from dynamo.core.coordinator.routing import Routing
 
-# What a node passes on; an owner never does.
+# The requests that can be forwarded. A replica never forwards.
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
 
 
@@ -83,24 +83,24 @@ class Forward(Operation):
         self._table = routing.table
         self._asked = asked
         self._tried = 0
-        self._heard: dict[str, None] = {}  # who has answered under this request number
-        self._patient_ms = 0  # until then the owner asked last has its time, whatever was due
+        self._heard: dict[str, None] = {}  # nodes that responded to this request number
+        self._patient_ms = 0  # wait for the latest replica until then, whatever timer fires
         self._stand_in = stand_in
         self.is_put = isinstance(asked, m.Put)
-        self.maybe = False  # an owner has failed or is not waited for, and may have stored it
-        # One owner may have it (T4).
+        self.maybe = False  # a replica that failed or timed out may have stored the put
+        # Only one replica may receive an update (T4).
         self._once = isinstance(asked, m.Put) and bool(asked.flags & UPDATE)
         self._aim()
 
     def _aim(self) -> None:
-        # Owners that readers ask come first. A put may as well go to one that only writes are for.
+        # Replicas that serve reads come first. A put can also go to one that only receives writes.
         register = self.register
         self.owners = register.readers
         if self.is_put and register.next:
             writers = self._table.writers(self.arc)
             self.owners += tuple(name for name in writers if name not in self.owners)
-        # Of the owners in doubt one is tried: all of them would use up the time that a stand-in
-        # needs, when a partition has just begun and nobody is DOWN yet.
+        # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
+        # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])
         up = sum(self._detector.state(name) is UP for name in ordered)
         self._left = [name for name in ordered[: up + 1] if name not in self.waiting]
@@ -115,7 +115,7 @@ class Forward(Operation):
         attempt = 0
         if isinstance(asked, m.Put):
             attempt = asked.attempt
-            if not self._once:  # a further attempt asks for the id before minting
+            if not self._once:  # a retry looks up its put id before it is stored
                 attempt += self._tried
                 asked = replace(asked, attempt=attempt)
         self._tried += 1
@@ -126,7 +126,7 @@ class Forward(Operation):
             self.waiting[owner] = ""
             most_ms = self._config.replica_timeout_ms
             if not self.is_put:
-                # The owner may have to hedge first, if another one is deaf.
+                # The replica may need a hedged read if another one is unresponsive.
                 most_ms += 2 * self._config.hedge_ms_max
             due_ms = now_ms + self._operations.turn_ms(self, most_ms, len(self._left))
             if not self.open:
@@ -166,8 +166,8 @@ class Forward(Operation):
     def next_one(self) -> None:
         """Try the next replica immediately after a rejection."""
         if not self.waiting:
-            # Under a new number, so that a second copy of an answer is not taken for one to what is
-            # sent now. A request arrives once at most: whoever refuses it has done nothing.
+            # Use a new request number, so that a duplicate response is not matched to the new
+            # request. A request arrives at most once, so a node that rejects it has done nothing.
             self._operations.close(self)
             self._heard.clear()
         now_ms = self._turn.now_ms
@@ -250,12 +250,12 @@ class Forwarding:
                 op.next_one()
             return
         if op.waiting and op.is_put and isinstance(answer, (m.Failed, m.Conflict)):
-            # "Nothing was done" is true of the owner that says so. An earlier one, which was
-            # silent, may have applied the put, and its answer is the one that counts.
+            # The rejection applies only to its sender. An earlier replica that has not responded
+            # may have applied the put, so wait for that one.
             op.maybe = op.maybe or (isinstance(answer, m.Failed) and bool(answer.maybe_applied))
             return
         if op.maybe and isinstance(answer, (m.Failed, m.Conflict)):
-            # The last one's "nothing was done" is no word about the earlier one (I2).
+            # The last replica's rejection says nothing about the earlier one (I2).
             answer = m.Failed(
                 op.creq, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
             )

@@ -86,23 +86,23 @@ class Put(Operation):
         Operation.__init__(
             self, client, creq, key, skey, register, owners, deadline_ms, flags, size
         )
-        # Makes the value at the mint: an update, or a put where the last write holds.
+        # Builds the value when its dot is assigned: a CRDT update, or a last-write-wins put.
         self.update: dvv.Mintable | None = None
         self.actor = b""
         self.n = 0
         self.clock: dvv.Clock = []
         self.obj = b""
         self.gone: list[bytes] = []
-        self.is_owner = False  # this node is; else it keeps the value as a hint
+        self.is_owner = False  # otherwise this node stores the value as a hint
         self.minted = False
-        self.once = False  # no node can judge a further attempt but the one with the first (T4)
-        self.maybe = False  # an earlier attempt, given to others, may have been applied
-        self.asking = 0  # answers about the put id still wanted before minting
-        self.homes: dict[str, str] = {}  # owner -> the node whose acknowledgement counts for it
+        self.once = False  # only the node with the first attempt can handle a retry (T4)
+        self.maybe = False  # another node may have applied an earlier attempt
+        self.asking = 0  # responses to the put id lookup that are still needed
+        self.homes: dict[str, str] = {}  # replica -> the node that acknowledged for it
         self.stand_ins: list[list[str]] = []
         self.used: dict[str, None] = {}  # nodes that have been asked to store
-        self.uncovered: dict[str, None] = {}  # owners that neither hold it nor are owed it
-        self.spared: dict[str, None] = {}  # owners for whom a hint was refused as W needed none
+        self.uncovered: dict[str, None] = {}  # replicas without the write or a hint
+        self.spared: dict[str, None] = {}  # replicas whose optional hint was rejected
 
     def aim(self, routing: Routing, default_w: int) -> None:
         """Target the partition's current replicas and cap W and PW at their number."""

@@ -58,7 +58,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, seal_record
 
 P99_STEP_MS = 0.5
-# For how long an owner is asked last after an answer that did not count.
+# How long a replica is queried last after a response that did not count.
 BEHIND_MS = 1_000
 
 
@@ -91,14 +91,14 @@ class Get(Operation):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.owner = True
-        self.local = b""  # the object here
-        self.check = b""  # its check, b"" for none
+        self.local = b""  # the local object
+        self.check = b""  # its checksum, or b"" if there is none
         self.answers: dict[str, bytes] = {}
-        self.left: list[str] = []  # whom to ask next, best first
+        self.left: list[str] = []  # the nodes to ask next, best first
         self.hedged = False
-        self.patience_ms = 1  # how long silence lasts before everybody is asked again
-        self.repairing = False  # repairs are awaited before the answer
-        self.repair_due_ms = 0  # ... until then
+        self.patience_ms = 1  # how long to wait before asking all nodes again
+        self.repairing = False  # the response waits for read repair
+        self.repair_due_ms = 0  # the end of that wait
         self.result: dvv.Clock = []
         self.started_ms = 0
 
@@ -185,7 +185,7 @@ class Reads:
         self._copy = copy
         self._serving = serving
         self._p99_ms = float(config.hedge_ms_max)
-        self._behind: dict[str, int] = {}  # owners whose answers do not count, and until when
+        self._behind: dict[str, int] = {}  # unsynced replica -> when to prefer it again
 
     def start(self, client: Client, asked: m.Get, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a GET or forward it to a replica."""
@@ -218,7 +218,7 @@ class Reads:
             )
 
     def _aim(self, op: Get) -> None:
-        """Make a get one for the owners that its arc has now, and keep its levels within reach."""
+        """Target the partition's current replicas and cap R and PR at their number."""
         op.register = self._table.registers[op.arc]
         op.owners = op.register.readers
         (r, pr), own, count = op.levels, self._config.r, len(op.owners)
@@ -240,13 +240,13 @@ class Reads:
         self._reach(op)
 
     def _put_off(self, names: list[str]) -> None:
-        """Move those to the end whose answers did not count a moment ago."""
+        """Move replicas to the end if their recent responses did not count."""
         now_ms = self._turn.now_ms
         self._behind = {name: due for name, due in self._behind.items() if due > now_ms}
         names.sort(key=self._behind.__contains__)
 
     def _look_at_hints(self, op: Get) -> None:
-        """This node is none that reads ask: a hint that it holds counts, and nothing else (R4)."""
+        """On a node that does not serve reads for the key, only a hint counts (R4)."""
         op.owner = False
         op.local = self._copy.obj(op.skey, is_owner=False)
         op.check = seal_record(op.skey, op.local)[:CHECK_BYTES] if op.local else b""
@@ -256,18 +256,18 @@ class Reads:
                 op.acked.append(self._me)
 
     def _stand_in(self, op: Get) -> None:
-        """Answer for owners none of whom answered this node, from hints."""
+        """Coordinate from hints as a fallback node, because no replica responded."""
         self._aim(op)
         try:
-            if self._me in op.owners:  # since a moment ago
+            if self._me in op.owners:  # it has just become a replica
                 self._coordinate(op)
                 return
             self._look_at_hints(op)
-            # Owners last: they were silent, or would not coordinate and may answer all the same.
+            # Replicas come last: they failed to coordinate, but may still return their rows.
             op.left = self._routing.stand_ins(op.arc) if op.flags & SLOPPY else []
             op.left += self._detector.in_order(self._table.others(op.arc, self._me))
             self._reach(op)
-        except Refused as refusal:  # `start` has returned: nobody else answers for it
+        except Refused as refusal:  # `start` has returned, so no caller handles it
             self._refuse(op, refusal)
 
     def _refuse(self, op: Get, refusal: Refused) -> None:
@@ -281,7 +281,7 @@ class Reads:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
         moved = op.register is not self._table.registers[op.arc]
         if op.repairing:
-            # The quorum of the read stands; who owns the arc no longer need not be repaired.
+            # The read quorum remains valid. A former replica needs no repair.
             op.register = self._table.registers[op.arc]
             if peer not in self._table.writers(op.arc) or not self._repair(op, [peer]):
                 self._repaired(op, peer)
@@ -294,7 +294,7 @@ class Reads:
             self.ask(op, peer)
 
     def _restart(self, op: Get) -> None:
-        """Read again, from the owners that reads ask now."""
+        """Restart the read with the replicas that now serve reads."""
         self._stats["gets_restarted"] += 1
         self._operations.close(op)
         self._aim(op)
@@ -309,11 +309,11 @@ class Reads:
             self._refuse(op, refusal)
 
     def _reach(self, op: Get) -> None:
-        """Ask as many as R needs, stand-ins where owners are missing; refuse what cannot work."""
+        """Ask enough nodes for R, using fallbacks for missing replicas, or reject the read."""
         op.step = self._turn.step
         if op.flags & SLOPPY and len(op.acked) + len(op.left) < op.r:
             op.left += [name for name in self._routing.stand_ins(op.arc) if name not in op.left]
-        # An owner that is not synced yet will be in a moment, this node no less than others.
+        # An unsynced replica, including this node, will be synced soon.
         own = [self._me] if op.owner else op.acked
         if len(own) + len(op.left) < op.r:
             raise unavailable(f"r={op.r}", op.r, len(own) + len(op.left), own + op.left)
@@ -325,8 +325,8 @@ class Reads:
         op.patience_ms = self._config.replica_timeout_ms
         missing = op.r - len(op.acked)
         if op.pr:
-            # A stand-in counts toward R and not toward PR: a hint alone must not answer a strict
-            # read while the only owner is cut off and not yet DOWN.
+            # A fallback node counts toward R but not PR. A hint alone must not satisfy a strict
+            # read while the only replica is unreachable but not yet DOWN.
             missing = max(missing, op.pr - sum(name in op.owners for name in op.acked))
         if missing <= 0:
             self._complete(op)
@@ -355,13 +355,13 @@ class Reads:
         """Send a hedged request to the next node, or stop waiting for read repair."""
         if op.repairing:
             if now_ms < op.repair_due_ms:
-                return op.repair_due_ms  # woken for the hedge that was due before
+                return op.repair_due_ms  # woken by the earlier hedge timer
             if self._repair_others(op):
                 return op.repair_due_ms
             self.answer(op)
             self._operations.close(op)
         elif op.done:
-            self._operations.close(op)  # stragglers had their time; exchange will find them
+            self._operations.close(op)  # anti-entropy repairs replicas that did not respond
         elif op.left:
             if not op.hedged:
                 op.hedged = True
@@ -376,10 +376,10 @@ class Reads:
         return now_ms + op.patience_ms // 2
 
     def _repair_others(self, op: Get) -> bool:
-        """Repairs stayed unanswered: bring together what is here with owners not asked so far.
+        """After read repair has timed out, repair the replicas that have not been asked yet.
 
-        Any of them may remember a value as a second dot of a superseded put (D5). Otherwise the
-        client may see a sibling of its own write.
+        Any of them may know that a value is a duplicate of a superseded put (D5). Otherwise the
+        client could see a false sibling of its own write.
         """
         others = [name for name in op.left if name in op.owners]
         if not others or len(self._visibility.shown(op.result)) < 2:
@@ -391,22 +391,21 @@ class Reads:
         return True
 
     def _look_again(self, op: Get) -> bool:
-        """Count the row here if it does by now, and say whether the client has its answer."""
+        """Count the local row if it has become synced, and return whether the read is complete."""
         me, replica, table = self._me, self._replica, self._table
         if me in op.acked or not op.owner or op.register is not table.registers[op.arc]:
             return False
         held = replica.obj(op.skey)
         if not replica.tells(op.arc, op.skey, held):
             return False
-        op.answers[me] = held  # beside `local`, which SAME speaks of
+        op.answers[me] = held  # `local` is kept, because SAME responses refer to it
         op.acked.append(me)
         return self._enough(op)
 
     def _ask_beyond(self, op: Get) -> None:
-        # All owners have been asked. A lost frame must not decide the read, and stand-ins may hold
-        # a hint. An owner that has just come back is asked again as well: it counts as soon as it
-        # has compared the arc. Each time with twice the patience: a node that is silent for long is
-        # not helped by being asked a hundred times.
+        # All replicas have been asked. Ask again, because a frame may have been lost or a restarted
+        # replica may have synced since, and ask fallback nodes, which may have a hint. The interval
+        # doubles each time, to avoid flooding an unresponsive node.
         self._stats["asked_beyond"] += 1
         answered = [name for name in op.answers if name in op.owners and name not in op.acked]
         for name in dict.fromkeys([*op.waiting, *answered]):
@@ -445,7 +444,7 @@ class Reads:
             self._ask_last(op)
 
     def _enough(self, op: Get) -> bool:
-        """Answer if as many as R and PR want have."""
+        """Complete the read if R and PR are met, and return whether they are."""
         if len(op.acked) < op.r or (op.pr and sum(name in op.owners for name in op.acked) < op.pr):
             return False
         self._observe(self._turn.now_ms - op.started_ms)
@@ -453,11 +452,11 @@ class Reads:
         return True
 
     def _ask_last(self, op: Get) -> None:
-        """Everybody asked has answered, and too few count: ask the next, or refuse.
+        """Ask the next node or reject the read, after too few of the responses counted.
 
-        Refused is what the owners in reach could never answer; an owner that will be synced in a
-        moment is waited for. The client hears at once, so that it can ask a node on the other side
-        of a partition in time.
+        A read is rejected only if the reachable replicas can never satisfy it; an unsynced replica
+        is waited for. An early rejection leaves the client time to try a node on the other side of
+        a network partition.
         """
         if not op.left and op.flags & SLOPPY:
             op.left = [name for name in self._routing.stand_ins(op.arc) if name not in op.answers]
@@ -470,7 +469,7 @@ class Reads:
         self._refuse(op, unavailable(f"r={op.r}", op.r, len(op.acked), op.acked, "with the key"))
 
     def _complete(self, op: Get) -> None:
-        """Merge what was answered; answer now, or after replicas that differ were repaired."""
+        """Merge the responses, and respond either now or after read repair."""
         local = op.local
         differing = [name for name, obj in op.answers.items() if obj != local]
         if not differing:
@@ -511,12 +510,12 @@ class Reads:
         op.result = clock
 
     def _leave(self, op: Get) -> None:
-        # Those who were asked and have not answered yet may still turn out to be behind.
+        # Nodes that have not responded yet may still need read repair.
         if not op.waiting:
             self._operations.close(op)
 
     def _repair(self, op: Get, names: list[str]) -> list[str]:
-        """Send the merged object to owners that hold something else; say to whom."""
+        """Send the merged object to replicas that differ, and return their names."""
         merged, register = op.local, op.register
         sent = []
         for name in names:
@@ -556,7 +555,7 @@ class Reads:
         self._repaired(op, sender)
 
     def _repaired(self, op: Get, peer: str) -> None:
-        """A peer need not be waited for any longer."""
+        """Stop waiting for a peer's read repair."""
         del op.waiting[peer]
         if not op.waiting:
             self.answer(op)
@@ -568,9 +567,8 @@ class Reads:
         op.repairing = False
         dead = self._replica.dead
         if dead and not dead.keys().isdisjoint(dvv.ids_of(op.result)):
-            # The row, or at a stand-in the hint, has moved on since it was read. Ids that it has
-            # left behind are hidden (D5), so what took their place must be shown; otherwise the
-            # answer would be "nothing here" (I6).
+            # The row or hint has changed since it was read. Superseded ids are hidden (D5), so
+            # their replacements must be included, or the key would appear to be missing (I6).
             self._stats["gets_overtaken"] += 1
             op.step = self._turn.step
             now = self._copy.obj(op.skey, op.owner)

@@ -33,7 +33,7 @@ from dynamo.core.values import dvv
 RETRY_AFTER_MS = 50
 PUT_ID_BYTES = 16
 
-Client = Any  # bytes: a client of this node; (peer, req): one of a node that forwarded
+Client = Any  # bytes for a local client, or (peer, req) for a forwarded request
 
 
 class Refused(Exception):
@@ -88,17 +88,17 @@ class Operation:
         self.key = key
         self.skey = skey
         self.arc = skey_arc(skey)
-        self.register = register  # under which everybody is asked (F1)
+        self.register = register  # the ownership record of all its requests (F1)
         self.owners = owners
         self.refusals = 0
         self.deadline_ms = deadline_ms
         self.flags = flags
         self.size = size
         self.req = 0
-        self.done = False  # the client has its answer
+        self.done = False  # the client has received a response
         self.open = False  # in the table
-        self.newest = False  # of a bucket in which the last write holds
-        self.step = 0  # the last one of whose rows its answer tells
+        self.newest = False  # in a last-write-wins bucket
+        self.step = 0  # the latest step whose writes the response depends on
         self.acked: list[str] = []
         self.waiting: dict[str, str] = {}
 

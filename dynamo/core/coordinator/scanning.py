@@ -47,8 +47,8 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
 
-ROWS_MAX = 1_000  # examined for one page, whatever a client asks for
-STEP_ROWS = 256  # a step begins no further page once it has examined so many
+ROWS_MAX = 1_000  # examined per page, whatever the client's limit
+STEP_ROWS = 256  # a step starts no further page after examining this many
 PAGE_BYTES = 1 << 20  # of rows examined
 ANSWER_BYTES = 256 << 10  # of keys
 QUEUE_MAX = 256
@@ -196,13 +196,13 @@ class Scanning:
         self._stats["scan_rows"] += rows
 
     def next_due_ms(self) -> int | None:
-        """Now, if anything waits."""
+        """The current time if any page is queued."""
         return self._turn.now_ms if self._queue else None
 
     # --- one page -----------------------------------------------------------------------------
 
     def _page(self, asked: m.Scan) -> tuple[int, int, m.ScanIs]:
-        """The answer, and what it cost: rows and bytes examined."""
+        """Return the response, and the number of rows and bytes examined."""
         arc, start = asked.arc, asked.start
         low, high = ring.arc_range(arc)
         if groups.is_prefix(head := groups.prefix_of(asked.match)):
@@ -212,7 +212,7 @@ class Scanning:
         keys: list[bytes] = []
         examined = size = answer = 0
         upto = b""
-        # By key, so that a page never ends between the two rows of one: the second would be lost.
+        # Grouped by key, so that a page never ends between a key's object row and its hint row.
         rows = self._rows(start + b"\0" if start else low, high, limit)
         for skey, group in groupby(rows, key=_storage_key):
             key = skey_key(skey)
@@ -234,7 +234,7 @@ class Scanning:
         return examined, size, m.ScanIs(asked.req, keys, upto, self._stamp(arc), asked.node)
 
     def _rows(self, start: bytes, end: bytes, limit: int) -> Iterator[Row]:
-        """Object rows and hint rows in one order, read as they are asked for."""
+        """Lazily yield object rows and hint rows in key order."""
 
         def tagged(space: int) -> Iterator[Row]:
             for skey, record in self._store.scan(space, start, end, limit):
@@ -249,14 +249,14 @@ class Scanning:
         elif intact(skey, record):
             obj = record[CHECK_BYTES:]
         else:
-            obj = self._replica.obj(skey)  # which sets it aside
+            obj = self._replica.obj(skey)  # quarantines the record
         return bool(obj) and bool(self._visibility.shown(dvv.decode(obj)))
 
     def _stamp(self, arc: int) -> int:
-        """Which register a list counts under, and among how many owners; 0 if it does not count.
+        """Encode the epoch and replica count of a page, or return 0 if it does not count.
 
-        Owners of different registers must not be added up: one that has not heard of a move may
-        lack what the others have acknowledged since (F1).
+        Pages from different epochs must not be combined: a replica that has not heard of a move may
+        lack writes that the others have acknowledged since (F1).
         """
         register = self._table.registers[arc]
         if self._me not in register.readers or not self._replica.identity.counts(arc):

@@ -91,7 +91,7 @@ class Serving:
         req, home, dead, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey_arc(skey)
-        # F1. A hint for an owner, brought home, and what an exchange pushes (no number) only merge.
+        # F1. Hint deliveries and anti-entropy pushes (no request number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or home)
         if counts and self._routing.stale(sender, req, arc, message.ver, message.phase):
             return
@@ -104,8 +104,8 @@ class Serving:
         elif not self._replica.has_room(obj):
             status = NO_SPACE
         elif home and self._cluster.gone(self._me):
-            # It will offer what it holds and be gone: its promise to keep something is worth
-            # nothing. Removed with DISCARD it erases hints that may have counted toward W.
+            # A departing node cannot promise to keep a hint. If it is removed with DISCARD, it
+            # drops hints that may have counted toward W.
             status = HINT_REFUSED if not message.needed else NO_SPACE
         elif home:
             if self.copy.hints.take(
@@ -116,7 +116,7 @@ class Serving:
             else:
                 status = HINT_REFUSED
         elif self._me not in self._table.writers(arc):
-            # One of the two does not know yet who owns the arc, or it would not have come here.
+            # The sender or this node has an outdated ownership record.
             if counts or not self._routing.stale(sender, req, arc, message.ver, message.phase):
                 self._stats["not_an_owner"] += 1
             return
@@ -143,7 +143,7 @@ class Serving:
         self._replies.outbox.append((sender, answer))
 
     def on_ask_id(self, sender: str, message: m.AskId, born_ms: int) -> None:
-        """Say whether a put id was applied here, and hand over the row."""
+        """Report whether a put id was applied here, and return the row."""
         skey = ring.storage_key(message.key, self._table.partitions)
         arc = skey_arc(skey)
         if self._routing.stale(sender, message.req, arc, message.ver, message.phase):

@@ -1,30 +1,28 @@
-"""Updates: puts that say what to change of a convergent value, which becomes a value at the mint.
+"""CRDT updates: puts that carry operations, which the coordinator applies to the stored value.
 
     client -> a   PUT UPDATE [COUNTER, [[[], INCREMENT, 1]]]
-    a             merges all values that its row holds, adds 1 under the dot that it mints, and
-                  covers all of them: the row has one value again
-    a -> b, c     REPLICATE      an ordinary object; nobody else knows of updates
+    a             merges all values in its row, adds 1 under a new dot, and supersedes all of them
+    a -> b, c     REPLICATE      an ordinary object; replicas never see the operations
 
-What a value holds beyond its own change is why an update is applied once, by one node. Any other
-put may be minted again elsewhere: it is the same value, and both go together (D5). A second
-increment would count, and a register go back to what others have replaced. So
+An update must be applied once, by one node. Any other put may get a second dot elsewhere, because
+both have the same value and are superseded together (D5). A second increment would count twice, and
+a second register assignment could undo a later one. Therefore:
 
-    * a client hands an update to one node only, and repeats it there, unless it is certain that
-      nothing was done (`client.protocol.engine`);
-    * that node knows the put id, in its row or among the superseded ones; if it may have forgotten
-      it since the update began, it says that it cannot tell (`PutIds.knows_ids`);
-    * a node that is no owner passes an update on to one owner, once, or stands in at once; a
-      further attempt it cannot judge, as the first may lie with either. Nor can it when it has
-      become an owner meanwhile: it would find no trace of what it had passed on.
+    * A client sends an update to one node and retries it only there, unless it is certain that
+      nothing was done (`client.protocol.engine`).
+    * That node finds the put id in its row or among the superseded ids. If it may have lost the id
+      since the update began, it reports an unknown outcome (`PutIds.knows_ids`).
+    * A node that is not a replica forwards an update once, to one replica, or acts as the fallback
+      immediately. It reports an unknown outcome for a retry, because either node may have the first
+      attempt. It does so even if it has become a replica since, because forwarding stores nothing.
 
-Elements and flags, put in or taken out, are as good twice as once. A change of these alone goes on
-at other nodes like any put, which ask for its id first (`repeatable`). A node that was cut off with
-it in its hands may still apply it later: an add of its own, which wins over removes that did not
-see it.
+Adding or removing set elements and flags is idempotent. An update with only such operations is
+retried on other nodes like any put, after a lookup of its id (`repeatable`). An isolated node may
+still apply the first attempt later. That is a separate add, which wins over concurrent removes.
 
 Invariant
-  T4  An update that counts is applied once, or its client was told that nobody knows; then at most
-      once.
+  T4  A non-idempotent update is applied exactly once, or at most once if its client was told that
+      the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -52,7 +50,7 @@ _ACTOR_ENTRY_BYTES = 32
 
 
 class Update:
-    """One update on its way to its mint. Raises `Refused` where it cannot be."""
+    """One CRDT update, from validation to its new value. Raises `Refused` if it is invalid."""
 
     __slots__ = (
         "_base", "_context", "_held", "_made", "_ops", "_shown", "kind", "repeatable", "size_max",
@@ -71,18 +69,18 @@ class Update:
             raise Refused(INVALID, f"not an update: {error}") from None
         if type(self.kind) is not int or self.kind not in NAMES:
             raise Refused(INVALID, "an update of an unknown type")
-        self._made = b""  # the payload of the first mint
-        self._context = context  # what the client has seen; only removes mind
+        self._made = b""  # the payload of the first application
+        self._context = context  # what the client has seen; used only by removes
         self._shown = shown
         self._held: dict[bytes, None] = {}
         self._base = packed.empty(self.kind)
         self.size_max = size_max
 
     def over(self, clock: dvv.Clock) -> dvv.Context:
-        """Take in all that a row holds; return what the new value covers.
+        """Merge the row's values, and return the context that the new value supersedes.
 
-        It may be called again, for the second mint after amnesia. The row then has the value of the
-        first one, under a dot that was used twice: what that was made of counts, and not itself.
+        It is called again if a rollback requires a new dot. The row then contains the first result
+        under a reused dot, so that result is ignored and its inputs are kept.
         """
         for _, flags, _, _, payload in self._shown(clock):
             if not flags & dvv.MERGES:
@@ -105,7 +103,7 @@ class Update:
         return covered
 
     def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
-        """The value that is minted as (actor, n)."""
+        """Apply the operations and return the value for dot (actor, n)."""
         try:
             made = packed.apply(self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context)
         except Mismatch as error:
@@ -135,7 +133,7 @@ class Update:
 
 
 def check_plain(payload: bytes, flags: int) -> int:
-    """The flags of a value that a client brings as it is, such as one from an export."""
+    """Validate a complete value from a client, such as an imported one, and return its flags."""
     if flags & DELETE:
         return dvv.TOMBSTONE
     if payload[:1] != convergent.CONVERGENT:
@@ -148,7 +146,7 @@ def check_plain(payload: bytes, flags: int) -> int:
 
 
 def refuse_plain(value: dvv.Value, shown: list[dvv.Value]) -> None:
-    """Refuse a plain value where there are only convergent ones: it would undo them in passing."""
+    """Reject a plain value for a key that holds only CRDTs, which it would silently replace."""
     plain = not value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.MERGES)
     if plain and shown and all(other[dvv.FLAGS] & dvv.MERGES for other in shown):
         kind = NAMES[convergent.kind_of(shown[0][dvv.PAYLOAD])]

@@ -84,8 +84,8 @@ from dynamo.core.values.context import unseal
 from dynamo.core.values.newest import Latest
 from dynamo.core.values.records import CHECK_BYTES
 
-# A put this old on arrival, in ms and as a share of its time, may have been retried elsewhere: more
-# than a busy node's queue, less than a client's patience with its first try.
+# A put that is this old on arrival, both in ms and as a share of its timeout, may have been retried
+# elsewhere. That is longer than a busy node's queue, and shorter than a client's first attempt.
 LATE_MS, LATE_SHARE = 10, 20
 ATTEMPTS_MAX = 1 << 16
 
@@ -143,7 +143,7 @@ class Writes:
         self._fanout = fanout
         self._store = store
 
-    # --- from the client to the mint ------------------------------------------------------------
+    # --- validation and routing -----------------------------------------------------------------
 
     def start(self, client: Client, asked: m.Put, deadline_ms: int, forwarded: bool) -> None:
         """Coordinate a PUT, forward it to a replica or reject it."""
@@ -167,8 +167,8 @@ class Writes:
             raise unavailable("a forwarded put", 1, 0, list(op.owners))
         else:
             if op.once:
-                # It leaves no trace here. If the arc moves to this node before the next attempt, an
-                # empty row must not pass for "never applied".
+                # Forwarding stores nothing here. If the partition moves to this node before the
+                # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.lose_ids(op.arc)
             stand_in = partial(self._stand_in, op)
             self._forwarding.pass_on(client, checked, skey, deadline_ms, register, stand_in)
@@ -179,10 +179,10 @@ class Writes:
         return deadline_ms - (most_ms if asked.attempt else min(asked.timeout_ms, most_ms))
 
     def _doubt_if_late(self, asked: m.Put, deadline_ms: int) -> m.Put:
-        """Take a first attempt that was long under way for a further one: it asks before it mints.
+        """Treat a delayed first attempt as a retry, which looks up its put id before storing.
 
-        Its client may have retried elsewhere and gone on to other writes meanwhile. A second dot of
-        a put that was superseded is to be avoided where that costs one question (D5).
+        The client may have retried elsewhere and made further writes since. One lookup avoids a
+        second dot for a put that has been superseded (D5).
         """
         most_ms = self._config.timeout_ms_max
         timeout_ms = asked.timeout_ms if asked.timeout_ms < most_ms else most_ms
@@ -193,14 +193,14 @@ class Writes:
         return replace(asked, attempt=1)
 
     def _is_beyond(self, op: Put, begun_ms: int) -> bool:
-        """Whether another attempt of an update may lie where this node does not know of it."""
+        """Whether another attempt of an update may have been applied without this node knowing."""
         replica = self._replica
         if not op.is_owner:
             return True
         if op.value[dvv.PUT_ID] in replica.dead or self._copy.holds(op):
             return False
         if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
-            return True  # it stood in for the first one, and owns the arc since
+            return True  # it was the fallback for the first attempt, and is now a replica
         return not replica.ids.knows_ids(op.arc, begun_ms)
 
     def _operation(
@@ -224,7 +224,7 @@ class Writes:
             or mode not in (CAUSAL, AUTO, BLIND)
             or not 0 <= asked.ttl_ms < NEVER_MS
             or not 0 <= asked.expires_ms < NEVER_MS
-            or not 0 <= asked.attempt <= ATTEMPTS_MAX  # each node that passes it on adds to it
+            or not 0 <= asked.attempt <= ATTEMPTS_MAX  # each forwarding node increments it
         ):
             raise Refused(INVALID, "the put has an invalid id, mode, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
@@ -266,7 +266,7 @@ class Writes:
         return op
 
     def _check_reachable(self, op: Put) -> None:
-        # Refuse what cannot work before anything is done: maybe_applied is then certainly False.
+        # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
         missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
         spare = self._routing.stand_ins(op.arc) if op.flags & SLOPPY else []
@@ -279,13 +279,13 @@ class Writes:
             if len(up) < w:
                 raise unavailable(f"w={w}", w, len(up), up)
 
-    # --- the questions about the id -------------------------------------------------------------
+    # --- the put id lookup ----------------------------------------------------------------------
 
     def _ask_or_mint(self, op: Put, attempt: int) -> None:
-        """Mint, or first ask others for what this node may be missing.
+        """Store the put, first querying other replicas if this node may be missing data.
 
-        A further attempt asks R owners for its id. So does an auto put on an arc that is not
-        synced: what is missing here would pass for "no value", and a plain overwrite be a sibling.
+        A retry asks R replicas for its put id. So does an AUTO put in an unsynced partition, where
+        a missing row would be taken for "no value" and an overwrite would become a sibling.
         """
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.newest:
@@ -301,18 +301,18 @@ class Writes:
 
     @staticmethod
     def _be_latest(op: Put, attempt: int) -> None:
-        """Where the last write holds, make a plain put one that replaces whatever is there."""
+        """In a last-write-wins bucket, make a plain put replace all stored values."""
         if op.newest and not op.value[dvv.FLAGS] & dvv.MERGES:
             op.update = Latest(op.context, first=not attempt)
 
     def _knows(self, op: Put) -> bool:
-        """Whether this node's own silence about the put is evidence, as in a read (R4, X1)."""
+        """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.register.next and self._me not in op.register.readers:
             return False
         return self._replica.identity.counts(op.arc)
 
     def _ask_all(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
-        """Ask as many as have to know; False if there is nobody to ask."""
+        """Ask enough nodes for the put id. Return False if there are none to ask."""
         enough = levels.to_know(self._config, len(op.register.readers))
         op.asking = max(0, min(enough - (1 if self_counts else 0), len(nodes)))
         for name in nodes if op.asking else ():
@@ -336,8 +336,8 @@ class Writes:
         if message.obj:
             self._copy.take_in(op, message.obj)
         if message.known and not self._copy.holds(op):
-            # It was applied and superseded, also if the row that came with the answer does not show
-            # it. Minted again, it would stand over the value that has replaced it.
+            # The put was applied and superseded, even if the returned row does not show it. A new
+            # dot would make it reappear next to the value that replaced it.
             self._replica.ids.remember(op.value[dvv.PUT_ID], op.arc)
         if message.known:
             self._stats["ids_found"] += 1
@@ -377,14 +377,14 @@ class Writes:
             self._mint(op)
 
     def on_replicate_ok(self, op: Put, sender: str, message: m.ReplicateOk) -> None:
-        """Nothing has been sent yet that could have been stored."""
+        """Ignore the response, because nothing has been replicated yet."""
 
-    # --- the mint -------------------------------------------------------------------------------
+    # --- assigning a dot ------------------------------------------------------------------------
 
     def _mint(self, op: Put) -> None:
-        """Mint, store and replicate; or refuse, having done nothing."""
+        """Assign a dot, store and replicate the put, or reject it without side effects."""
         if op.register is not self._table.registers[op.arc]:
-            # The arc has moved on while the put was asking. Its own copy is one of this phase.
+            # Ownership changed during the lookup. The local row counts under the new phase.
             op.aim(self._routing, self._config.w)
         try:
             self._store_here(op)
@@ -419,8 +419,8 @@ class Writes:
             self._copy.mint(op, record, clock)
 
     def _refuse(self, op: Put, refusal: Refused) -> None:
-        # "Nothing was done" is not this node's to say once it has given the put to an owner, who
-        # may be slow and not dead.
+        # After forwarding the put, this node cannot promise that nothing was done: the replica may
+        # be slow rather than down.
         code, silent = (TIMED_OUT, list(op.owners)) if op.maybe else (refusal.code, [])
         required = refusal.required or op.quorum.w
         self.replies.fail(
@@ -432,7 +432,7 @@ class Writes:
         return put_id in self._replica.dead or dvv.has_id(clock, put_id)
 
     def _context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
-        """What the put covers; None if it met values it may not cover and was answered so."""
+        """Return the context to supersede, or None after responding with CONFLICT."""
         if op.flags & KEEP_TTL or (op.flags & UPDATE and not op.value[dvv.EXPIRES_MS]):
             self._keep_ttl(op, clock)
         if clock and not op.flags & UPDATE and dvv.has_merges(clock):
@@ -453,7 +453,7 @@ class Writes:
                     "with the context of that read",
                 )
             return {}
-        # Where an owner may have the put as well, refusing it would not be true: it stays beside.
+        # If a replica may also have the put, CONFLICT would be wrong: store it as a sibling.
         if op.maybe or dvv.is_covered(clock, op.context):
             return self._covered(op, clock)
         self._stats["conflicts"] += 1
@@ -468,7 +468,7 @@ class Writes:
 
     @staticmethod
     def _covered(op: Put, clock: dvv.Clock) -> dvv.Context:
-        """What a put covers; it is marked where it may stand beside what nobody has read."""
+        """Return the context to supersede, marking the put if it may be next to unread values."""
         if not op.flags & UNREAD:
             return op.context
         covered = op.context if op.mode == CAUSAL else dvv.overwritten(clock, op.context)
@@ -477,9 +477,9 @@ class Writes:
         return covered
 
     def _keep_ttl(self, op: Put, clock: dvv.Clock) -> None:
-        """Let a value end when what it replaces would have ended.
+        """Make a value inherit the expiry of the values that it replaces.
 
-        What ends after the time of its bucket got that for want of another one, and gets it anew.
+        An expiry that came from the bucket's default TTL is renewed instead.
         """
         held = [
             (ends_ms, ends_ms - stamp_ms)
@@ -490,15 +490,15 @@ class Writes:
             put_id, flags, stamp_ms, _, payload = op.value
             op.value = (put_id, flags, stamp_ms, max(ends_ms for ends_ms, _ in held), payload)
 
-    # --- for owners that do not answer ------------------------------------------------------------
+    # --- coordinating as a fallback node --------------------------------------------------------
 
     def _stand_in(self, op: Put, attempt: int) -> None:
-        """Coordinate for owners none of whom answered this node."""
+        """Coordinate as a fallback node, because no replica responded."""
         op.maybe = attempt > 0
         self._be_latest(op, attempt)
         op.aim(self._routing, self._config.w)
         try:
-            if op.is_owner:  # since a moment ago
+            if op.is_owner:  # it has just become a replica
                 self._check_reachable(op)
                 self._ask_or_mint(op, attempt)
                 return
@@ -509,7 +509,7 @@ class Writes:
             return
         self._stats["stood_in"] += 1
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        # A stand-in's own silence proves nothing: it is no owner, and others may have stood in.
+        # The put's absence here proves nothing: another fallback node may have stored it.
         if attempt > 0 and self._ask_all(op, others, False):
             return
         self._mint(op)
