@@ -29,7 +29,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
 
 def fill(ring: Ring, count: int = 50) -> Context:
     """Plain keys, one that was deleted, and one with two values; the context of the latter."""
-    with ring.client() as kv:
+    with ring.client(timeout=10) as kv:
         for i in range(count):
             kv.put(f"key{i}", i)
         kv.put("gone", "x")
@@ -53,7 +53,7 @@ def test_restoring_a_whole_ring_preserves_siblings_and_contexts(
     told = run_json(capsys, "backup", str(saved))
     assert [note["node"] for note in told["nodes"]] == ring.nodes
     assert told["missing"] == {}
-    with ring.client() as kv:
+    with ring.client(timeout=10) as kv:
         kv.put("key0", "later than the backup")
     for name in ring.nodes:
         ring.stop(name)
@@ -65,7 +65,7 @@ def test_restoring_a_whole_ring_preserves_siblings_and_contexts(
     ring.close()
     with local(nodes=3, path=tmp_path / "ring", partitions=16) as again:
         again.wait_converged(20)
-        with again.client() as kv:
+        with again.client(timeout=10) as kv:
             assert [kv.get(f"key{i}") for i in range(50)] == list(range(50))
             assert kv.get("gone") is None
             assert sorted(kv.read("cart").siblings) == ["left", "right"]
@@ -78,7 +78,7 @@ def test_restored_node_catches_up_with_later_writes(
 ) -> None:
     fill(ring)
     run_json(capsys, "backup", str(tmp_path / "saved"))
-    with ring.client() as kv:
+    with ring.client(timeout=10) as kv:
         kv.put("key1", "new")
         kv.delete("key2")
         kv.put("key100", "newer")
@@ -87,7 +87,7 @@ def test_restored_node_catches_up_with_later_writes(
     assert (ring.path / "n2" / "data.before-1").is_dir(), "nothing is thrown away"
     ring.start("n2")
     ring.wait_converged(20)
-    with ring.client(via="n2") as kv:
+    with ring.client(via="n2", timeout=10) as kv:
         found = [kv.get(key) for key in ("key1", "key2", "key3", "key100")]
     assert found == ["new", None, 3, "newer"]
 

@@ -40,7 +40,7 @@ def test_shut_port_keeps_connections_and_accepts_none_until_reopened() -> None:
             assert inside.recv(100) == b"still here"
             inside.close()
         door.set(False)
-        assert gets_in(port)
+        assert gets_in(port, 10)
         door.close()
 
 
@@ -53,20 +53,22 @@ def test_client_port_shuts_before_the_peer_port(monkeypatch: pytest.MonkeyPatch)
         found.add("peer", peers, 0.75)
         monkeypatch.setattr(connection_limit, "descriptor_limit", lambda: 100)
         monkeypatch.setattr(connection_limit, "_lowest_free", lambda limit: limit)
+        expected = [(True, True), (False, True), (False, False), (False, True), (True, True)]
         open_to = []
-        for used in (49, 50, 75, 74, 10):
+        for used, (client, peer) in zip((49, 50, 75, 74, 10), expected, strict=True):
             monkeypatch.setattr(connection_limit, "open_descriptors", lambda used=used: used)
             found.look(0)
-            open_to.append((gets_in(clients, 0.05), gets_in(peers, 0.05)))
+            patience_s = {True: 10, False: 0.05}
+            open_to.append((gets_in(clients, patience_s[client]), gets_in(peers, patience_s[peer])))
         found.close()
-    assert open_to == [(True, True), (False, True), (False, False), (False, True), (True, True)]
+    assert open_to == expected
     assert stats["ports_shut"] == 2
 
 
 @pytest.mark.thorough
 def test_idle_connections_cannot_exhaust_file_descriptors() -> None:
     limit = 400
-    with dynamo.local(nodes=1) as ring, ring.client() as kv:
+    with dynamo.local(nodes=1) as ring, ring.client(timeout=10) as kv:
         kv["k"] = "before"
         resource.prlimit(ring._process("n1").pid, resource.RLIMIT_NOFILE, (limit, limit))
         port = int(ring.url.rsplit(":", 1)[1])
@@ -77,6 +79,7 @@ def test_idle_connections_cannot_exhaust_file_descriptors() -> None:
                 stranger.settimeout(0.3)
                 if stranger.connect_ex(("127.0.0.1", port)):
                     break
+                kv.ping()  # do not outrun the loop, which counts the descriptors
                 time.sleep(0.001)
             assert limit * CLIENTS_SHARE / 2 < len(strangers) < limit
             kv["k"] = "meanwhile"

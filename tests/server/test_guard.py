@@ -28,7 +28,6 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.ring import full_key
-from dynamo.embedded.processes import free_ports
 from dynamo.server import loop
 from dynamo.server.admin import Admin, Denied
 from dynamo.server.config import Address, load
@@ -36,6 +35,7 @@ from dynamo.server.guard import serve
 from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
 from dynamo.server.loop import Server, monotonic_ms
 from dynamo.storage.secretfile import ClientKey, KeyPair, read_client_key
+from tests.support.ports import port_ranges
 from tests.support.stub_node import STATUS, StubNode, from_client
 
 pytestmark = pytest.mark.net
@@ -134,7 +134,7 @@ class Rig:
     """n1 with keys around a stub core; n2's key, and clients, are in the hands of the test."""
 
     def __init__(self, directory: Path) -> None:
-        client, peer = sorted(free_ports(2))
+        client, peer = port_ranges(2)
         # The ports of n2 follow on those of n1; nobody listens there.
         assert main(["config", "init", str(directory), "--nodes", "2", "--secure",
                      "--client-port", str(client), "--peer-port", str(peer)]) == 0  # fmt: skip
@@ -217,9 +217,9 @@ def test_peer_can_send_only_under_its_own_name(rig: Rig) -> None:
 def test_peer_port_rejects_unknown_and_client_keys(rig: Rig) -> None:
     for key in (new_pair(), read_client_key(rig.directory / "admin.key").pair):
         rig.peer(key).send(rig.from_peer("n2"))
+    rig.turn_until(lambda: rig.node.stats["refused_keys_of_peers"] >= 2)
     rig.turn_for(REFUSED_S)
     assert rig.node.seen == []
-    assert rig.node.stats["refused_keys_of_peers"] >= 2
 
 
 def test_rejected_peer_gets_an_auth_failure_and_connects_once_admitted(rig: Rig) -> None:

@@ -175,11 +175,18 @@ def test_space_returns_with_a_member_down_and_on_request(tmp_path, capsys):
 @pytest.mark.net
 @pytest.mark.thorough
 def test_space_returns_after_expiry(tmp_path):
-    with dynamo.local(1, tmp_path, timeout_ms_max=2000) as ring, ring.client() as kv:
+    with dynamo.local(1, tmp_path, timeout_ms_max=2000) as ring, ring.client(timeout=10) as kv:
         for i in range(100):
             kv.put(f"k{i}", os.urandom(100_000), ttl=3)
         assert size_of(tmp_path) > 9 * MIB
         wait_until(lambda: size_of(tmp_path) < 5 * MIB)
+
+
+def is_settled(disk):
+    """Return whether the free space stays the same for a second."""
+    before = shutil.disk_usage(disk).free
+    time.sleep(1)
+    return shutil.disk_usage(disk).free == before
 
 
 @pytest.fixture
@@ -204,7 +211,7 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
     with dynamo.local(1, small_disk / "ring") as ring, ring.client(timeout=10) as kv:
         for i in range(90):
             kv[f"k{i}"] = os.urandom(MIB)
-        time.sleep(1)  # let the last flush finish
+        wait_until(lambda: is_settled(small_disk))  # let the last flush finish
         disk = os.statvfs(small_disk)
         (small_disk / "other").write_bytes(bytes(disk.f_bavail * disk.f_frsize - 10 * MIB))
         wait_until(lambda: not writable())

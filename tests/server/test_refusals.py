@@ -23,7 +23,6 @@ from dynamo.core.base.messages import NOT_A_MEMBER
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NODE, Key
 from dynamo.core.cluster.ring import Member
-from dynamo.embedded.processes import are_free, free_ports
 from dynamo.server.guard import LET_IN, REFUSED, ZAP, serve
 from dynamo.server.keyring import PEER, new_pair
 from dynamo.server.refusals import (
@@ -35,6 +34,7 @@ from dynamo.server.refusals import (
     Refusals,
 )
 from dynamo.storage import MemoryStore
+from tests.support.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net]
 
@@ -148,10 +148,11 @@ def test_one_rejecting_peer_does_not_stop_a_node_from_serving(rig: Rig) -> None:
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
     rig.until(lambda: rig.cluster.closed is None)
-    for _ in range(40):
+    deadline, turns = time.monotonic() + PATIENCE_S, 0
+    while (turns := turns + 1) <= 40 or rig.others[2].asked < 2:
+        assert time.monotonic() < deadline, "the rejecting peer was not asked again"
         rig.turn(pass_ms=PEER_RETRY_MS // 10)
         assert rig.cluster.closed is None
-    assert rig.others[2].asked > 1
 
 
 def test_one_accepting_peer_does_not_outweigh_two_rejections(rig: Rig) -> None:
@@ -191,6 +192,7 @@ def test_node_serves_when_no_peer_is_reachable(rig: Rig) -> None:
 
 def test_starting_node_waits_a_bounded_time_for_authentication(rig: Rig) -> None:
     rig.reach_all()  # who take the connection, and say nothing: they hang
+    rig.until(lambda: all(other._zap.poll(0) for other in rig.others))
     for _ in range(40):
         rig.turn()
         assert "has not authenticated" in rig.why_closed
@@ -258,7 +260,7 @@ class Nodes:
 
     def __init__(self, directory: Path, count: int) -> None:
         self.directory = directory
-        self.client_port, peer_port = _rows_of_ports(count + 1)
+        self.client_port, peer_port = port_ranges(count + 1)
         self.run("config", "init", "ring", "--nodes", str(count), "--secure",
                  "--client-port", str(self.client_port), "--peer-port", str(peer_port))  # fmt: skip
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -300,7 +302,7 @@ class Nodes:
         """What a client gets that asks this node alone: a value, or why there is none."""
         url = f"dynamo://127.0.0.1:{self.client_port + int(name[1:]) - 1}"
         key = str(self.directory / "ring" / "admin.key")
-        with dynamo.connect(url, key=key, via=name, r=1, w=1, timeout=1.0) as kv:
+        with dynamo.connect(url, key=key, via=name, r=1, w=1, timeout=2.0) as kv:
             try:
                 return str(kv["greeting"])
             except dynamo.DynamoError as error:
@@ -308,14 +310,6 @@ class Nodes:
 
     def close(self) -> None:
         self.kill(*self.processes)
-
-
-def _rows_of_ports(count: int) -> tuple[int, int]:
-    """Two beginnings of rows of free ports: `config init` counts on from the first."""
-    while True:
-        first = free_ports(1)[0]
-        if are_free([*range(first, first + 2 * count)]):
-            return first, first + count
 
 
 def _soon(done: Callable[[], object]) -> bool:
@@ -347,7 +341,7 @@ def test_rejected_node_does_not_serve_while_its_peers_are_reachable(nodes: Nodes
     until = time.monotonic() + 3
     while time.monotonic() < until:  # from the first moment on
         assert "was refused by n4" in nodes.ask("n4")
-    assert "the other nodes refuse the key of n4" in nodes.ask("n4")
+    assert _soon(lambda: "the other nodes refuse the key of n4" in nodes.ask("n4"))
 
     # Revoked while it runs.
     nodes.run("keys", "revoke", "n3")

@@ -37,7 +37,7 @@ from tests.support.stub_node import STATUS, StubNode, from_client, write_setting
 pytestmark = pytest.mark.net
 
 PING = m.Ping(1)
-PATIENCE_S = 10.0
+PATIENCE_S = 30.0
 
 
 class Rig:
@@ -101,8 +101,10 @@ class Rig:
         """The receiving end of n2, once n1 has found it."""
         pull = self.peer_in()
         self.turn_until(lambda: self.send_peer(PING) or pull.poll(10))
-        while pull.poll(20):
-            pull.recv()
+        last = m.Ping(1 << 30)  # frames arrive in order, so no earlier ping can follow this one
+        self.send_peer(last)
+        while last not in self.receive(pull)[3]:
+            pass
         self.node.gone.clear()
         return pull
 
@@ -140,6 +142,12 @@ client.close()
 time.sleep(1.2)
 print(rig.answers())
 """
+
+
+@pytest.fixture(autouse=True)
+def _patient_backlogs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Frames must not expire while a slow machine establishes a connection."""
+    monkeypatch.setattr(visiting, "PEER_HOLD_MS", int(PATIENCE_S * 1000))
 
 
 @pytest.fixture
@@ -318,6 +326,7 @@ def test_requests_beyond_one_step_are_queued_in_order(
 ) -> None:
     monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten of what a message is taken to cost
     monkeypatch.setattr(admission, "RESERVED", 0)
+    monkeypatch.setattr(loop, "monotonic_ms", lambda: 1_000_000)  # no request waits too long
     rig.server._intake = admission.Admission()
     client = rig.client()
     client.send(from_client(*[m.Status(number, 1000, "status") for number in range(25)]))
@@ -494,7 +503,7 @@ class Place:
     def hears(self, addressee: str, message: m.Message) -> bool:
         """Whether what is sent to an addressee arrives here."""
         self.rig.node.outbox.append((addressee, message))
-        deadline = time.monotonic() + 2
+        deadline = time.monotonic() + PATIENCE_S
         while not self.socket.poll(10):
             if time.monotonic() > deadline:
                 return False
@@ -569,7 +578,7 @@ def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> Non
 
 def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
     """PC1."""
-    for port in range(40_000, 40_000 + 3 * visiting.VISITS_MAX):
+    for port in free_ports(3 * visiting.VISITS_MAX):
         rig.node.outbox.append((f"@127.0.0.1:{port}", GOSSIP))
     rig.server.turn(0)
     peers = rig.server._peers
@@ -782,7 +791,7 @@ def test_node_keeps_running_after_a_signal_handled_by_a_profiler(
     process = start(command=[sys.executable, "-c", HANDLING, "node", "start"])
     line = process.ready()
     process.popen.send_signal(signal.SIGUSR1)
-    with dynamo.connect(f"dynamo://{line['client']}/b") as store:
+    with dynamo.connect(f"dynamo://{line['client']}/b", timeout=10) as store:
         for number in range(3):  # each is a turn of the loop at least
             store.put(f"key {number}", b"value")
     process.popen.send_signal(signal.SIGTERM)

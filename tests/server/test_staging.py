@@ -17,7 +17,6 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import META, RING
-from dynamo.embedded.processes import are_free, free_ports
 from dynamo.server import backup as backups
 from dynamo.server import rehome
 from dynamo.server.config import load
@@ -26,6 +25,7 @@ from dynamo.storage import open_store
 from dynamo.storage.offline import look
 from tests.nemesis import twins
 from tests.support.commands import run_json, run_text
+from tests.support.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -38,7 +38,7 @@ class Site:
     """A ring as `dynamo config init` writes it down, and its nodes as people start them."""
 
     def __init__(self, folder: Path, capsys: Out, *options: str, nodes: int = 3) -> None:
-        client, peer = block(nodes), block(nodes)
+        client, peer = port_ranges(nodes)
         self.folder = folder
         self.capsys = capsys
         self.processes: dict[str, subprocess.Popen[str]] = {}
@@ -98,14 +98,6 @@ class Site:
 
     def logs(self) -> str:
         return "".join(log.read_text() for log in self.folder.glob("*.log"))
-
-
-def block(size: int) -> int:
-    """The first of so many free ports in a row."""
-    while True:
-        (first,) = free_ports(1)
-        if first + size < 65_536 and are_free([*range(first, first + size)]):
-            return first
 
 
 @pytest.fixture(params=[(), ("--secure",)], ids=["plain", "secure"])
@@ -185,7 +177,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A backup of three nodes with 16 partitions, beside the ring that it is of."""
     folder = tmp_path_factory.mktemp("saved")
     with dynamo.local(nodes=3, path=folder / "ring", partitions=16) as ring:
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             kv["greeting"] = "hello"
         for name in ring.nodes:
             note, why = ring._asking.backup(ring._process(name).client, str(folder), 30)
@@ -298,7 +290,7 @@ def test_backup_of_another_ring_is_refused_while_the_target_ring_is_running(
         _, err = run_text(capsys, *argv, code=exits.REFUSED)
         assert "this ring has running nodes (n1, n3)" in err
         ring.start("n2")
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             assert kv.get("greeting") is None
     assert run_json(capsys, *argv)["own_ring"] is True
 

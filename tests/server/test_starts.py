@@ -137,7 +137,7 @@ def test_node_reports_a_port_in_use_and_starts_once_it_is_free(node: Node, port:
         assert "Trying again" in said
         assert process.poll() is None
     assert '"ready": true' in line_of(process.stdout)
-    with dynamo.connect(f"dynamo://127.0.0.1:{node.client}") as kv:
+    with dynamo.connect(f"dynamo://127.0.0.1:{node.client}", timeout=10) as kv:
         kv["greeting"] = "hello"
         assert kv["greeting"] == "hello"
 

@@ -24,6 +24,7 @@ import dynamo
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.embedded import shape
+from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from dynamo.server import scrapes as scraping
 from dynamo.server import web
@@ -104,7 +105,7 @@ def lone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lone]:
 @pytest.mark.net
 def test_serving_node_is_healthy_and_counts_client_requests(lone: Lone) -> None:
     assert lone.await_health(200) == {"node": "n1", "ready": True, "why": ""}
-    with dynamo.connect(lone.url) as kv:
+    with dynamo.connect(lone.url, timeout=10) as kv:
         for number in range(40):
             kv[f"k{number}"] = number
             assert kv[f"k{number}"] == number
@@ -188,7 +189,7 @@ def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: Lone) -
     lone.process.kill()
     lone.start()  # at once: the port is let go by then
     lone.await_health(200)
-    assert not runs(answering)
+    assert until(lambda: not runs(answering), 20)
 
 
 def runs(pid: int) -> bool:
@@ -211,11 +212,12 @@ def children(pid: int) -> list[int]:
 def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None:
     """The loop itself, around a core that sleeps."""
 
-    class Sleeper(StubNode):
-        nap_s = 0.0
+    awake = threading.Event()
+    awake.set()
 
+    class Sleeper(StubNode):
         def commit(self) -> list[tuple[Any, m.Message]]:
-            time.sleep(self.nap_s)
+            assert awake.wait(60)
             return super().commit()
 
         def next_due_ms(self) -> int:
@@ -241,18 +243,17 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
             assert ask(port, "/healthz")[0] == 200
         # However many ask, the loop is asked once a second.
         assert all(later - one > 0.9 for one, later in pairwise(answers))
-        node.nap_s = 3.0
-        time.sleep(web.FRESH_S)
-        status, body = ask(port, "/healthz")  # this question wakes the loop, which falls asleep
-        node.nap_s = 0.0
-        while status == 200:  # that one was answered before the step
-            status, body = ask(port, "/healthz")
+        awake.clear()  # the next step lasts until the stall has been reported
+        assert until(lambda: ask(port, "/healthz")[0] != 200, 20)
+        status, body = ask(port, "/healthz")
+        awake.set()
         assert status == 503
         assert "n1 is stalled" in json.loads(body)["why"]
         deadline = time.monotonic() + 20
         while ask(port, "/healthz")[0] != 200:
             assert time.monotonic() < deadline
     finally:
+        awake.set()
         server.stop()
         running.join()
         server.close()
