@@ -22,6 +22,7 @@ from msgspec.structs import replace
 import dynamo
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from dynamo.embedded.pidfile import until
 from tests.support.client_fakes import FakeRing, failed, ring_is, silent
 
 pytestmark = pytest.mark.net
@@ -37,7 +38,7 @@ def ring() -> Iterator[FakeRing]:
 
 
 def test_basic_operations_with_the_blocking_client(ring: FakeRing) -> None:
-    with dynamo.connect(ring.url, wait=5) as kv:
+    with dynamo.connect(ring.url, wait=5, timeout=10) as kv:
         assert kv.get("a") is None
         assert kv.get("a", default=[]) == []
         kv["a"] = {"x": [1]}
@@ -62,7 +63,7 @@ def test_basic_operations_with_the_blocking_client(ring: FakeRing) -> None:
 
 def test_basic_operations_with_the_asyncio_client(ring: FakeRing) -> None:
     async def story() -> None:
-        async with dynamo.connect_async(ring.url, wait=5) as kv:
+        async with dynamo.connect_async(ring.url, wait=5, timeout=10) as kv:
             assert await kv.get("a") is None
             assert await kv.get("a", default=[]) == []
             await kv.put("a", {"x": [1]})
@@ -108,7 +109,7 @@ def test_both_clients_have_the_same_calls_with_the_same_arguments() -> None:
 
 
 def test_buckets_of_one_client_have_separate_keys(ring: FakeRing) -> None:
-    with dynamo.connect(ring.url) as kv:
+    with dynamo.connect(ring.url, timeout=10) as kv:
         carts = kv.bucket("carts", type=list[str], merge=dynamo.merge.union)
         carts["a"] = ["tea"]
         kv["a"] = "other"
@@ -134,13 +135,13 @@ def test_conflict_can_be_resolved_with_either_driver() -> None:
         return m.GetOk(message.req, b"both", [[2, b"\x01\x02"], [1, b"\x01\x01"]], [name])
 
     async def story(url: str) -> None:
-        async with dynamo.connect_async(url) as kv:
+        async with dynamo.connect_async(url, timeout=10) as kv:
             with pytest.raises(dynamo.ConflictError) as caught:
                 await kv.get("k")
             await caught.value.resolve(3)
 
     with FakeRing(answer=two_values) as fake:
-        with dynamo.connect(fake.url) as kv:
+        with dynamo.connect(fake.url, timeout=10) as kv:
             with pytest.raises(dynamo.ConflictError) as caught:
                 kv.get("k")
             assert caught.value.siblings == [2, 1]
@@ -157,6 +158,12 @@ def test_conflict_can_be_resolved_with_either_driver() -> None:
 # --- packing ----------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def no_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A hedged read would add a frame whenever the machine is slow."""
+    monkeypatch.setattr("dynamo.client.protocol.engine.HEDGE_MS_MIN", 60_000)
+
+
 async def connected(kv: dynamo.AsyncClient) -> None:
     """Ready, and with a connection to every node: a read asks two, and begins anew without one."""
     await kv.ping()
@@ -165,9 +172,10 @@ async def connected(kv: dynamo.AsyncClient) -> None:
             await asyncio.sleep(0.001)
 
 
+@pytest.mark.usefixtures("no_hedging")
 def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> None:
     async def story() -> None:
-        async with dynamo.connect_async(ring.url) as kv:
+        async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await connected(kv)
             ring.frames.clear()
             await asyncio.gather(*(kv.put(f"k{i}", i) for i in range(100)))
@@ -180,9 +188,10 @@ def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> N
     asyncio.run(story())
 
 
+@pytest.mark.usefixtures("no_hedging")
 def test_concurrent_reads_are_flushed_in_groups_of_32(ring: FakeRing) -> None:
     async def story() -> None:
-        async with dynamo.connect_async(ring.url) as kv:
+        async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await connected(kv)
             ring.frames.clear()
             assert await asyncio.gather(*(kv.get("k") for _ in range(100))) == [None] * 100
@@ -193,7 +202,7 @@ def test_concurrent_reads_are_flushed_in_groups_of_32(ring: FakeRing) -> None:
 
 
 def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> None:
-    with dynamo.connect(ring.url) as kv:
+    with dynamo.connect(ring.url, timeout=10) as kv:
         kv.ping()
         ring.frames.clear()
         kv.put_many({f"k{i}": i for i in range(100)})
@@ -209,20 +218,20 @@ def test_killed_node_causes_failover_without_waiting_for_the_timeout(ring: FakeR
         ring.answer = lambda name, message: None if name == "n1" else NotImplemented
         got: list[Any] = []
         thread = threading.Thread(target=lambda: got.append(kv.put("a", 2)))
+        ring.frames.clear()
         thread.start()
-        while not any(name == "n1" for name, _ in ring.frames[-1:]):
-            time.sleep(0.001)
+        assert until(lambda: any(name == "n1" for name, _ in ring.frames), 10)
         began = time.monotonic()
         ring.kill("n1")
         thread.join(10)
         assert got
         assert got[0].acked_by == ["n2"]
-        assert time.monotonic() - began < 2  # a third of the timeout would be 6.7 s
+        assert time.monotonic() - began < 2  # the first attempt would time out after 3.3 s
 
 
 def test_both_drivers_enforce_deadlines() -> None:
     async def story(url: str) -> float:
-        async with dynamo.connect_async(url) as kv:
+        async with dynamo.connect_async(url, timeout=10) as kv:
             await kv.ping()
             began = time.monotonic()
             with pytest.raises(TimeoutError) as caught:
@@ -231,7 +240,7 @@ def test_both_drivers_enforce_deadlines() -> None:
             return time.monotonic() - began
 
     with FakeRing(answer=silent) as fake:
-        with dynamo.connect(fake.url) as kv:
+        with dynamo.connect(fake.url, timeout=10) as kv:
             kv.ping()
             began = time.monotonic()
             with pytest.raises(dynamo.QuorumTimeout):
@@ -270,7 +279,7 @@ def test_quorum_unavailable_reports_required_and_alive_counts() -> None:
             return NotImplemented
         return failed(message.req, m.UNAVAILABLE, "w=2 needs 2 nodes", required=2, received=1)
 
-    with FakeRing(answer=refuse) as fake, dynamo.connect(fake.url) as kv:
+    with FakeRing(answer=refuse) as fake, dynamo.connect(fake.url, timeout=10) as kv:
         with pytest.raises(dynamo.QuorumUnavailable) as caught:
             kv.put("k", 1)
         assert (caught.value.required, caught.value.alive) == (2, 1)
@@ -282,7 +291,7 @@ def test_quorum_unavailable_reports_required_and_alive_counts() -> None:
 def test_via_talks_to_one_node_only(ring: FakeRing) -> None:
     _, host, port = ring.members[2]
     for via in ("n3", f"{host}:{port}"):
-        with dynamo.connect(ring.url, via=via) as kv:
+        with dynamo.connect(ring.url, via=via, timeout=10) as kv:
             ring.frames.clear()
             kv.put_many({f"k{i}": i for i in range(50)})
             assert {name for name, _ in ring.frames} == {"n3"}
@@ -400,13 +409,13 @@ def test_closing_ends_calls_of_other_threads() -> None:
 def test_unclosed_client_warns_with_its_creation_site(ring: FakeRing) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        kv = dynamo.connect(ring.url)
+        kv = dynamo.connect(ring.url, timeout=10)
         kv["a"] = 1
         del kv
         gc.collect()
 
         async def forgetful() -> None:
-            await dynamo.connect_async(ring.url).put("a", 1)
+            await dynamo.connect_async(ring.url, timeout=10).put("a", 1)
 
         asyncio.run(forgetful())
         gc.collect()
@@ -418,13 +427,20 @@ def test_unclosed_client_warns_with_its_creation_site(ring: FakeRing) -> None:
 # --- asyncio ----------------------------------------------------------------------------------
 
 
+async def in_flight(kv: dynamo.AsyncClient, count: int) -> None:
+    """Wait until the client has `count` requests in flight."""
+    async with asyncio.timeout(10):
+        while kv._core.engine.in_flight < count:
+            await asyncio.sleep(0.001)
+
+
 def test_cancelled_call_is_no_longer_in_flight() -> None:
     async def story(url: str) -> None:
         async with dynamo.connect_async(url, timeout=20) as kv:
             await kv.ping()
             one = asyncio.ensure_future(kv.put("k", 1))
             many = asyncio.ensure_future(kv.put_many({f"k{i}": i for i in range(20)}))
-            await asyncio.sleep(0.02)
+            await in_flight(kv, 21)
             assert kv._core.engine.in_flight == 21
             one.cancel()
             many.cancel()
@@ -436,7 +452,7 @@ def test_cancelled_call_is_no_longer_in_flight() -> None:
 
 
 def test_an_asyncio_client_belongs_to_one_open_loop(ring: FakeRing) -> None:
-    kv = dynamo.connect_async(ring.url)
+    kv = dynamo.connect_async(ring.url, timeout=10)
 
     async def use() -> None:
         await kv.put("k", 1)
@@ -458,7 +474,7 @@ def test_closing_ends_calls_of_other_tasks() -> None:
         kv = dynamo.connect_async(url, timeout=20)
         await kv.ping()
         job = asyncio.ensure_future(kv.put("k", 1))
-        await asyncio.sleep(0.01)
+        await in_flight(kv, 1)
         await kv.aclose()
         with pytest.raises(dynamo.ClientClosed):
             await job
@@ -469,7 +485,7 @@ def test_closing_ends_calls_of_other_tasks() -> None:
 
 def test_calls_beyond_max_in_flight_are_shed_but_batches_wait(ring: FakeRing) -> None:
     async def story() -> None:
-        async with dynamo.connect_async(ring.url, max_in_flight=10) as kv:
+        async with dynamo.connect_async(ring.url, max_in_flight=10, timeout=10) as kv:
             await kv.ping()
             calls = (kv.put(f"k{i}", i) for i in range(30))
             outcomes = await asyncio.gather(*calls, return_exceptions=True)
@@ -535,6 +551,16 @@ class Changing:
         return [f"{host}:{port}" for _, host, port in self.fake.members]
 
 
+def follow(kv: dynamo.Client, changing: Changing) -> None:
+    """Make requests, which refresh the ring, until the client has sockets to n2, n3, n4 only."""
+
+    def followed() -> bool:
+        kv["k"] = "following"
+        return sorted(kv._core._wires._sockets) == sorted(changing.addresses[1:])
+
+    assert until(followed, 10)
+
+
 def test_blocking_client_follows_membership_changes() -> None:
     changing = Changing()
     with changing.fake as fake, dynamo.connect(fake.url_of("n1"), timeout=10) as kv:
@@ -544,7 +570,7 @@ def test_blocking_client_follows_membership_changes() -> None:
         old = [wires._sockets[address] for address in changing.addresses[:3]]
         changing.moved = True
         kv["k"] = 2  # refused by n1, and kept by n2
-        time.sleep(0.15)  # a question that follows another one at once waits so long
+        follow(kv, changing)
         for number in range(50):
             kv["k"] = number
         assert kv["k"] == 49
@@ -582,7 +608,7 @@ def test_threads_share_a_client_during_membership_changes() -> None:
             thread.join(30)
         assert not any(thread.is_alive() for thread in threads)
         assert errors == []
-        assert sorted(kv._core._wires._sockets) == sorted(changing.addresses[1:])
+        follow(kv, changing)
 
 
 def test_asyncio_client_follows_membership_changes() -> None:
@@ -594,7 +620,9 @@ def test_asyncio_client_follows_membership_changes() -> None:
             await kv.put("k", 1)
             changing.moved = True
             await kv.put("k", 2)
-            await asyncio.sleep(0.15)
+            async with asyncio.timeout(10):
+                while sorted(wires._sockets) != sorted(changing.addresses[1:]):
+                    await kv.put("k", 2)
             for number in range(50):
                 await asyncio.gather(*[kv.put(f"k{at}", number) for at in range(4)])
             assert await kv.get("k3") == 49
@@ -629,8 +657,6 @@ def test_node_that_leaves_can_still_answer_a_pending_request() -> None:
         slow.join(10)
         assert not slow.is_alive()
         kv["k"] = 2
-        time.sleep(0.15)
-        for number in range(20):
-            kv["k"] = number
+        follow(kv, changing)
         assert gone not in wires._sockets
         assert fake.values

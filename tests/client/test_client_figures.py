@@ -92,7 +92,7 @@ def test_collector_exports_every_metric_of_every_client() -> None:
 @pytest.mark.net
 def test_ring_and_node_reachability_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "dynamo")
-    with FakeRing() as ring, dynamo.connect(ring.url) as kv:
+    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = 1
     assert "the ring fake, version 1: n1, n2, n3" in caplog.messages
     assert any(text.endswith("can be reached") for text in caplog.messages)

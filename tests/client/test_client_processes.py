@@ -582,7 +582,7 @@ def test_unpickled_client_works_after_fork(ring: FakeRing) -> None:
 
 
 def test_pickled_views_keep_their_session_and_crdt_handles_work() -> None:
-    with dynamo.local(nodes=1, durability="memory") as ring, ring.client() as kv:
+    with dynamo.local(nodes=1, durability="memory") as ring, ring.client(timeout=10) as kv:
         mine = kv.with_session(dynamo.Session(keys_max=7))
         mine["a"] = 1
         again = there_and_back(mine)

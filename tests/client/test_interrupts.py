@@ -24,6 +24,7 @@ import pytest
 import dynamo
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
+from dynamo.embedded.pidfile import until
 from tests.support.client_fakes import HOLD, FakeRing
 
 pytestmark = [
@@ -121,7 +122,8 @@ def test_client_stays_usable_after_ctrl_c_at_any_point() -> None:
         open_before = descriptors()
         places = at_each_place(lambda: kv.put("k", 1), lambda: None, lambda: usable(kv))
         assert places > 100
-        assert descriptors() < open_before + 20  # ZeroMQ closes what was dropped a little later
+        # ZeroMQ closes dropped sockets in the background.
+        assert until(lambda: descriptors() < open_before + 20, 10)
 
 
 def test_interrupted_batch_leaves_nothing_in_flight() -> None:

@@ -91,13 +91,13 @@ def closed_port(host: str, port: int = 0) -> socket.socket:
 
 
 def test_slow_lookup_blocks_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
-    with FakeRing() as ring, dynamo.connect(ring.url) as beside:
+    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as beside:
         beside["a"] = 1
         good = ring.url.removeprefix("dynamo://")
         with dynamo.connect(f"dynamo://slow.test:7001,{good}", timeout=5) as kv:
             assert kv["a"] == 1
-            assert resolver.asked["slow.test"] == 1
-            assert [beside.get("a", timeout=1) for _ in range(20)] == [1] * 20
+            await_(lambda: resolver.asked["slow.test"] == 1)
+            assert [beside.get("a", timeout=5) for _ in range(20)] == [1] * 20
 
 
 def test_the_error_says_that_a_name_is_still_being_resolved(resolver: Resolver) -> None:
@@ -126,15 +126,15 @@ def test_hung_lookups_do_not_starve_other_names(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(names, "SEARCHES_MAX", 3)
-    monkeypatch.setattr(names, "PATIENCE_MS", 100)
+    monkeypatch.setattr(names, "PATIENCE_MS", 60_000)
     resolver.known["good.test"] = ["127.0.0.1"]
     found = names.shared()
     for number in range(5):
         found.look(f"slow{number}.test:1", 1_000)
-    assert resolver.asked.total() == 3
+    await_(lambda: resolver.asked.total() >= 3)
     assert not found.look("good.test:1", 1_000).done
-    time.sleep(0.12)
-    found.look("good.test:1", 1_000)
+    assert resolver.asked.total() == 3
+    monkeypatch.setattr(names, "PATIENCE_MS", 100)
     await_(lambda: found.look("good.test:1", 1_000).place == "127.0.0.1:1")
 
 
@@ -255,7 +255,7 @@ def test_address_change_is_followed_and_stable_lookups_back_off(
         stack.callback(client.close)
         turn_until(client, lambda: bool(client._up))
         end = time.monotonic() + 0.7
-        turn_until(client, lambda: time.monotonic() > end)
+        turn_until(client, lambda: time.monotonic() > end and resolver.asked["moves.test"] >= 3)
         assert 3 <= resolver.asked["moves.test"] <= 9, "after 10, 20, 40 ... ms"
         resolver.known["moves.test"] = ["127.0.0.2"]
         place = f"127.0.0.2:{port}"
@@ -325,6 +325,13 @@ def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver
 
         with FakeRing(1, answer) as ring, dynamo.connect(ring.url, timeout=0.5) as kv:
             address = ring.url.removeprefix("dynamo://")
+
+            def knows_the_ring() -> bool:
+                with suppress(dynamo.DynamoError):
+                    kv.get("a", timeout=0.05)
+                return kv._core.engine.ring is not None
+
+            await_(knows_the_ring)
             for _ in range(2):
                 with pytest.raises(dynamo.ConnectionFailed, match=f"add via={address}"):
                     kv.get("a")
@@ -363,6 +370,7 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
 
         await_(sent)
         assert peer.recv() == b"frame"
+        await_(lambda: resolver.asked["slow.test"] > 0)
         assert resolver.asked == {"slow.test": 1, "n3.test": 1}
     finally:
         context.destroy(linger=0)

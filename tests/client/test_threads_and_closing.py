@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
 from tests.support.client_fakes import FakeRing, silent
 
@@ -16,7 +17,7 @@ from tests.support.client_fakes import FakeRing, silent
 def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
     for wait in (lambda kv: list(kv.scan()), lambda kv: kv.wait_converged(60)):
         with FakeRing(answer=silent) as fake:
-            kv = dynamo.connect(fake.url, wait=5)
+            kv = dynamo.connect(fake.url, wait=10, timeout=60)
             ended: list[object] = []
 
             def run(kv: Any = kv, wait: Any = wait, ended: list[object] = ended) -> None:
@@ -27,9 +28,9 @@ def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
 
             thread = threading.Thread(target=run, daemon=True)
             thread.start()
-            time.sleep(0.2)
+            assert until(lambda kv=kv: kv._core.engine.in_flight > 0, 10)
             kv.close()
-            thread.join(3)
+            thread.join(10)
             assert ended, "it goes on for ever"
 
 
@@ -46,7 +47,8 @@ def test_short_call_times_out_while_another_thread_polls_for_a_long_one() -> Non
     with FakeRing(answer=silent) as fake, dynamo.connect(fake.url, wait=5) as kv:
         long = threading.Thread(target=lambda: kv.get_many(["long"], timeout=6))
         long.start()
-        time.sleep(0.3)
+        assert until(lambda: bool(fake.frames), 10)
+        time.sleep(0.3)  # past the hedged read, after which the leader has no early timer
         second = threading.Thread(target=short, args=[kv])
         second.start()
         second.join(5)
@@ -69,7 +71,7 @@ def test_invalid_address_fails_calls_without_hanging() -> None:
 
 
 def test_client_closed_during_a_batch_reports_every_key() -> None:
-    with FakeRing() as fake, dynamo.connect(fake.url, wait=5) as kv:
+    with FakeRing() as fake, dynamo.connect(fake.url, wait=5, timeout=10) as kv:
         seen: list[int] = []
 
         def stop(done: int) -> None:

@@ -35,7 +35,13 @@ def new_ring(request: pytest.FixtureRequest) -> Callable[[int], Any]:
 def connect() -> Iterator[Connect]:
     """Makes clients, and closes them."""
     with ExitStack() as clients:
-        yield lambda ring, **options: clients.enter_context(ring.client(**options))
+
+        def connected(ring: Any, **options: Any) -> dynamo.Client:
+            if not isinstance(ring, dynamo.sim.Ring):
+                options.setdefault("timeout", 10)
+            return clients.enter_context(ring.client(**options))
+
+        yield connected
 
 
 @pytest.fixture
