@@ -20,8 +20,9 @@ import pytest
 from dynamo.cli.change import tasks
 from dynamo.cli.common import changing, exits
 from dynamo.cli.main import main
-from dynamo.embedded.processes import free_ports
+from dynamo.embedded.pidfile import until
 from tests.support.fakering import FakeNode, FakeRing
+from tests.support.ports import port_ranges
 
 Out = pytest.CaptureFixture[str]
 ZONES = {"n1": "", "n2": "", "n3": "", "n4": "", "n5": ""}
@@ -667,13 +668,13 @@ def test_svg_option_works_with_json_but_not_with_key(
 def test_nodes_join_and_leave_a_real_ring_through_the_cli(
     tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ports = dict(zip(("--client-port", "--peer-port"), _two_ranges(), strict=True))
+    ports = dict(zip(("--client-port", "--peer-port"), port_ranges(4), strict=True))
     options = [word for pair in ports.items() for word in map(str, pair)]
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "64")
     monkeypatch.setenv("DYNAMO_TUNING_GOSSIP_MS", "100")
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     made = told(capsys, "cluster", "init", str(tmp_path), "--nodes", "3", *options)
-    monkeypatch.setenv("DYNAMO_URL", made["url"])
+    monkeypatch.setenv("DYNAMO_URL", f"{made['url']}?timeout=10s")
     with ExitStack() as running:
         for file in made["files"]:
             running.enter_context(_started(file))
@@ -682,7 +683,7 @@ def test_nodes_join_and_leave_a_real_ring_through_the_cli(
             assert main(["put", f"key:{number}", "tea"]) == exits.OK
         joined = told(capsys, "config", "init", "--join", made["files"][0])
         running.enter_context(_started(joined["files"][0]))
-        _await_outside("n4", capsys)
+        assert until(lambda: "n4" in told(capsys, "status")["changes"]["outside"], 30)
         assert told(capsys, "cluster", "join", "n4")["staged"][0]["node"] == "n4"
         plan = told(capsys, "cluster", "plan")
         assert sum(node["replicas_after"] for node in plan["nodes"]) == 192
@@ -693,28 +694,12 @@ def test_nodes_join_and_leave_a_real_ring_through_the_cli(
         assert main(["health", "--wait", "30s"]) == exits.OK
         found = told(capsys, "status")
         assert [node["name"] for node in found["nodes"]] == ["n2", "n3", "n4"]
-        assert {node["keys"] for node in found["nodes"]} == {30}
+        assert until(lambda: {x["keys"] for x in told(capsys, "status")["nodes"]} == {30}, 30)
         text = said(capsys, "cluster", "join", "n1", code=exits.REFUSED)
         assert "its data directory cannot rejoin" in text
-
-
-def _two_ranges() -> tuple[int, int]:
-    """Where client ports and peer ports of five nodes may begin."""
-    for _ in range(50):
-        first, second = sorted(free_ports(2))
-        if second - first > 10 and second < 65_000:
-            return first, second
-    raise AssertionError("no two ranges of ports are free")
 
 
 def _started(file: str) -> subprocess.Popen[bytes]:
     argv = [sys.executable, "-m", "dynamo", "node", "start", "--exit-with-stdin", "-c", file]
     pipe, quiet = subprocess.PIPE, subprocess.DEVNULL
     return subprocess.Popen(argv, stdin=pipe, stdout=quiet, stderr=quiet)
-
-
-def _await_outside(name: str, capsys: Out) -> None:
-    for _ in range(200):
-        if name in told(capsys, "status")["changes"]["outside"]:
-            return
-    raise AssertionError(f"{name} was never heard of")

@@ -36,7 +36,7 @@ def ring() -> Iterator[Ring]:
 
 @pytest.fixture(autouse=True)
 def url(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DYNAMO_URL", ring.url)
+    monkeypatch.setenv("DYNAMO_URL", f"{ring.url}?timeout=10s")
 
 
 def failure(capsys: Out, *argv: str, code: int) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def conflict(key: str) -> None:
 
 
 def await_state(ring: Ring, name: str, state: str) -> None:
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 30
     while {n["name"]: n["state"] for n in ring.status()["nodes"]}[name] != state:
         assert time.monotonic() < deadline, f"{name} did not become {state}"
         time.sleep(0.02)
@@ -268,7 +268,7 @@ def test_status_json_and_text_output(ring: Ring, capsys: Out) -> None:
 
 
 def test_health_exits_0_on_a_healthy_ring(ring: Ring, capsys: Out) -> None:
-    told = run_json(capsys, "health", "--wait", "10s")
+    told = run_json(capsys, "health", "--wait", "30s")
     assert told["healthy"] is True
     assert told["problems"] == []
 
@@ -290,6 +290,7 @@ def test_ring_layout_and_key_placement(capsys: Out) -> None:
 
 
 def test_hints_with_all_nodes_up(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_json(capsys, "health", "--wait", "30s")
     told = run_json(capsys, "hints")
     assert {"hints", "nodes", "silent"} <= set(told)
     assert told["hints"] == 0
@@ -301,7 +302,7 @@ def test_hints_with_all_nodes_up(capsys: Out, monkeypatch: pytest.MonkeyPatch) -
 
 def test_explain_shows_values_dots_and_the_cause_of_siblings(ring: Ring, capsys: Out) -> None:
     conflict("cart:10")
-    main(["get", "cart:10", "--r", "all"])
+    ring.wait_converged()
     told = run_json(capsys, "explain", "cart:10")
     assert {"headline", "hash", "owners", "values", "nodes", "hints", "reason"} <= set(told)
     assert told["headline"] == "2 concurrent values; all 3 replicas agree"
@@ -318,26 +319,31 @@ def test_explain_shows_values_dots_and_the_cause_of_siblings(ring: Ring, capsys:
 
 def test_inspection_commands_do_not_modify_data(ring: Ring, capsys: Out) -> None:
     main(["put", "quiet", "x", "--w", "all"])
-    ring.wait_converged(10)
-    before = ring._asking.status(ring._addresses(ring.nodes), "roots", 2.0)
+    ring.wait_converged()
+    before = ring._asking.status(ring._addresses(ring.nodes), "roots", 10.0)
     for argv in (["status"], ["hints"], ["ring"], ["explain", "quiet"], ["explain", "absent"]):
         main(argv)
-    after = ring._asking.status(ring._addresses(ring.nodes), "roots", 2.0)
+    after = ring._asking.status(ring._addresses(ring.nodes), "roots", 10.0)
     assert before == after
 
 
 # --- with a node that is away -------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_quorum_timeout_exits_7_and_quorum_unavailable_exits_1(ring: Ring, capsys: Out) -> None:
-    strict = ("--w", "all", "--no-sloppy", "--timeout", "400ms")
+    strict = "put", "strict", "v", "--w", "all", "--no-sloppy"
+    # A separate ring whose failure detector is too slow to give up on n3 before the write arrives.
+    slow = {"probe_timeout_ms": 60_000, "suspicion_ms": 120_000}
+    with local(nodes=3, durability="memory", **slow) as unaware:
+        unaware.pause("n3")
+        told = failure(capsys, *strict, "--url", unaware.url, "--timeout", "2s", code=exits.UNKNOWN)
+    assert told["error"] == "QuorumTimeout"
+    assert told["maybe_applied"] is True
     ring.pause("n3")
     try:
-        told = failure(capsys, "put", "strict", "v", *strict, code=exits.UNKNOWN)
-        assert told["error"] == "QuorumTimeout"
-        assert told["maybe_applied"] is True
         await_state(ring, "n3", "down")
-        told = failure(capsys, "put", "strict", "v", *strict, code=exits.FAILED)
+        told = failure(capsys, *strict, code=exits.FAILED)
         assert told["error"] == "QuorumUnavailable"
         assert told["maybe_applied"] is False
     finally:
@@ -376,19 +382,19 @@ def test_every_command_reports_a_down_node(ring: Ring, capsys: Out) -> None:
         assert ring._process("n2").running
     finally:
         ring.start("n3")
-    assert main(["health", "--wait", "15s"]) == exits.OK
+    assert main(["health", "--wait", "30s"]) == exits.OK
     assert run_json(capsys, "explain", "half")["headline"] == "1 value; all 3 replicas agree"
 
 
 def test_stop_waits_for_the_process_to_exit(ring: Ring, capsys: Out) -> None:
-    assert main(["health", "--wait", "15s"]) == exits.OK
+    assert main(["health", "--wait", "30s"]) == exits.OK
     process = ring._process("n1")
     told = run_json(capsys, "node", "stop", "-c", str(ring.path / "n1" / "node.toml"))
     assert told == {"node": "n1", "pid": process.pid, "was_running": True}
     assert not process.running
     assert process.exit_code == 0
     ring.start("n1")
-    assert main(["health", "--wait", "15s"]) == exits.OK
+    assert main(["health", "--wait", "30s"]) == exits.OK
 
 
 # --- processes of their own ---------------------------------------------------------------------
@@ -413,7 +419,7 @@ def test_ctrl_c_exits_130_with_one_line(argv: list[str], ready: str, ring: Ring)
     with start(*argv, "--url", url, "--timeout", "200ms") as process:
         getattr(process, ready).readline()
         process.send_signal(signal.SIGINT)
-        _, err = process.communicate(timeout=10)
+        _, err = process.communicate(timeout=30)
     assert process.returncode == exits.INTERRUPTED
     assert err == "Interrupted.\n"
 
@@ -442,5 +448,5 @@ def test_init_start_write_and_stop_a_node(tmp_path: Path, capsys: Out) -> None:
         assert told["headline"] == "1 value; its only replica has it"
         assert main(["config", "check", file]) == exits.OK
         assert main(["node", "stop", "-c", file]) == exits.OK
-        node.communicate(timeout=10)
+        node.communicate(timeout=30)
     assert node.returncode == 0

@@ -33,6 +33,7 @@ def machine(ring: Ring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     (port,) = free_ports(1)
     monkeypatch.setattr(nearby, "PORT", port)
     monkeypatch.setattr(nearby, "PORTS", ports_of(ring))
+    monkeypatch.setattr(nearby, "ANSWER_S", 5.0)
     monkeypatch.chdir(tmp_path)
 
 

@@ -37,9 +37,10 @@ def damage(ring: Ring, name: str, key: str) -> bool:
 def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
     with local(nodes=4, path=tmp_path / "ring", partitions=PARTITIONS) as made:
         monkeypatch.setenv("DYNAMO_URL", made.url)
-        with made.client() as kv:
+        with made.client(timeout=10) as kv:
             for i in range(30):
                 kv.put(f"k{i}", i)
+        made.wait_converged()  # the tests count the replicas that they corrupt
         yield made
 
 
@@ -98,7 +99,7 @@ def test_key_with_no_intact_replica_is_reported_as_lost(
     path = ring.path
     ring.close()
     with local(nodes=4, path=path, partitions=PARTITIONS) as again:
-        monkeypatch.setenv("DYNAMO_URL", again.url)
+        monkeypatch.setenv("DYNAMO_URL", f"{again.url}?timeout=10s")
         lost = run_json(capsys, "repair", "--read", code=exits.UNHEALTHY)["lost"]
         assert lost == [{"bucket": "default", "key": "k3"}]
         out, _ = run_text(capsys, "repair", "status", code=exits.UNHEALTHY)

@@ -169,7 +169,7 @@ class TestCommand:
     def kv(self, ring, monkeypatch, tmp_path, capsys):
         """A bucket that was exported to the file `f` and then corrupted."""
         monkeypatch.chdir(tmp_path)
-        monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/b{next(_numbers)}")
+        monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/b{next(_numbers)}?timeout=10s")
         with dynamo.connect(timeout=10) as kv:
             kv.put_many(dict.fromkeys(["a", "ab", "deleted", "same"], "good"))
             run_json(capsys, "export", "f", "-b", kv.name)

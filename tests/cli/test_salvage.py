@@ -215,7 +215,7 @@ def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbina
 def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
     with dynamo.local(nodes=5, path=tmp_path / "ring") as ring:
         ring.partition({"n1"}, {"n2", "n3", "n4", "n5"})
-        with ring.client(via="n1", w=1) as alone:
+        with ring.client(via="n1", w=1, timeout=10) as alone:
             for number in range(20):
                 alone.put(f"kept{number}", number)
         for name in ("n2", "n3", "n4", "n5"):

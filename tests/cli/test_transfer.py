@@ -213,7 +213,7 @@ def siblings_of(lines: list[bytes]) -> dict[bytes, Counter[bytes]]:
 
 def fill(kv: dynamo.Client) -> None:
     """Keys of all kinds, in several buckets."""
-    kv.put_many({f"k{i}": i for i in range(50)}, context=None)
+    kv.put_many({f"k{i}": i for i in range(50)}, context=None).check()
     odd = kv.bucket("odd")
     for i, value in enumerate(ODD):
         odd[f"v{i}"] = value
@@ -586,8 +586,8 @@ def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def ring() -> Iterator[Ring]:
     with dynamo.local(nodes=3, durability="memory") as ring:
-        with ring.client() as kv:
-            kv.put_many({f"user:{i}": {"i": i} for i in range(500)}, context=None)
+        with ring.client(timeout=10) as kv:
+            kv.put_many({f"user:{i}": {"i": i} for i in range(500)}, context=None).check()
             kv["a\x1b[31m\n"] = "x\x07"
             people = kv.bucket("people")
             people[b"\xff"] = b"\x00"
@@ -730,6 +730,7 @@ class TestCommands:
     def test_export_and_scan_with_r_1_work_on_the_last_replica(
         self, ring, capsys, tmp_path, monkeypatch
     ):
+        ring.wait_converged()  # n2 alone must have everything
         whole, _ = run(capsys, "export")
         file = str(tmp_path / "f")
         monkeypatch.setattr(exporting, "STALL_S", 0.5)
@@ -753,10 +754,10 @@ class TestCommands:
         import asyncio
 
         async def names() -> list[Any]:
-            async with ring.async_client() as kv:
+            async with ring.async_client(timeout=10) as kv:
                 return [entry.key async for entry in kv.scan("user:")]
 
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             blocking = [entry.key for entry in kv.scan("user:")]
         assert asyncio.run(names()) == blocking
         assert len(blocking) == 500
@@ -789,7 +790,7 @@ def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, mon
         with monkeypatch.context() as patch:
             patch.setattr(Load, "_store", dying(Load._store, 700, lambda: ring.kill("n2")))
             assert run_json(capsys, "import", str(source))["written"] == 2_000
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             fill(kv)
         with monkeypatch.context() as patch:
             patch.setattr(

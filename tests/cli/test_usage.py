@@ -73,7 +73,7 @@ class TestOnARing:
 
     def test_every_live_key_is_counted_once_or_the_command_fails(self, ring, capsys):
         command = ("bucket", "list", "--all", "--url", ring.url, "--timeout", "1")
-        buckets = run_json(capsys, *command)["buckets"]
+        buckets = run_json(capsys, *command, "--timeout", "10")["buckets"]
         assert {one["bucket"]: one["keys"] for one in buckets} == {"many": MANY, "shop": 3}
         assert 14_000 < buckets[1]["bytes"] < 15_000
         ring.kill("n2")

@@ -23,7 +23,10 @@ def ring():
 
 def test_each_change_is_flushed_to_a_pipe_until_ctrl_c(ring):
     command = [sys.executable, "-m", "dynamo", "watch", "k", "--url", ring.url]
-    with ring.client() as kv, subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as cli:
+    with (
+        ring.client(timeout=10) as kv,
+        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as cli,
+    ):
         try:
             assert cli.stdout.readline().endswith("  k  (no value)\n")
             kv["k"] = "two\nlines"
@@ -37,7 +40,7 @@ def test_each_change_is_flushed_to_a_pipe_until_ctrl_c(ring):
 
 
 def test_a_group_entry_is_printed_as_json(ring, capsys):
-    with ring.client() as kv:
+    with ring.client(timeout=10) as kv:
         kv.group("ada")[17] = {"total": 30}
     for key in ((), ("int:17",)):
         found = run_json(capsys, "watch", *key, "--count", "1", "-g", "ada", "--url", ring.url)
