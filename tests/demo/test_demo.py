@@ -15,12 +15,14 @@ import time
 from collections.abc import Iterator
 from importlib.resources import files
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from rich.console import Console
 
 from dynamo.demo import records
 from dynamo.demo import scene as sc
+from dynamo.demo.live import Director
 from dynamo.demo.scene import Event, NodeScene, Scene, advice
 from dynamo.demo.traffic import KEYS, THREADS, Book, Counts, Rate
 from dynamo.demo.view import View
@@ -195,6 +197,12 @@ def test_advice_suggests_the_next_key_in_each_state(scene, key, words):
     assert words in told.text
     lines = screen(scene, 80, 24)
     assert told.text.split()[-1] in " ".join(lines[-6:]), "the advice fits its two lines"
+
+
+def test_key_press_is_acknowledged_before_its_action_runs():
+    live = Director(MagicMock(), "dynamo")  # not entered, so no thread runs the action
+    live.press("p")
+    assert "Partitioning the network" in "".join(screen(moment(busy=live.scene().busy), 80, 24))
 
 
 # --- The real thing ---------------------------------------------------------------------------
@@ -412,7 +420,7 @@ def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path)
     on_screen.until(r"no acknowledged write is lost")
     on_screen.until(r"press  p ")
     on_screen.press("p")
-    on_screen.until(r"Partitioning the network|The network is partitioned", seconds=1.0)
+    on_screen.until(r"Partitioning the network|The network is partitioned")
     on_screen.until(r"Side B wrote cart:7 = \[tea, jam\]")
     on_screen.until(r"press  h ")
     on_screen.press("h")
