@@ -86,10 +86,10 @@ def check_stored_ring(path: Path) -> None:
         ring.wait_converged(timeout=60)
         assert ring.status()["hints"] == 0, "n3 has what it missed"
         for name in ring.nodes:
-            with ring.client(via=name) as kv:
+            with ring.client(via=name, timeout=10) as kv:
                 holds_what_was_written(kv)
         assert ends_ms(ring, "ends") > time.time() * 1000 + release1.AGES_S * 500
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             kv["plain"] = "new"
             kv.put("siblings", "one", context=kv.read("siblings").context)
             kv.counter("hits").increment()
@@ -109,7 +109,7 @@ def there_and_back(old: Path, patch: pytest.MonkeyPatch) -> Load:
             ring.stop(name)
             ring.start(name)
             if count == 2:
-                with ring.client(via=name) as kv:
+                with ring.client(via=name, timeout=10) as kv:
                     kv.bucket("kept a day").set_properties(ttl=86_400)
         run(old)
         for name in ring.nodes[:2]:
@@ -238,7 +238,7 @@ def test_rolling_upgrade_under_load_preserves_counters(
             ring.stop(name)
             ring.start(name)
             for via in ring.nodes:
-                with ring.client(via=via) as kv:
+                with ring.client(via=via, timeout=10) as kv:
                     kv.counter("hits").increment()
                     counts += 1
                     if name != ring.nodes[-1]:
@@ -247,13 +247,13 @@ def test_rolling_upgrade_under_load_preserves_counters(
         load.stop()
         ring.wait_converged(timeout=60)
         load.check(ring, succeed=0.99)
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             assert (kv.counter("hits").value, kv.counter("ends").value) == (counts, 0)
         for via in ring.nodes:
-            with ring.client(via=via) as kv:
+            with ring.client(via=via, timeout=10) as kv:
                 kv.counter("ends", ttl=3_600).increment()
                 kv.counter("ends").increment()  # keeps the end
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             assert kv.counter("ends").value == 6
         assert ends_ms(ring, "ends") > 0
 

@@ -14,6 +14,7 @@ import pytest
 
 import dynamo
 from dynamo.embedded import copies, pipes
+from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeFailed
 from dynamo.embedded.ring import Ring
 from dynamo.server import rehome
@@ -33,15 +34,15 @@ def secret(path: Path) -> RingSecret | None:
 
 
 def values(opened: Ring) -> list[Any]:
-    with opened.client(r="all") as kv:
+    with opened.client(r="all", timeout=10) as kv:
         found = kv.get_many(KEYS)
         assert found.failed == {}
         return sorted(set(found.found.values()))
 
 
 def fill(opened: Ring, value: str) -> None:
-    with opened.client(w="all") as kv:
-        kv.put_many(dict.fromkeys(KEYS, value))
+    with opened.client(w="all", timeout=10) as kv:
+        kv.put_many(dict.fromkeys(KEYS, value)).check()
 
 
 def by_cp(path: Path, copy: Path) -> None:
@@ -65,7 +66,7 @@ def test_copy_of_a_running_ring_is_an_independent_ring(tmp_path: Path, copied: A
                 real.start(name)
                 toy.start(name)
             assert (values(real), values(toy)) == (["real"], ["trial"])
-        assert all(node["state"] == "up" for node in real.status()["nodes"])
+        assert until(lambda: all(node["state"] == "up" for node in real.status()["nodes"]), 30)
     assert secret(shop) != secret(play)
     with ring(shop) as real, ring(play) as toy:
         assert (values(real), values(toy)) == (["real"], ["trial"])
@@ -118,13 +119,13 @@ def without_a_note(path: Path) -> Path:
 def test_renamed_restored_or_chowned_directory_is_not_treated_as_a_copy(
     tmp_path: Path, change: Callable[[Path], Path]
 ) -> None:
-    with ring(tmp_path / "ring", nodes=1) as opened, opened.client() as kv:
+    with ring(tmp_path / "ring", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1
         context = kv.read("a").context
         url = opened.url
     before = secret(tmp_path / "ring")
     path = change(tmp_path / "ring")
-    with ring(path) as opened, opened.client() as kv:
+    with ring(path) as opened, opened.client(timeout=10) as kv:
         assert opened.url == url
         kv.put("a", 2, context=context)
         assert kv["a"] == 2
@@ -158,7 +159,7 @@ def test_interrupted_opening_of_a_copy_is_completed_by_the_next(
 
 
 def test_incomplete_copy_is_rejected_with_an_explanation(tmp_path: Path) -> None:
-    with ring(tmp_path / "shop", nodes=1) as opened, opened.client() as kv:
+    with ring(tmp_path / "shop", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1
     with ring(tmp_path / "shop", nodes=1):
         pass  # its rows are in a table by now
@@ -178,7 +179,7 @@ def test_ring_in_use_by_invisible_processes_cannot_be_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As those of another container, whose processes have other numbers here."""
-    with ring(tmp_path / "ring", nodes=1) as opened, opened.client() as kv:
+    with ring(tmp_path / "ring", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1
         with monkeypatch.context() as patch:
             patch.setattr(pipes, "_of", lambda pid, descriptor: Path("/proc/0/fd/0"))

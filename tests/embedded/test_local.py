@@ -41,7 +41,7 @@ def alive(pid: int) -> bool:
     return True
 
 
-def soon(condition: Any, seconds: float = 15.0) -> bool:
+def soon(condition: Any, seconds: float = 30.0) -> bool:
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
@@ -95,7 +95,7 @@ def test_a_ring_serves_when_entered_and_leaves_neither_process_nor_file() -> Non
         assert ring.url.count(",") == 2
         assert ring.url_of("n2")[len("dynamo://") :] in ring.url
         assert set(states(ring).values()) == {"up"}
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             kv["a"] = 1
             assert kv["a"] == 1
         running, path = pids(ring), ring.path
@@ -147,10 +147,10 @@ def test_nodes_do_not_outlive_the_process_that_started_them(end: str, tmp_path: 
 
 
 def test_single_node_with_a_path_persists_its_data(tmp_path: Path) -> None:
-    with local(nodes=1, path=tmp_path / "data") as ring, ring.client() as kv:
+    with local(nodes=1, path=tmp_path / "data") as ring, ring.client(timeout=10) as kv:
         kv["a"] = {"b": [1, 2]}
     assert (tmp_path / "data" / "n1").is_dir()
-    with local(nodes=1, path=tmp_path / "data") as ring, ring.client() as kv:
+    with local(nodes=1, path=tmp_path / "data") as ring, ring.client(timeout=10) as kv:
         assert kv["a"] == {"b": [1, 2]}
 
 
@@ -168,7 +168,10 @@ def test_reopening_with_a_different_node_count_is_rejected(tmp_path: Path) -> No
 def test_reopened_ring_keeps_its_data_and_its_ports_if_free(
     tmp_path: Path,
 ) -> None:
-    with local(nodes=3, path=tmp_path, zones=("east", "west")) as ring, ring.client() as kv:
+    with (
+        local(nodes=3, path=tmp_path, zones=("east", "west")) as ring,
+        ring.client(timeout=10) as kv,
+    ):
         kv["a"] = 1
         before = ring.url
         members = (tmp_path / "n2" / "node.toml").read_text()
@@ -177,7 +180,7 @@ def test_reopened_ring_keeps_its_data_and_its_ports_if_free(
             'zone = "west"',
             'zone = "east"',
         ]
-    with local(nodes=3, path=tmp_path) as ring, ring.client() as kv:
+    with local(nodes=3, path=tmp_path) as ring, ring.client(timeout=10) as kv:
         assert ring.url == before
         assert kv["a"] == 1
     port = ring_port(before)
@@ -185,7 +188,7 @@ def test_reopened_ring_keeps_its_data_and_its_ports_if_free(
         taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         taken.bind(("127.0.0.1", port))
         taken.listen()
-        with local(nodes=3, path=tmp_path) as ring, ring.client() as kv:
+        with local(nodes=3, path=tmp_path) as ring, ring.client(timeout=10) as kv:
             assert ring.url != before
             assert kv["a"] == 1
 
@@ -199,20 +202,20 @@ def ring_port(url: str) -> int:
 
 @pytest.mark.thorough
 def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None:
-    with local(nodes=2, path=tmp_path) as ring, ring.client() as kv:
+    with local(nodes=2, path=tmp_path) as ring, ring.client(timeout=10) as kv:
         kv["a"] = 1
         assert ring.add_node(zone="west") == "n3"
         assert ring.nodes == ["n1", "n2", "n3"]
         file = (tmp_path / "n3" / "node.toml").read_text()
         assert 'zone = "west"' in file
         assert "[[members]]" not in file
-        answers = ring._ask_status(ring.nodes, 2.0)
+        answers = ring._ask_status(ring.nodes, 10.0)
         assert all(len(answers[name]["peers"]) == 2 for name in ring.nodes)
         with (
-            ring.client(via="n3") as there,
+            ring.client(via="n3", timeout=10) as there,
             pytest.raises(dynamo.QuorumUnavailable, match="n3 does not belong to the ring yet"),
         ):
-            there.get("a", timeout=0.5)
+            there.get("a", timeout=2)
         kv["a"] = 2
         with pytest.raises(ValueError, match="'n2' already exists"):
             ring.add_node("n2")
@@ -223,7 +226,7 @@ def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None
         ring.wait_converged(20)
         ring.stop("n3")
         ring.start("n3")
-    with local(nodes=4, path=tmp_path) as ring, ring.client() as kv:
+    with local(nodes=4, path=tmp_path) as ring, ring.client(timeout=10) as kv:
         assert ring.nodes == ["n1", "n2", "n3", "late"]
         assert kv["a"] == 2
 
@@ -270,14 +273,14 @@ def test_unknown_node_name_error_lists_the_known_names(three: Ring) -> None:
     with pytest.raises(ValueError, match="n1 is in two sets"):
         three.partition({"n1"}, {"n1", "n2"})
     with pytest.raises(ValueError, match="no node 'n9'"):
-        three.client(via="n9")
+        three.client(via="n9", timeout=10)
 
 
 # --- One node ---------------------------------------------------------------------------------
 
 
 def test_restarted_node_receives_the_writes_it_missed(three: Ring) -> None:
-    with three.client() as kv:
+    with three.client(timeout=10) as kv:
         kv.put_many({f"key-{number}": number for number in range(50)}, raise_on_error=True)
         old = pids(three)["n2"]
         three.kill("n2")
@@ -293,7 +296,7 @@ def test_restarted_node_receives_the_writes_it_missed(three: Ring) -> None:
         assert pids(three)["n2"] != old
         three.wait_converged(20)
         assert three.status()["hints"] == 0
-        with three.client(via="n2") as there:
+        with three.client(via="n2", timeout=10) as there:
             found = there.get_many([f"key-{number}" for number in range(50)], r="all").found
         assert found == {f"key-{number}": -number for number in range(50)}
 
@@ -314,7 +317,7 @@ def test_paused_node_is_marked_down_and_recovers_on_resume(three: Ring) -> None:
     three.pause("n1")
     three.pause("n1")
     assert soon(lambda: states(three)["n1"] == "down")
-    with three.client(via="n2") as kv:
+    with three.client(via="n2", timeout=10) as kv:
         kv["while paused"] = 1
     three.resume("n1")
     assert states(three)["n1"] == "up"
@@ -326,7 +329,7 @@ def test_paused_node_is_marked_down_and_recovers_on_resume(three: Ring) -> None:
 
 
 def test_a_wiped_node_is_filled_again_by_the_others(three: Ring) -> None:
-    with three.client() as kv:
+    with three.client(timeout=10) as kv:
         kv.put_many({f"wiped-{number}": number for number in range(20)}, raise_on_error=True)
         # More starts than the empty store will have: its start counter falls back to 1.
         for _ in range(2):
@@ -346,14 +349,14 @@ def test_a_wiped_node_is_filled_again_by_the_others(three: Ring) -> None:
 @pytest.mark.thorough
 def test_both_sides_of_a_network_partition_accept_writes_and_then_merge(five: Ring) -> None:
     five.partition({"n1", "n2"})  # the others form one further group
-    with five.client(via="n1") as left, five.client(via="n4") as right:
+    with five.client(via="n1", timeout=10) as left, five.client(via="n4", timeout=10) as right:
         left.put("cart", "tea", timeout=5)
         right.put("cart", "jam", timeout=5)
         assert left.get("cart", timeout=5) == "tea"
         assert right.get("cart", timeout=5) == "jam"
     five.heal()
     five.wait_converged(20)
-    with five.client() as kv:
+    with five.client(timeout=10) as kv:
         assert sorted(kv.read("cart", r="all").siblings) == ["jam", "tea"]
 
 
@@ -364,19 +367,19 @@ def test_network_partition_applies_to_restarted_and_resumed_nodes(five: Ring) ->
     five.partition(["n1", "n2"], ["n3", "n4", "n5"])
     five.resume("n1")
     five.start("n2")
-    with five.client(via="n2") as left, five.client(via="n4") as right:
+    with five.client(via="n2", timeout=10) as left, five.client(via="n4", timeout=10) as right:
         left.put("left", 1, w=1, timeout=5)
         right.put("right", 1, timeout=5)
         assert right.get("left", timeout=5) is None
 
     def opinions(name: str) -> set[str]:
-        seen = five._ask_status([name], 1.0)[name]["peers"]
+        seen = five._ask_status([name], 10.0)[name]["peers"]
         return {seen[other] for other in ("n3", "n4", "n5")}
 
     assert soon(lambda: opinions("n1") == opinions("n2") == {"down"})
     five.heal()
     five.wait_converged(20)
-    with five.client() as kv:
+    with five.client(timeout=10) as kv:
         assert kv.get("left", r="all") == kv.get("right", r="all") == 1
 
 

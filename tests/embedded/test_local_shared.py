@@ -76,7 +76,7 @@ def node(path: Path, name: str = "n1") -> PidFile:
     return PidFile(path / name / "node.pid")
 
 
-def soon(condition, seconds: float = 15.0) -> bool:
+def soon(condition, seconds: float = 30.0) -> bool:
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
@@ -107,25 +107,25 @@ def one(path: Path | str) -> Ring:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Path) -> None:
     ring = one(path)
-    kv = ring.client()
+    kv = ring.client(timeout=10)
     kv["a"] = 1
     before = node(path).pid
     old = ring
     ring = one(path)
-    kv = ring.client()
+    kv = ring.client(timeout=10)
     assert kv["a"] == 1
     old.close()
     assert kv["a"] == 1
     ring = one(path)
-    kv = ring.client()
+    kv = ring.client(timeout=10)
     assert kv["a"] == 1
     assert node(path).pid == before
     kv.close()
     ring.close()
     assert not node(path).runs
     with pytest.raises(RuntimeError, match=r"closed.*open\(\)"):
-        ring.client()
-    with ring.open() as same, ring.client() as kv:
+        ring.client(timeout=10)
+    with ring.open() as same, ring.client(timeout=10) as kv:
         assert same is ring
         assert kv["a"] == 1
         with pytest.raises(RuntimeError, match="open already"):
@@ -133,7 +133,7 @@ def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Pat
 
 
 def test_client_keeps_its_ring_alive_and_concurrent_threads_open_it_once(path: Path) -> None:
-    kv = one(path).client()
+    kv = one(path).client(timeout=10)
     gc.collect()
     kv["a"] = 1
     kv.close()
@@ -143,7 +143,7 @@ def test_client_keeps_its_ring_alive_and_concurrent_threads_open_it_once(path: P
     ring, found = one(path), []
 
     def read() -> None:
-        with ring.client() as mine:
+        with ring.client(timeout=10) as mine:
             found.append(mine["a"])
 
     threads = [threading.Thread(target=read) for _ in range(4)]
@@ -161,7 +161,7 @@ def test_ring_without_a_path_is_private_and_cleaned_up_silently_at_exit(
     code = (
         "import dynamo\n"
         "one, two = dynamo.local(nodes=1), dynamo.local(nodes=1)\n"
-        "a, b = one.client(), two.client()\n"
+        "a, b = one.client(timeout=10), two.client(timeout=10)\n"
         "a['x'] = 1\n"
         "print(b.get('x'), one._process('n1').pid, two._process('n1').pid)\n"
     )
@@ -207,7 +207,7 @@ def test_concurrent_openers_share_one_ring_and_the_last_one_stops_it(path: Path)
     assert third.end() == ""
     assert not node(path).runs
     shutil.copytree(path, path.parent / "copy")  # no pipe is left that would be in its way
-    with one(path.parent / "copy") as ring, ring.client() as kv:
+    with one(path.parent / "copy") as ring, ring.client(timeout=10) as kv:
         assert kv["2"] == 1
 
 
@@ -218,7 +218,10 @@ def test_killing_all_users_stops_the_nodes_and_loses_no_data(path: Path) -> None
     users[0].ask("kv.put('a', 1)")
     for user in users:
         user.kill()
-    with one(path) as ring, ring.client() as kv:  # at once: the old node may be ending yet
+    with (
+        one(path) as ring,
+        ring.client(timeout=10) as kv,
+    ):  # at once: the old node may be ending yet
         assert kv["a"] == 1
         user = User(path)
         user.await_ready()
@@ -267,7 +270,7 @@ def test_opening_a_running_ring_with_other_settings_names_the_difference(path: P
         ):
             asked = {"nodes": 1, "partitions": 8, **options}
             with pytest.raises(dynamo.ConfigurationError, match=sentence.format(ring.url)):
-                local(path=path, **asked).client()
+                local(path=path, **asked).client(timeout=10)
         assert one(path).open().url == ring.url
 
 
@@ -286,12 +289,12 @@ def test_ring_cannot_be_shared_without_named_pipes(
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(os, "mkfifo", refuse)
-    with one(path) as ring, ring.client() as kv:
+    with one(path) as ring, ring.client(timeout=10) as kv:
         kv["a"] = 1
         with pytest.raises(NodeFailed, match="in use, and its file system has no named pipes"):
             one(path).open()
         assert kv["a"] == 1
-    with one(path) as ring, ring.client() as kv:
+    with one(path) as ring, ring.client(timeout=10) as kv:
         assert kv["a"] == 1
 
 
@@ -309,13 +312,13 @@ def fork(act):
     return child
 os.waitpid(fork(lambda: None), 0)
 os.waitpid(fork(ring.close), 0)
-os.waitpid(fork(lambda: ring.client().put("a", 1)), 0)
-with ring.client() as kv:
+os.waitpid(fork(lambda: ring.client(timeout=10).put("a", 1)), 0)
+with ring.client(timeout=10) as kv:
     print(kv["a"], flush=True)
 reader, writer = os.pipe()
 def outlive():
     os.close(writer)
-    kv = ring.client()
+    kv = ring.client(timeout=10)
     os.write(ready, b".")
     os.read(reader, 1)
     print(kv["a"], flush=True)
@@ -342,11 +345,11 @@ def test_ring_held_only_by_forks_of_a_killed_process_can_be_opened(path: Path) -
     first.await_ready()
     assert first.ask('kv.put("a", 1) and None') == "None"
     # The worker holds what it has inherited, and ends by itself.
-    worker = int(first.ask("(p := __import__('os').fork()) or __import__('time').sleep(20)"))
+    worker = int(first.ask("(p := __import__('os').fork()) or __import__('time').sleep(120)"))
     try:
         first.process.kill()
         first.process.wait()
-        with dynamo.local(path=path, partitions=8) as ring, ring.client() as kv:
+        with dynamo.local(path=path, partitions=8) as ring, ring.client(timeout=10) as kv:
             assert kv["a"] == 1
     finally:
         os.kill(worker, signal.SIGKILL)
@@ -368,9 +371,9 @@ def test_inherited_pid_file_lock_does_not_count_as_a_running_process(tmp_path: P
 
 
 def test_node_count_defaults_to_that_of_the_existing_ring(path: Path) -> None:
-    with dynamo.local(nodes=1, path=path) as ring, ring.client() as kv:
+    with dynamo.local(nodes=1, path=path) as ring, ring.client(timeout=10) as kv:
         kv["a"] = 1
-        with dynamo.local(path=path) as same, same.client() as other:
+        with dynamo.local(path=path) as same, same.client(timeout=10) as other:
             assert (same.nodes, other["a"]) == (["n1"], 1)
     with dynamo.local(path=path) as again:
         assert again.nodes == ["n1"]

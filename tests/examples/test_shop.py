@@ -85,7 +85,7 @@ def test_concurrent_requests_of_one_customer_all_succeed(
             assert sorted(cart) == sorted(f"item{click}" for click in range(CLICKS))
         finally:
             shop.close()
-        with ring.client() as kv:
+        with ring.client(timeout=10) as kv:
             assert kv.bucket("views").counter("home").value == CLICKS
             assert len(kv.bucket("sessions").read("ada").siblings) == 1
 
@@ -102,7 +102,7 @@ threads = [threading.Thread(target=visit) for _ in range(4)]
 [thread.start() for thread in threads]
 [thread.join() for thread in threads]
 """
-    with dynamo.local(nodes=3) as ring, ring.client() as kv:
+    with dynamo.local(nodes=3) as ring, ring.client(timeout=10) as kv:
         kv.bucket("newest").set_properties(conflicts="newest")
         command = [sys.executable, "-c", program, ring.url]
         visitors = [subprocess.Popen(command, cwd=ROOT) for _ in range(4)]
