@@ -40,7 +40,7 @@ NOBODY = "dynamo://127.0.0.1:9"
 
 
 def every_command() -> list[tuple[str, click.Command]]:
-    """(words, command) of all commands, those of groups included."""
+    """Return (words, command) for every command, including subcommands."""
     found = []
     ctx = click.Context(cli)
     for name in COMMANDS:
@@ -64,7 +64,7 @@ def test_help_begins_with_examples_and_names_the_common_options(
         out = capsys.readouterr().out
         assert out.startswith("Examples:\n  ")
         assert f"dynamo {words.split()[0]}" in out.partition("Usage:")[0]
-        # The simulator runs without a ring, and data at rest is read and restored without one.
+        # The simulator, restore and salvage do not need a running ring.
         alone = words.startswith(("sim", "restore", "salvage"))
         common = ["--json"] if alone else ["--json", "--url", "--timeout"]
         assert [option for option in common if option not in out] == []
@@ -102,7 +102,7 @@ def test_top_level_help_fits_80_columns(capsys: pytest.CaptureFixture[str]) -> N
     assert max(map(len, capsys.readouterr().out.splitlines())) <= 79
 
 
-# --- what was typed wrong -----------------------------------------------------------------------
+# --- usage errors -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -256,7 +256,7 @@ def test_shell_completion_suggests_commands(
     assert "status" in capsys.readouterr().out
 
 
-# --- files for nodes ----------------------------------------------------------------------------
+# --- node configuration files -------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -342,7 +342,7 @@ def test_init_with_join_inherits_the_cluster_settings(
     assert found.me == Member("n5", "127.0.0.1", 7005, 7105, "west")
     assert found.seeds == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103, 7104)]
     assert (found.cluster, found.config, found.members) == (known.cluster, known.config, [])
-    # From elsewhere, and after the others: names and ports go on.
+    # In another directory, names and ports continue after those of the existing nodes.
     assert main(["config", "init", "more", "--join", "ring/n5.toml"]) == exits.OK
     assert "dynamo cluster join n6" in capsys.readouterr().out
     assert load(here / "more" / "n6.toml", {}).cluster == known.cluster
@@ -423,7 +423,7 @@ def test_stopping_a_node_that_is_not_running_succeeds(
     assert told == {"node": "n1", "pid": None, "was_running": False}
 
 
-# --- showing ------------------------------------------------------------------------------------
+# --- output formatting --------------------------------------------------------------------------
 
 NASTY = "a\x1b[2J\x07\tb\r\nc\x7f\x9b\u202ed\u2028\ufeff"
 
@@ -550,7 +550,7 @@ def test_command_decorator_passes_the_shell_and_appends_common_options(
     assert names == ["mine", "thing", "as_json", "url", "timeout"]
 
 
-# --- explain, from canned answers ---------------------------------------------------------------
+# --- explain, on canned responses ---------------------------------------------------------------
 
 NOW_MS = 1_700_000_000_000
 A, B, C = "aa" * 12, "bb" * 12, "cc" * 12
@@ -612,8 +612,8 @@ def test_explain_shows_the_expiry_of_a_value_with_a_ttl(
 def test_replica_sync_age_is_that_of_the_least_recently_synced_pair() -> None:
     said = {"n1": {"n2": 400, "n3": 9_000}, "n2": {"n1": 7_000}, "n3": {"n1": 3_000, "n2": 5_000}}
     seen = view(*(answer(name, equal_ms=ages) for name, ages in said.items()))
-    assert seen.equal_ms == 5_000  # of n2 and n3; n1 and n3 met again since
-    assert view(answer("n1", equal_ms=said["n1"])).equal_ms is None  # who knows of n2 and n3?
+    assert seen.equal_ms == 5_000  # n2 and n3; n1 and n3 have synced more recently
+    assert view(answer("n1", equal_ms=said["n1"])).equal_ms is None  # nothing known of n2, n3
 
 
 def test_explain_reports_a_stale_replica_and_its_hint() -> None:
@@ -642,7 +642,7 @@ def test_explain_reports_divergent_values_after_a_network_partition() -> None:
     assert keyview.headline(seen) == (
         "2 concurrent values; n1 has not received value 1; n2 and n3 have not received value 2"
     )
-    # As `siblings` numbers them: newest first.
+    # In the order that `siblings` uses: newest first.
     assert [v.put_id for v in seen.siblings] == ["p2", "p1"]
 
 
@@ -725,7 +725,7 @@ def test_explain_reports_a_corrupt_record_and_a_hint_held_by_a_replica() -> None
     assert keyview.headline(seen) == "1 value; n2 did not respond; n1 holds a hint for it"
 
 
-# --- the verdict, from canned answers -----------------------------------------------------------
+# --- the health verdict, on canned responses ----------------------------------------------------
 
 
 def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
@@ -812,7 +812,7 @@ def test_non_ascii_output_is_escaped_on_an_ascii_terminal() -> None:
     assert "\\xfc:x" in ran.stderr
 
 
-# --- what a node must not pay for -----------------------------------------------------------------
+# --- import cost ----------------------------------------------------------------------------------
 
 
 def test_starting_a_node_imports_neither_rich_nor_the_client() -> None:

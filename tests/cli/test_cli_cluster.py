@@ -31,7 +31,7 @@ JOIN = {"verb": "join", "node": "n5"}
 
 @pytest.fixture
 def ring(monkeypatch: pytest.MonkeyPatch) -> FakeRing:
-    """Four members, and n5, which runs and waits outside."""
+    """Four members, and n5, which is running but has not joined."""
     return use(FakeRing(ZONES, outside=["n5"]), monkeypatch)
 
 
@@ -44,7 +44,7 @@ def use(ring: FakeRing, monkeypatch: pytest.MonkeyPatch) -> FakeRing:
 
 
 def types(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    """A person sits there, and types this."""
+    """Simulate an operator who types `text` at a terminal."""
 
     class Terminal(io.StringIO):
         def isatty(self) -> bool:
@@ -54,7 +54,7 @@ def types(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
 
 
 def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
-    """Everything that a command says."""
+    """Run a command and return its stdout and stderr together."""
     capsys.readouterr()
     assert main(list(argv)) == code
     out, err = capsys.readouterr()
@@ -62,7 +62,7 @@ def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
 
 
 def told(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
-    """The object that a command puts on stdout, or on stderr if it fails."""
+    """Run a command with --json and return its object, from stdout or, on failure, stderr."""
     capsys.readouterr()
     assert main([*argv, "--json"]) == code
     out, err = capsys.readouterr()
@@ -98,7 +98,7 @@ def test_change_is_only_staged_on_the_first_node_by_name(
 def test_staging_waits_for_a_newly_started_node(
     argv: list[str], ring: FakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    """`node start &` and `join`, as they stand in README."""
+    """As in README: `node start &`, immediately followed by `join`."""
 
     def time_passes(seconds: float) -> None:
         assert 0 < seconds < 1
@@ -137,7 +137,7 @@ def test_changes_skip_a_node_that_refuses_requests(ring: FakeRing, capsys: Out) 
 def test_changes_prefer_a_node_that_reaches_a_majority(
     ring: FakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    """It takes the others for dead, and would have them removed."""
+    """An isolated node considers the others dead and would allow their removal."""
     members = ring._members
 
     def as_seen(name: str) -> dict[str, Any]:
@@ -218,7 +218,7 @@ def test_replace_requires_exactly_one_new_node(
     assert "dynamo cluster replace n2 NEWCOMER" in text
 
 
-# --- what is asked of people --------------------------------------------------------------------
+# --- confirmation prompts -----------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -380,7 +380,7 @@ def test_cluster_init_is_an_alias_of_config_init(tmp_path: Path, capsys: Out) ->
 
 @pytest.fixture
 def moving(ring: FakeRing) -> FakeRing:
-    """n5 joins; a part of its arcs has arrived."""
+    """n5 is joining, and has received some of its partitions."""
     ring.staged = [JOIN]
     ring._do_commit({"plan": ring.plan_id})
     ring.step = 10
@@ -613,7 +613,7 @@ def test_down_or_unknown_node_cannot_be_drained(down: FakeRing, capsys: Out) -> 
     assert "no member 'n9'" in said(capsys, "node", "drain", "n9", code=exits.REFUSED)
 
 
-# --- the picture --------------------------------------------------------------------------------
+# --- the ring map and SVG -----------------------------------------------------------------------
 
 
 def test_ring_map_has_a_symbol_per_partition_and_marks_moves(moving: FakeRing, capsys: Out) -> None:

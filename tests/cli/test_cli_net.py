@@ -40,7 +40,7 @@ def url(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def failure(capsys: Out, *argv: str, code: int) -> dict[str, Any]:
-    """The object that a command puts on stderr when it fails."""
+    """Run a failing command with --json and return the error object from stderr."""
     capsys.readouterr()
     assert main([*argv, "--json"]) == code
     out, err = capsys.readouterr()
@@ -51,7 +51,7 @@ def failure(capsys: Out, *argv: str, code: int) -> dict[str, Any]:
 
 
 def conflict(key: str) -> None:
-    """Two values that do not know each other."""
+    """Write two concurrent values to `key`."""
     assert main(["put", key, '["tea"]', "--as", "json", "--blind"]) == exits.OK
     assert main(["put", key, '["jam"]', "--as", "json", "--blind"]) == exits.OK
 
@@ -234,7 +234,7 @@ def test_a_pick_refuses_when_the_siblings_have_changed(capsys: Out) -> None:
         code=exits.REFUSED,
     )
     assert "has changed" in told["message"]
-    # With a value, exactly what was seen is replaced, and what came since stays: not resolved yet.
+    # --value replaces only the siblings in the context. The later write remains as a sibling.
     argv = ["resolve", "cart:9", "--value", "x", "--context", listed["context"]]
     told = run_json(capsys, *argv, code=exits.CONFLICT)
     assert told["context"] is None
@@ -327,7 +327,7 @@ def test_inspection_commands_do_not_modify_data(ring: Ring, capsys: Out) -> None
     assert before == after
 
 
-# --- with a node that is away -------------------------------------------------------------------
+# --- with a node down ---------------------------------------------------------------------------
 
 
 @pytest.mark.thorough
@@ -375,7 +375,7 @@ def test_every_command_reports_a_down_node(ring: Ring, capsys: Out) -> None:
         out, _ = run_text(capsys, "explain", "half")
         assert "no response" in out
         assert run_json(capsys, "ring", "--key", "half")["states"]["n3"] == "down"
-        # Stopping a second of three would leave one owner, and a write needs two.
+        # Stopping a second node of three would leave one replica, and a write needs two.
         config = str(ring.path / "n2" / "node.toml")
         told = failure(capsys, "node", "stop", "-c", config, code=exits.REFUSED)
         assert "W=2" in told["message"]
@@ -397,7 +397,7 @@ def test_stop_waits_for_the_process_to_exit(ring: Ring, capsys: Out) -> None:
     assert main(["health", "--wait", "30s"]) == exits.OK
 
 
-# --- processes of their own ---------------------------------------------------------------------
+# --- commands in a subprocess -------------------------------------------------------------------
 
 
 def start(*argv: str, **more: Any) -> subprocess.Popen[str]:

@@ -30,7 +30,7 @@ def ring(monkeypatch: pytest.MonkeyPatch) -> Troubled:
 
 
 def said(capsys: Out, *argv: str, code: int = exits.OK) -> str:
-    """What a command says, on one line: where it is broken depends on the terminal."""
+    """Return a command's output on one line, because wrapping depends on the terminal."""
     capsys.readouterr()
     assert main(list(argv)) == code
     out, err = capsys.readouterr()
@@ -56,7 +56,7 @@ def test_status_reports_a_uniform_version_only_in_json(ring: Troubled, capsys: O
 
 
 def test_mixed_versions_are_listed_per_node(ring: Troubled, capsys: Out) -> None:
-    ring.says["n2"] = {}  # a node of the first release says nothing of it
+    ring.says["n2"] = {}  # the first release does not report its version
     ring.nodes["n3"].state = "down"
     who = f"n2 runs 0.1.0; n1 runs {VERSION}"
     assert f"Versions differ: {who}." in said(capsys, "status")
@@ -98,7 +98,7 @@ def test_version_is_printed_when_the_ring_denies_access(
     assert "this ring has keys" in found
 
 
-# --- a second process under a node's name ---------------------------------------------------------
+# --- duplicate nodes ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_status_of_a_duplicate_starts_with_a_warning(
     twin_is_member: bool, ring: Troubled, capsys: Out
 ) -> None:
     run_twice(ring, 20)
-    ring.says["n1"].pop("duplicates")  # nobody else has noticed
+    ring.says["n1"].pop("duplicates")  # no other node has noticed
     ring.twin_is_member = twin_is_member
     found = said(capsys, "status", "--url", f"dynamo://{TWIN}")
     assert found.startswith(
@@ -146,7 +146,7 @@ def test_status_of_a_duplicate_starts_with_a_warning(
     ]
 
 
-# --- a disk that is not mounted -------------------------------------------------------------------
+# --- unmounted disks ------------------------------------------------------------------------------
 
 
 def test_node_started_with_empty_data_directory_is_reported_until_restored(

@@ -27,7 +27,7 @@ HOUR_MS = 3_600_000
 
 
 def well() -> dict[str, dict[str, dict[str, Any]]]:
-    """What three nodes answer that have nothing to complain of: question -> node -> answer."""
+    """Return the responses of three healthy nodes, as query -> node -> response."""
     figures = {
         "dynamo_disk_free_bytes": 60 << 30,
         "dynamo_disk_size_bytes": 100 << 30,
@@ -88,7 +88,7 @@ def facts(told: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Facts:
 
 
 def findings(given: Facts) -> dict[str, list[Finding]]:
-    """What needs somebody, by check."""
+    """Return the findings that need an operator, by check."""
     found = {
         name: [finding for finding in each if not finding.passes]
         for name, each in checks.findings(given).items()
@@ -367,7 +367,7 @@ def test_doctor_passes_a_healthy_ring_and_reports_a_down_node(
 
 
 def findings_of_the_ring(capsys: Out, wanted: Callable[[Any], bool]) -> dict[str, Any]:
-    """What it says once the findings are as wanted; those on this machine's disk do not count."""
+    """Poll doctor until `wanted` accepts its findings, ignoring this machine's resource checks."""
     deadline = time.monotonic() + 20
     while True:
         capsys.readouterr()
@@ -388,7 +388,7 @@ def test_metrics_are_available_on_the_client_port(
     monkeypatch.setenv("DYNAMO_URL", ring.url)
     peers: dict[str, float] = {}
     deadline = time.monotonic() + 20
-    while peers.get("up") != 2 and time.monotonic() < deadline:  # one has just been started again
+    while peers.get("up") != 2 and time.monotonic() < deadline:  # n3 was just restarted
         assert main(["metrics", "n2"]) == exits.OK
         text = capsys.readouterr().out
         families = {x.name: x for x in parser.text_string_to_metric_families(text)}

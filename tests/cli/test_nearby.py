@@ -27,7 +27,9 @@ def ring(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ring]:
 
 @pytest.fixture(autouse=True)
 def machine(ring: Ring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody at the default address, `ring` at the next ports, and no file in sight."""
+    """Leave the default address unused, put `ring` on the nearby ports, and use an empty
+    directory.
+    """
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.delenv("DYNAMO_KEY", raising=False)
     (port,) = free_ports(1)
@@ -89,7 +91,7 @@ def test_local_config_files_select_between_two_rings(ring, monkeypatch, capsys):
 
 
 def test_config_files_of_another_ring_do_not_authorize_writes(ring, monkeypatch, capsys):
-    """They name the address at which a ring answers that has another secret."""
+    """The files name an address that is now used by a ring with a different secret."""
     enter(ring, monkeypatch)
     with local(1, Path("../other"), durability="memory") as other:
         text = Path("../other/n1/node.toml").read_text("utf-8")

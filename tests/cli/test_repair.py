@@ -22,7 +22,7 @@ PARTITIONS = 16
 
 
 def damage(ring: Ring, name: str, key: str) -> bool:
-    """Flip a bit in the record that a stopped node has of a key; False if it has none."""
+    """Flip a bit in a stopped node's record of `key`. Return False if it has no such record."""
     made = load(ring.path / name / "node.toml", {})
     store = open_store(made.data_dir, made.durability, made.label, made.name)
     skey = rings.storage_key(rings.full_key(b"default", key.encode()), PARTITIONS)
@@ -75,7 +75,7 @@ def test_bit_rot_is_found_by_a_scrub_and_repaired(ring: Ring, capsys: Out) -> No
     ["status --rate 2", "pause --node n1", "resume --read", "--dry-run --rate 2"],
 )
 def test_inapplicable_option_is_rejected(ring: Ring, words: str, capsys: Out) -> None:
-    """It was ignored, and whoever slowed repair down that way found out when it was too late."""
+    """Ignoring it would let an operator believe that repair had been throttled."""
     _, error = run_text(capsys, "repair", *words.split(), code=exits.USAGE)
     assert "cannot be used with" in error
 

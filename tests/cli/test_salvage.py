@@ -37,7 +37,7 @@ class Told(NamedTuple):
 
 @pytest.fixture(scope="module")
 def ring(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of a ring that has stopped, with its rows in tables, and what it exports."""
+    """The directory of a stopped ring, with its rows in SST files, and an export of it."""
     path = tmp_path_factory.mktemp("salvage") / "ring"
     with dynamo.local(nodes=3, path=path, partitions=PARTITIONS) as opened:
         with opened.client(timeout=30) as kv:
@@ -57,7 +57,7 @@ def ring(tmp_path_factory: pytest.TempPathFactory) -> Path:
         opened.wait_converged()
         assert main(["export", str(path / "export.jsonl"), "--url", opened.url]) == exits.OK
     for name in ("n1", "n2", "n3"):
-        open_database(path / name / "data", False).database.close()  # the log becomes a table
+        open_database(path / name / "data", False).database.close()  # flushes the log
     return path
 
 
@@ -97,7 +97,7 @@ def blot(file: Path, at: int, size: int = 512) -> None:
         handle.write(bytes(size))
 
 
-# --- lines ----------------------------------------------------------------------------------------
+# --- output ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("which", [".", "n1", "n2/data"])
@@ -199,7 +199,7 @@ def test_older_version_of_a_lost_row_is_printed_on_request(copy: Path, capfdbina
     data = copy / "n1/data"
     opened = open_database(data, False).database
     opened.flush()
-    for number in range(0, KEYS, 3):  # a second table, which replaces rows of the first
+    for number in range(0, KEYS, 3):  # a second SST file, which overwrites rows of the first
         key = b"\0" + skey(f"k{number}")
         opened[key] = opened[key]
     opened.flush()
@@ -225,7 +225,7 @@ def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
     assert {f"kept{number}" for number in range(20)} <= set(found.lines)
 
 
-# --- a data directory -----------------------------------------------------------------------------
+# --- rebuilding a data directory ------------------------------------------------------------------
 
 
 def test_node_restarts_from_salvaged_data(copy: Path, capfdbinary: Any) -> None:
@@ -263,7 +263,7 @@ def test_store_without_an_identity_gets_that_of_its_node(
     store.close()
 
 
-# --- what it refuses ------------------------------------------------------------------------------
+# --- errors ---------------------------------------------------------------------------------------
 
 
 def refused(capfdbinary: Any, *arguments: object) -> tuple[int, str]:

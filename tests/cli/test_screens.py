@@ -20,7 +20,7 @@ DAY_MS = 86_400_000
 
 
 class Large(FakeRing):
-    """Much is stored, two nodes are down, and others keep hints for them."""
+    """A ring with many keys, two nodes down, and hints pending for them."""
 
     def __init__(self) -> None:
         super().__init__(dict.fromkeys([*NAMES, "n11"], ""), outside=["n11"])
@@ -67,7 +67,7 @@ def screen(capsys: Out, command: str, code: int = exits.OK) -> list[str]:
 
 
 def rows(lines: list[str]) -> list[list[str]]:
-    """The words of the lines that begin with a node."""
+    """Return the words of each line that starts with a node name."""
     return [line.split() for line in lines if line.partition(" ")[0] in (*NAMES, "n11")]
 
 
