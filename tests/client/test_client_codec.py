@@ -63,7 +63,7 @@ VALUES = st.recursive(
 
 
 def same(a: Any, b: Any) -> bool:
-    """Equal, and of equal types all the way down (True == 1 and 1.0 == 1 otherwise)."""
+    """Return whether values are equal and have the same types throughout, so True is not 1."""
     if type(a) is not type(b):
         return False
     if isinstance(a, list | tuple):
@@ -129,7 +129,7 @@ class Text(str):
 
 
 class Stamp(dt.datetime):
-    """As pandas, pendulum and freezegun have one."""
+    """A datetime subclass, like those of pandas, pendulum and freezegun."""
 
 
 def test_datetime_keeps_its_named_zone_across_dst() -> None:
@@ -243,7 +243,7 @@ def test_equal_sets_have_equal_bytes() -> None:
     assert forward == backward
 
 
-# --- bytes that were written before -----------------------------------------------------------
+# --- compatibility with stored bytes ----------------------------------------------------------
 
 
 @dataclasses.dataclass
@@ -286,7 +286,7 @@ class Held:
     ],
 )
 def test_encoding_is_unchanged_since_version_1(value: Any, was: str) -> None:
-    """Else an element could not be taken out of a set that an older client has put it into."""
+    """Otherwise, an element that an older client added to a set could not be removed."""
     coder = Coder()
     assert coder.encode("k", value).hex() == was
     if not isinstance(value, Held):
@@ -301,7 +301,7 @@ def test_version_1_reads_a_datetime_in_a_named_zone_at_its_offset() -> None:
     ):
         ext = msgspec.msgpack.decode(Coder().encode("k", value)[1:])
         data = bytes(ext.data)
-        read = dt.datetime.fromisoformat(data[1:].decode()).replace(fold=data[0])  # as it does
+        read = dt.datetime.fromisoformat(data[1:].decode()).replace(fold=data[0])  # as in version 1
         assert ext.code == 4
         assert read.isoformat() == value.isoformat()
         assert type(read.tzinfo) is dt.timezone
@@ -490,7 +490,7 @@ def test_custom_codec() -> None:
 
 
 class Pickled:
-    """What the documentation shows: two functions are enough."""
+    """The codec from the documentation, which has only the two required methods."""
 
     def encode(self, value: Any) -> bytes:
         return pickle.dumps(value)

@@ -34,7 +34,7 @@ def ring() -> Iterator[FakeRing]:
         yield fake
 
 
-# --- the same story with both drivers ---------------------------------------------------------
+# --- the same operations with both drivers ----------------------------------------------------
 
 
 def test_basic_operations_with_the_blocking_client(ring: FakeRing) -> None:
@@ -155,7 +155,7 @@ def test_conflict_can_be_resolved_with_either_driver() -> None:
         ] * 2
 
 
-# --- packing ----------------------------------------------------------------------------------
+# --- batching into frames ---------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -165,7 +165,9 @@ def no_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def connected(kv: dynamo.AsyncClient) -> None:
-    """Ready, and with a connection to every node: a read asks two, and begins anew without one."""
+    """Wait for a connection to every node: a direct read uses two, and restarts if one is
+    missing.
+    """
     await kv.ping()
     async with asyncio.timeout(10):
         while not all(node.reached for node in kv._core.engine.ring.nodes):
@@ -323,7 +325,7 @@ def test_eight_threads_share_one_client(ring: FakeRing) -> None:
 
 
 def test_follower_thread_takes_over_polling_when_the_leader_returns() -> None:
-    """The leader leaves while a follower still waits: somebody must go on receiving."""
+    """The leader returns while a follower is still waiting, so the follower must keep receiving."""
     release = threading.Event()
 
     def slow_for_some(name: str, message: Message) -> Any:
@@ -506,7 +508,7 @@ def test_large_values_across_many_frames_arrive_intact(ring: FakeRing) -> None:
 
 
 def test_a_client_that_is_dropped_without_close_warns_and_does_not_hang():
-    """Also when the collector finds it in a cycle, and sockets and context in any order."""
+    """Even if it is collected in a cycle, with its sockets and context finalized in any order."""
     script = """
 import gc, dynamo
 for _ in range(5):
@@ -527,11 +529,11 @@ print("done")
     assert "unclosed dynamo client" in ran.stderr
 
 
-# --- a ring that changes under a client -------------------------------------------------------
+# --- membership changes -----------------------------------------------------------------------
 
 
 class Changing:
-    """Four nodes of which three are the ring: n1, n2, n3 at first, then n2, n3, n4."""
+    """Four nodes, of which three are members: first n1, n2, n3, and then n2, n3, n4."""
 
     def __init__(self) -> None:
         self.moved = False
@@ -569,7 +571,7 @@ def test_blocking_client_follows_membership_changes() -> None:
         assert sorted(wires._sockets) == sorted(changing.addresses[:3])
         old = [wires._sockets[address] for address in changing.addresses[:3]]
         changing.moved = True
-        kv["k"] = 2  # refused by n1, and kept by n2
+        kv["k"] = 2  # rejected by n1, and stored by n2
         follow(kv, changing)
         for number in range(50):
             kv["k"] = number
@@ -600,7 +602,7 @@ def test_threads_share_a_client_during_membership_changes() -> None:
         threads = [threading.Thread(target=work, args=(kv, me)) for me in range(6)]
         for thread in threads:
             thread.start()
-        for moved in (True, False, True):  # its version falls as well, which no client believes
+        for moved in (True, False, True):  # clients ignore the step back to an older version
             time.sleep(0.3)
             changing.moved = moved
         over.set()
@@ -653,7 +655,7 @@ def test_node_that_leaves_can_still_answer_a_pending_request() -> None:
         slow = threading.Thread(target=lambda: kv.put("slow", 1))
         slow.start()
         changing.moved = True
-        release.set()  # one thread serves all nodes of the fake: it answers this put first
+        release.set()  # one thread serves all fake nodes, and it answers this put first
         slow.join(10)
         assert not slow.is_alive()
         kv["k"] = 2

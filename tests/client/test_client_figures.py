@@ -23,7 +23,7 @@ def test_requests_are_counted_by_outcome() -> None:
         assert sorted(kv["k"]) == ["a", "b"]  # written back: a third put
         with pytest.raises(dynamo.ConfigurationError):
             kv.get("k", r=4)
-        ring.client().put("k", ["c"])  # another client's, over what it has not seen
+        ring.client().put("k", ["c"])  # by another client, without a read
         ring.kill("n2")
         with pytest.raises(dynamo.OperationError):
             kv.put("k", ["d"], w=3, sloppy=False, timeout=0.2)

@@ -41,7 +41,7 @@ def ring() -> Iterator[FakeRing]:
 
 # --- every error and every result ----------------------------------------------------------------
 
-# By the annotation of a parameter. A new error needs a line here only if it takes something new.
+# Sample values by parameter annotation. A new error needs an entry only for a new annotation.
 SAMPLES: dict[str, Any] = {
     "str": "some text",
     "str | None": "a hint",
@@ -65,7 +65,7 @@ SAMPLES: dict[str, Any] = {
 
 
 def all_errors() -> Iterator[type[errors.DynamoError]]:
-    """Every class of errors of the client, found by its parents."""
+    """Yield every subclass of DynamoError in the package."""
     left = [errors.DynamoError]
     while left:
         kind = left.pop(0)
@@ -75,7 +75,7 @@ def all_errors() -> Iterator[type[errors.DynamoError]]:
 
 
 def made(kind: type[errors.DynamoError]) -> errors.DynamoError:
-    """An error with a value for everything that its class and those above it take."""
+    """Build an error with a sample value for every parameter of its class and its bases."""
     given: dict[str, Any] = {}
     for parent in kind.__mro__:
         if "__init__" not in vars(parent) or not issubclass(parent, errors.DynamoError):
@@ -93,7 +93,9 @@ def made(kind: type[errors.DynamoError]) -> errors.DynamoError:
 
 
 def facts(found: Any) -> Any:
-    """Type, text and attributes, down to what they are made of; functions are nobody's business."""
+    """Return a comparable form of an object: type, text and attributes, recursively, without
+    callbacks.
+    """
     if isinstance(found, BaseException):
         attributes = {name: facts(each) for name, each in vars(found).items() if name != "_resolve"}
         nested = facts(getattr(found, "exceptions", ()))
@@ -163,7 +165,7 @@ def conflict() -> dynamo.ConflictError:
     return dynamo.ConflictError("at home", key="k", siblings=[], context=Context(b""))
 
 
-# What calls return. A public class that is in none of the two fails the test below.
+# Classes that calls return. Every public class must be in either RESULTS or OTHERS.
 RESULTS: dict[str, Callable[[], Any]] = {
     "Context": lambda: Context(b"seen"),
     "Entry": lambda: entry({"a": 1}),
@@ -219,7 +221,7 @@ def test_unpickled_entry_still_raises_its_conflict() -> None:
 
 
 class Strange(Exception):
-    """It pickles, and cannot be unpickled: the usual mistake."""
+    """An exception that can be pickled but not unpickled, which is a common mistake."""
 
     def __init__(self, one: int, other: int) -> None:
         super().__init__(f"{one} and {other}")
@@ -253,7 +255,7 @@ def test_process_pool_returns_errors_and_results() -> None:
 
 
 def in_a_fork(call: Callable[[], Any]) -> Any:
-    """What `call` returns or raises in a forked child, which has 20 s for it."""
+    """Return what `call` returns or raises in a forked child, with a limit of 20 s."""
     reader, writer = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # 3.12: fork with threads
@@ -322,7 +324,9 @@ other._core.close()
 
 
 def test_fork_that_bypasses_python_hooks_is_detected(ring: FakeRing) -> None:
-    """As uWSGI forks. From a process with one thread: such a fork frees no lock of Python's own."""
+    """uWSGI forks this way. The process has one thread, as such a fork resets none of Python's
+    locks.
+    """
     command = [sys.executable, "-c", BARE_FORK, ring.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == ("1 3 1\n1\n", "")
@@ -339,7 +343,7 @@ def test_client_works_across_nested_forks(ring: FakeRing) -> None:
         kv["a"] = [0]
 
         def deeper(level: int) -> Any:
-            if level % 2:  # every other one has used it
+            if level % 2:  # only every second child uses the client
                 kv.modify("a", lambda value: [*value, level])
             return in_a_fork(lambda: deeper(level + 1)) if level < 4 else kv["a"]
 
@@ -466,7 +470,7 @@ def test_asyncio_client_survives_fork_with_an_unsent_request(ring: FakeRing) -> 
     asyncio.run(story())
 
 
-KV: Any = None  # as an application has it, made when its module is loaded
+KV: Any = None  # a module-level client, as in an application
 
 
 def from_global(key: str) -> Any:
@@ -500,7 +504,7 @@ def count(kv: dynamo.AsyncClient) -> Any:
 
 
 def an_async_client(ring: FakeRing) -> dynamo.AsyncClient:
-    """One that is closed already: it can be sent all the same."""
+    """Return a closed client, which can still be pickled."""
     kv = dynamo.connect_async(ring.url, timeout=10)
     kv._core.close()
     return kv
@@ -554,7 +558,7 @@ def test_pickled_view_keeps_its_options_type_merge_function_and_codec(ring: Fake
 
 
 class Own:
-    """A codec of users."""
+    """A custom codec."""
 
     name, tag = "own", 128
 
@@ -616,7 +620,7 @@ def test_access_key_is_pickled_as_a_path_without_the_secret(
         assert secret.encode() not in sent
         assert str(tmp_path / "app.key").encode() in sent
         (tmp_path / "app.key").unlink()
-        again = pickle.loads(sent)  # may not fail: a pool would wait for ever
+        again = pickle.loads(sent)  # must not raise, or a pool would hang
         with pytest.raises(dynamo.ConfigurationError, match=r"app\.key"):
             again.get("a")
 
@@ -662,7 +666,7 @@ def test_unpickled_asyncio_clients_share_connections_per_event_loop(ring: FakeRi
 
 
 def test_process_with_unpickled_clients_exits_without_warnings(ring: FakeRing) -> None:
-    """With all warnings on, though nobody closes what arrived."""
+    """With all warnings enabled, and without closing the unpickled clients."""
     program = (
         "import asyncio, pickle, sys\n"
         "kv, other = pickle.load(sys.stdin.buffer)\n"

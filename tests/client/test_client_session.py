@@ -29,13 +29,13 @@ from dynamo.core.cluster.ring import arc_of, full_key
 from dynamo.sim.promises.merging import doubled
 from tests.support.client_fakes import TAG, failed, ring_is
 
-MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns nothing
+MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns no partitions
 A1, A2, A3, A4 = (f"{host}:{port}" for _, host, port in MEMBERS)
 KEY = full_key(b"default", b"cart")
 
 
 class Desk:
-    """A session at time `now`, with everything it sends collected by address."""
+    """An engine at virtual time `now`, with its outgoing messages collected by address."""
 
     def __init__(
         self,
@@ -45,8 +45,9 @@ class Desk:
         direct: bool = False,
         **options: Any,
     ) -> None:
-        """`direct`: reads ask their owners at once. Else a node coordinates each, for the tests of
-        how one that is asked is replaced by another."""
+        """With `direct`, reads go straight to the replicas. Otherwise a node coordinates each read,
+        which the failover tests rely on.
+        """
         self.session = Engine(seeds, random.Random(1), **options)
         if not direct:
             self.session._direct = SimpleNamespace(ask=lambda now_ms, op: False)
@@ -73,7 +74,7 @@ class Desk:
         return op
 
     def sent(self) -> list[tuple[str, Message]]:
-        """What goes out now, message by message."""
+        """Return the messages that the engine sends now."""
         out: list[tuple[str, Message]] = []
         while frames := self.session.outgoing(self.now):
             for address, messages in frames:
@@ -90,7 +91,7 @@ class Desk:
         return self.session.take_completed()
 
     def wait(self, ms: int) -> None:
-        """Let time pass in the steps that the session asks for."""
+        """Advance time by `ms`, running each timer when it is due."""
         end = self.now + ms
         while (due := self.session.next_due_ms()) <= end:
             assert due > self.now, "a session never asks to be called at once, again and again"
@@ -163,7 +164,7 @@ def test_malformed_frames_and_rings_are_counted_and_dropped() -> None:
     req = desk.sent()[0][1].req
     good = ring_is(req, MEMBERS)
     desk.session.receive(desk.now, A1, b"\x00" * 50)
-    desk.answer(A1, replace(good, owners=b"\x03\x00"))  # cut short
+    desk.answer(A1, replace(good, owners=b"\x03\x00"))  # truncated
     assert desk.session.stats["malformed"] == 2
     assert desk.session.ring is None
     desk.wait(100)  # and the seed is asked again
@@ -193,7 +194,9 @@ def test_via_unknown_node_raises_an_error_listing_the_members() -> None:
 
 
 def test_an_old_ring_is_refreshed_with_the_next_request() -> None:
-    """In its frame, for a blocking client reads no further than its answer; and by another node."""
+    """In the request's frame, as a blocking client reads only up to its response; and via a second
+    node.
+    """
     desk = Desk()
     desk.now += 1_000
     desk.get()
@@ -215,7 +218,7 @@ def test_newer_ring_routes_requests_to_the_new_replicas() -> None:
 
 
 def test_ring_with_new_addresses_is_accepted_but_an_older_version_is_not() -> None:
-    """A ring that was restarted with other ports, and a node that was away."""
+    """First a ring that restarted on other ports, then a stale node."""
     desk = Desk()
     moved = [(name, host, port + 100) for name, host, port in MEMBERS]
     for version, members, first in ((1, moved, "10.0.0.1:7101"), (0, MEMBERS, "10.0.0.1:7101")):
@@ -227,11 +230,11 @@ def test_ring_with_new_addresses_is_accepted_but_an_older_version_is_not() -> No
         assert desk.sent()[0][0] == first
 
 
-# --- tries ------------------------------------------------------------------------------------
+# --- retries ----------------------------------------------------------------------------------
 
 
 def test_unanswered_put_is_retried_on_other_replicas_with_the_same_id() -> None:
-    """CL2. Time is shared out: 900 ms over three tries."""
+    """CL2. The 900 ms are divided among three attempts."""
     desk = Desk()
     desk.put()
     seen = [(desk.now - 1_000, *pair) for pair in desk.sent()]
@@ -248,7 +251,7 @@ def test_unanswered_put_is_retried_on_other_replicas_with_the_same_id() -> None:
 
 
 def refuse_all(desk: Desk) -> int:
-    """Every node refuses whatever it is asked; how often one was asked."""
+    """Reject every request as overloaded, and return the number of puts sent."""
     asked = 0
     for _ in range(20):
         for address, message in desk.sent():
@@ -259,7 +262,7 @@ def refuse_all(desk: Desk) -> int:
 
 
 def test_retry_budget_limits_load_on_an_overloaded_ring() -> None:
-    """A node refused four of five, clients tried each three times, and it had fifteen to refuse."""
+    """Without a budget, three attempts per request would triple the load on an overloaded node."""
     desk = Desk()
     for _ in range(5_000):
         desk.put(timeout_ms=900)
@@ -279,7 +282,7 @@ def test_full_retry_budget_lets_every_request_of_a_burst_retry() -> None:
 
 
 def test_overloaded_batch_request_is_retried_until_accepted() -> None:
-    """`put_many` has so many under way and no more, and its caller wants all of them done."""
+    """`put_many` bounds its requests in flight, and its caller wants all of them to complete."""
     desk = Desk()
     desk.session._retries.owed = 512.0
     op = desk.put(timeout_ms=900)
@@ -316,7 +319,7 @@ def test_batch_window_shrinks_on_overload_and_then_grows() -> None:
 
 
 def test_retries_use_the_budget_for_a_slow_node_but_not_a_dead_one() -> None:
-    """Or a client with many requests under way would not get over a node that dies."""
+    """Otherwise, a client with many requests in flight could not fail over from a dead node."""
     desk = Desk()
     for _ in range(2_000):
         desk.put(timeout_ms=900)
@@ -357,7 +360,7 @@ def test_an_operation_ends_exactly_at_its_deadline() -> None:
 
 
 def test_late_response_never_reaches_the_next_caller() -> None:
-    """CL3, and riak-python-client #425: asked for X, given Y's value."""
+    """CL3, and riak-python-client #425: a read of X returned the value of Y."""
     desk = Desk()
     first = desk.get(timeout_ms=20)
     req = desk.sent()[0][1].req
@@ -413,7 +416,7 @@ def test_slow_read_is_hedged_once_to_the_next_replica() -> None:
     assert desk.session.stats["hedges"] == 1
     desk.answer(A2, m.GetOk(message.req, b"", [], ["n2"]))
     assert desk.ended() == [op]
-    assert not desk.session._nodes[A1].avoided  # slow once is no crime
+    assert not desk.session._nodes[A1].avoided  # one slow response is tolerated
 
 
 def test_a_slow_read_pinned_to_a_node_that_has_left_is_not_hedged() -> None:
@@ -523,7 +526,7 @@ def test_protocol_version_mismatch_is_named_in_the_error() -> None:
     assert "protocol version 9" in str(op.error)
 
 
-# --- refusals ---------------------------------------------------------------------------------
+# --- error responses --------------------------------------------------------------------------
 
 DONE_NOTHING = [
     (m.UNAVAILABLE, errors.QuorumUnavailable),
@@ -604,21 +607,21 @@ def test_not_ready_responses_do_not_count_against_the_retry_limit() -> None:
     assert op.error is None
 
 
-# --- a ring that changes ----------------------------------------------------------------------
+# --- membership changes -----------------------------------------------------------------------
 
 A5 = "10.0.0.1:7005"
 FIVE = [*MEMBERS, ("n5", "10.0.0.1", 7005)]
 
 
 def ask_again(desk: Desk) -> tuple[str, Message]:
-    """Let the ring go out of date, and start a read; the question that goes along."""
+    """Let the ring become stale, start a read, and return the accompanying ring request."""
     desk.now += 1_000
     desk.get()
     return next(item for item in desk.sent() if isinstance(item[1], m.Ring))
 
 
 def as_known(question: Message, members: list[tuple[str, str, int]] = MEMBERS) -> Message:
-    """A RING_IS of the version that was named: without owners."""
+    """Return a RING_IS for the version that the client knows, which omits the owners."""
     return replace(
         ring_is(question.req, members, version=question.known_version),
         owners=b"",
@@ -652,13 +655,13 @@ def test_ring_response_without_owners_keeps_the_known_ownership() -> None:
     before = desk.session.ring
     desk.answer(address, as_known(question))
     assert desk.session.ring is before
-    # Nothing but an address may have changed: a node that came back elsewhere.
+    # Only an address can have changed, as when a node restarts elsewhere.
     address, question = ask_again(desk)
     moved = [("n1", "10.0.0.1", 7101), *MEMBERS[1:]]
     desk.answer(address, as_known(question, moved[::-1]))
     desk.put()
     assert desk.sent()[0][0] == "10.0.0.1:7101"
-    # And one that leaves out an owner makes no ring.
+    # A response that omits an owner from the members is malformed.
     address, question = ask_again(desk)
     desk.answer(address, as_known(question, moved[1:]))
     assert desk.session.stats["malformed"] == 1
@@ -733,7 +736,7 @@ def test_departed_node_is_dropped_after_answering_pending_requests() -> None:
     assert not desk.session.let_go(A1), "an answer is waited for"
     desk.answer(A1, m.GetOk(get.req, b"", [], ["n1"]))
     assert first in desk.ended()
-    desk.wait(900)  # and the read that went along with the question is over
+    desk.wait(900)  # the read that accompanied the ring request times out
     assert desk.session.let_go(A1)
     assert desk.session.addresses() == [A2, A3, A4, A5]
     desk.answer(A1, m.GetOk(99, b"", [], ["n1"]))  # too late, and harmless
@@ -750,7 +753,7 @@ def test_requests_queued_for_a_departed_node_are_rerouted() -> None:
     assert op.resting_at is not None
     desk.answer(address, ring_is(question.req, FIVE[4:], version=2, owners=[[0]] * 8, n=1))
     assert [(a, type(message)) for a, message in desk.sent()][-1] == (A5, m.Put)
-    desk.wait(900)  # the read that went along with the question has ended
+    desk.wait(900)  # the read that accompanied the ring request times out
     assert desk.session.let_go(A1)
 
 
@@ -766,7 +769,7 @@ def test_former_members_do_not_accumulate() -> None:
 
 
 def test_the_seeds_are_asked_again_when_every_node_that_was_known_is_gone() -> None:
-    """A client that slept while the whole ring was replaced; its seed is a name that stays."""
+    """The whole ring was replaced while the client was idle, and its seed is a stable host name."""
     desk = Desk(ring=False, seeds=("seed.example:7001",))
     desk.get(timeout_ms=50)
     ((seed, question),) = desk.sent()
@@ -831,7 +834,7 @@ def test_timeout_error_lists_which_replicas_responded() -> None:
     desk = Desk()
     op = desk.put(tries=1)
     (_, put) = desk.sent()[0]
-    assert put.timeout_ms == 850  # 50 ms are kept back for this very account
+    assert put.timeout_ms == 850  # 50 ms are reserved for the coordinator's report
     desk.wait(850)
     account = failed(
         put.req, m.TIMED_OUT, required=2, received=1, acked=("n1",), silent=("n2", "n3"), maybe=1
@@ -862,7 +865,7 @@ def test_timeout_with_the_most_responses_is_reported() -> None:
     assert "n1 ok" in str(op.error)
 
 
-# Each history is a list of what befalls the tries of one put, in order.
+# Each history lists what happens to the attempts of one put, in order.
 SILENT, BREAKS, UNSENT, REFUSED, TIMED_OUT_MINTED, TIMED_OUT_BEFORE = range(6)
 TRUTH_TABLE = [
     ([UNSENT, UNSENT, UNSENT], False),
@@ -992,7 +995,9 @@ def test_request_beyond_the_ring_limits_is_rejected_locally(
 
 
 def test_request_timeouts_and_put_deadlines_are_capped_at_the_node_limit() -> None:
-    """Nodes remember put ids for twice the longest deadline; a later retry would mint anew."""
+    """Nodes remember put ids for twice the longest deadline, so a later retry would be a
+    new write.
+    """
     desk = Desk()
     put, get = desk.put(timeout_ms=60_000), desk.get(timeout_ms=60_000)
     assert [message.timeout_ms for _, message in desk.sent()] == [9_950, 10_000]
@@ -1000,11 +1005,11 @@ def test_request_timeouts_and_put_deadlines_are_capped_at_the_node_limit() -> No
     assert get.deadline_ms == desk.now + 60_000
 
 
-# --- the same again ---------------------------------------------------------------------------
+# --- determinism ------------------------------------------------------------------------------
 
 
 def run_a_history(seed: int) -> str:
-    """Random answers to random requests; a transcript of everything sent and every outcome."""
+    """Answer random requests at random, and return a transcript of all messages and outcomes."""
     rng = random.Random(seed)
     desk = Desk(max_in_flight=40)
     lines = []
@@ -1062,7 +1067,7 @@ def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
     assert len(digests) == 1
 
 
-# --- updates of convergent values (T4) --------------------------------------------------------
+# --- CRDT updates (T4) ------------------------------------------------------------------------
 
 
 def update(desk: Desk, timeout_ms: int = 900) -> Op:
@@ -1073,7 +1078,7 @@ def update(desk: Desk, timeout_ms: int = 900) -> Op:
 
 
 def tries(desk: Desk) -> list[tuple[str, Message]]:
-    """What is sent of it, and to whom, within a while."""
+    """Wait briefly for the next puts, and return them with their destinations."""
     found = []
     for _ in range(20):
         found += [
@@ -1105,7 +1110,7 @@ def test_sent_crdt_update_is_retried_only_on_the_same_node() -> None:
 def test_idempotent_crdt_update_is_retried_on_another_node() -> None:
     desk = Desk()
     op = update(desk)
-    op.once = False  # as `changes` says of adds
+    op.once = False  # as `changes` sets it for adds
     found = tries(desk)
     desk.session.lost(desk.now, A1)
     found += tries(desk)
@@ -1170,17 +1175,17 @@ def test_interrupted_update_resumes_on_the_same_node_in_a_new_engine() -> None:
     assert [(address, message.attempt) for address, message in other.sent()] == [(A1, 1)]
 
 
-# --- reads that ask the owners at once ------------------------------------------------------------
+# --- direct reads ---------------------------------------------------------------------------------
 
 
 def part(message: m.Get, name: str, check: bytes = b"same", number: int = 1 << 10 | 2) -> m.GetOk:
-    """What an owner says of its own copy, where two are needed."""
+    """Return one replica's response to a direct read with a quorum of two."""
     context, values = (b"", []) if message.flags & m.BRIEF else (b"c", [[5, b"v"]])
     return m.GetOk(message.req, context, values, [name], number, check)
 
 
 def directly() -> tuple[Desk, Op, list[tuple[str, m.Get]]]:
-    """A read that two owners were asked for at once."""
+    """Start a read that is sent directly to two replicas."""
     desk = Desk(direct=True)
     op = desk.get()
     return desk, op, desk.sent()
@@ -1215,7 +1220,7 @@ def test_direct_read_falls_back_to_a_coordinator_when_replicas_differ(other):
 
 
 def test_coordinated_response_from_one_replica_completes_a_direct_read():
-    """It is not synced, or of a release that does not know of such reads."""
+    """The replica is not synced, or runs a release without direct reads."""
     desk, op, asked = directly()
     desk.answer(A2, m.GetOk(asked[1][1].req, b"c", [[5, b"v"]], ["n2", "n3"]))
     assert desk.ended() == [op]

@@ -30,16 +30,16 @@ from dynamo.embedded.ring import Ring
 TIMEOUT_S = 3.0
 LATE_S = 0.1 * TIMEOUT_S
 THREADS, TASKS = 8, 1_000
-PAUSE_S = 8.0  # of a task between two calls, at most: some hundred calls a second in all
+PAUSE_S = 8.0  # a task's longest pause between calls, for a few hundred calls per second
 KEYS = 100
 CALM_S = 3.0
-GROWTH_BYTES = 32 << 20  # the books below are a part of it
+GROWTH_BYTES = 32 << 20  # includes the memory used by `Books`
 
 Told = Callable[[dynamo.DynamoError | None], None]
 
 
 class Books:
-    """What callers were told, under each key: how often it was done, and how often perhaps."""
+    """The results that callers received, per key: updates certainly applied and maybe applied."""
 
     def __init__(self) -> None:
         self.sure: Counter[str] = Counter()
@@ -54,7 +54,7 @@ class Books:
         self._numbers = iter(range(1 << 60))
 
     def draw(self, kv: Any, rng: random.Random) -> tuple[Callable[[], Any], Told]:
-        """A call to make, and whom to tell what came of it."""
+        """Return a random call, and the callback that records its outcome."""
         number, at = next(self._numbers), rng.randrange(KEYS)
         kind = rng.randrange(4)
         if kind == 0:
@@ -84,7 +84,7 @@ class Books:
         return told
 
     def close(self, began: float, told: Told, error: dynamo.DynamoError | None) -> None:
-        """One call has ended."""
+        """Record a finished call."""
         took = time.monotonic() - began
         with self._lock:
             self.calls += 1
@@ -99,7 +99,7 @@ class Books:
         return f"{self.calls:,} calls, {dict(self.errors)}, the slowest took {self.slowest_s:.2f} s"
 
     def check(self, kv: dynamo.Client) -> None:
-        """Compare with what is there."""
+        """Compare the recorded results with the stored data."""
         for key in [f"counter {n}" for n in range(KEYS)]:
             found = kv.counter(key).value
             assert self.sure[key] <= found <= self.sure[key] + self.maybe[key], key
@@ -144,7 +144,7 @@ async def tasks(ring: Ring, books: Books, over: threading.Event, left: list[int]
         left += [len(asyncio.all_tasks()) - 1, kv.metrics()["in_flight"]]
 
 
-# --- what befalls the ring ------------------------------------------------------------------------
+# --- faults ---------------------------------------------------------------------------------------
 
 
 def killed(ring: Ring, name: str) -> None:
@@ -172,7 +172,7 @@ def replaced(ring: Ring, name: str) -> None:
 
 
 class Size(NamedTuple):
-    """Of this process."""
+    """The resource usage of this process."""
 
     descriptors: int
     threads: int
@@ -213,7 +213,7 @@ def test_results_deadlines_and_resources_hold_under_faults(request: pytest.Fixtu
     books, left, rng, done = Books(), [], random.Random(7), Counter[str]()
     with dynamo.local(nodes=5) as ring, ring.client(timeout=TIMEOUT_S, merge=max) as kv:
         with callers(ring, kv, books, left):
-            time.sleep(PAUSE_S + CALM_S)  # until every task has called
+            time.sleep(PAUSE_S + CALM_S)  # until every task has made a call
             before, began = Size.now(), time.monotonic()
             for fault in cycle([killed, cut_off, frozen, replaced]):
                 fault(ring, rng.choice(ring.nodes))
@@ -229,7 +229,7 @@ def test_results_deadlines_and_resources_hold_under_faults(request: pytest.Fixtu
     assert books.late == [], "calls that outlived their deadline"
     assert left == [0, 0], "tasks and requests that were left over"
     assert metrics["in_flight"] == 0
-    assert after.descriptors <= before.descriptors + 2  # a node more than there was
+    assert after.descriptors <= before.descriptors + 2  # allows for one additional node
     assert after.threads == before.threads
     assert after.resident_bytes - before.resident_bytes < GROWTH_BYTES
     assert sum(books.errors.values()) < 0.02 * books.calls

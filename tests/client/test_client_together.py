@@ -23,7 +23,7 @@ def test_batch_sends_its_changes_when_the_block_exits() -> None:
     kv["old"] = 1
     with kv.batch() as changes:
         changes.put("a", 1)
-        changes.put("a", 2)  # of several the last one counts
+        changes.put("a", 2)  # the last change to a key wins
         changes.put("b", 3, ttl=60)
         changes.delete("old")
         assert "a" not in kv
@@ -103,7 +103,7 @@ def test_asyncio_client_has_batch_pop_and_setdefault() -> None:
 
 
 def test_set_with_an_unhashable_element_raises_codec_error() -> None:
-    """Only other programs write such a thing."""
+    """Only a client in another language could write such an element."""
     kv = FakeClient()
     element = dynamo.client.calls.changes.PLAIN.encode("", {"a": 1})
     kv.set("odd")._wire.put([[[], ADD, element]])
@@ -126,7 +126,7 @@ def test_unchecked_batch_failures_are_logged(caplog: pytest.LogCaptureFixture) -
     (line,) = told()
     assert line.startswith("dynamo.client ERROR 1 of 2 keys failed, the first with: write to 'bad'")
     assert f"{__file__}:" in line
-    assert kv.get_many(items).found == {"good": 1}  # who takes what there is, too
+    assert kv.get_many(items).found == {"good": 1}  # using only `found` does not count as checking
     assert len(told()) == 1
 
     async def story() -> None:
@@ -136,7 +136,7 @@ def test_unchecked_batch_failures_are_logged(caplog: pytest.LogCaptureFixture) -
 
     asyncio.run(story())
     assert len(told()) == 1
-    pickle.loads(pickle.dumps(kv.put_many(items)))  # it arrives, and nobody looks there
+    pickle.loads(pickle.dumps(kv.put_many(items)))  # the unpickled copy is never checked
     assert len(told()) == 1
 
 

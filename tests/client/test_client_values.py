@@ -198,7 +198,7 @@ def test_the_most_specific_merge_decides() -> None:
         hand.get(found(b"c2", 1, 2), merge=merge.raise_)
 
 
-# --- siblings that nobody has read ---------------------------------------------------------------
+# --- unread siblings -----------------------------------------------------------------------------
 
 
 def test_put_succeeds_and_preserves_unread_siblings() -> None:
@@ -227,7 +227,7 @@ def test_put_over_unread_siblings_falls_back_to_blind_on_old_nodes() -> None:
 
 
 def test_put_with_a_merge_function_merges_siblings_on_each_round() -> None:
-    hand = Hand("+".join)  # the newest is the one being put
+    hand = Hand("+".join)  # the value being put counts as the newest
     hand.put("c", conflict(b"c2", "a", "b"), conflict(b"c3", "a+b"), written(b"c4"))
     assert [CODER.decode("k", op.tail[4]) for op in hand.ops] == ["c", "c+a+b", "c+a+b"]
     assert hand.last == (m.AUTO, b"c3", "c+a+b")
@@ -374,11 +374,11 @@ def test_context_cache_evicts_the_least_recently_used_key() -> None:
     assert memory.get(b"a") is not None
 
 
-# --- many -------------------------------------------------------------------------------------
+# --- multi-key calls --------------------------------------------------------------------------
 
 
 def run_batch(flow: Any, answer: Callable[[Op], Any], together: list[int]) -> Any:
-    """Answer every operation of a batch, the last one first; note how many came at a time."""
+    """Answer a batch's operations, newest first, and record how many are in flight."""
     held: list[Op] = []
     done: list[Op] | None = None
     try:
@@ -455,7 +455,7 @@ def test_batch_bounds_operations_and_bytes_in_flight() -> None:
     assert max(together) <= 5
 
 
-# --- checks -----------------------------------------------------------------------------------
+# --- validation -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("key", [1, None, 1.5, ("a",), ["a"], bytearray(b"a")])

@@ -16,7 +16,7 @@ from tests.support.client_fakes import ring_is
 
 
 def lose_row(ring: Ring, name: str, bucket: str, key: str) -> None:
-    """A node loses one row, in memory and on disk, and does not know it."""
+    """Silently remove one row from a node's store and Merkle tree."""
     node = ring.world.hosts[name].node
     skey = rings.storage_key(rings.full_key(bucket.encode(), key.encode()), node.config.partitions)
     store = node.replica._store
@@ -69,7 +69,7 @@ def test_access_denied_is_raised_without_waiting() -> None:
     (asked,) = next(rounds)
     asked.answer = ring_is(1, [("n1", "10.0.0.1", 7001)])
     ops = rounds.send([asked])
-    while ops[0].kind != m.Status or ops[0].tail != ("roots",):  # it need not have them compare
+    while ops[0].kind != m.Status or ops[0].tail != ("roots",):  # the sync trigger is optional
         ops[0].error = dynamo.AccessDenied("the key is not given for admin")
         ops = rounds.send(ops)
     ops[0].error = dynamo.AccessDenied("the key is not given for metrics")

@@ -30,11 +30,11 @@ from tests.support.client_fakes import HOLD, FakeRing
 pytestmark = [
     pytest.mark.thorough,
     pytest.mark.net,
-    # One that was made, and not yet noted down, is closed by the collector.
+    # A socket that was created but not yet registered is closed by the garbage collector.
     pytest.mark.filterwarnings("ignore:Unclosed socket:ResourceWarning"),
 ]
 
-# Python calls these when something is dropped, and nobody would hear of what they raise.
+# Python runs these as finalizer callbacks and discards their exceptions.
 CALLBACKS = {_weakrefset.__file__, weakref.__file__}
 
 BEGINNING = -1
@@ -43,21 +43,21 @@ LOOKS = {"CALL", "CALL_KW", "CALL_FUNCTION_EX", "JUMP_BACKWARD"}
 
 @functools.cache
 def looks_after(code: CodeType) -> frozenset[int]:
-    """The offsets of instructions at whose end Python looks for signals."""
+    """Return the offsets of the instructions after which Python checks for signals."""
     looks = [at.offset for at in dis.get_instructions(code) if at.opname in LOOKS]
     return frozenset([BEGINNING, *looks])
 
 
 class CtrlC:
-    """Raise KeyboardInterrupt at the n-th place; `came` tells whether there were so many."""
+    """Raise KeyboardInterrupt at the n-th check point. `came` is whether that point was reached."""
 
     def __init__(self, n: int) -> None:
         self.came = False
         self._left = n
-        self._last: dict[FrameType, int] = {}  # the instruction that each frame is at
+        self._last: dict[FrameType, int] = {}  # each frame's current instruction
 
     def __enter__(self) -> CtrlC:
-        gc.disable()  # it runs at no place of the client's, and others hang callbacks on it
+        gc.disable()  # finalizers and GC callbacks are not part of the client's code
         sys.settrace(self._trace)
         return self
 
@@ -81,7 +81,7 @@ class CtrlC:
         elif event == "return":
             self._last.pop(frame, None)
             if frame.f_back in self._last:
-                self._last[frame.f_back] = 0  # that was a call of Python: no look after it
+                self._last[frame.f_back] = 0  # no signal check follows a call to Python code
         elif event == "opcode":
             looked = self._last.get(frame, BEGINNING) in looks_after(frame.f_code)
             self._last[frame] = frame.f_lasti
@@ -94,7 +94,9 @@ class CtrlC:
 
 
 def at_each_place(call: Callable[[], Any], before: Callable[[], Any], after: Callable[[], Any]):
-    """Interrupt `call` at place 0, 1, 2, ... until it gets through; returns how many there are."""
+    """Interrupt `call` at point 0, 1, 2, ... until it completes, and return the number of
+    points.
+    """
     for place in range(20_000):
         before()
         with CtrlC(place) as ctrl_c:
@@ -140,7 +142,7 @@ def interrupted(*args: object) -> None:
 def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
     part: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first in the midst of a section under the lock, or outside."""
+    """The first Ctrl-C arrives either inside or outside a critical section."""
     owner, name = part.split(".")
     with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
@@ -187,7 +189,7 @@ def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
         usable(kv)
         core = kv._core
         core._key = key = object()  # type: ignore[assignment]
-        for _ in range(2):  # the second time before it has learnt the ring again
+        for _ in range(2):  # the second time, before it has fetched the ring again
             monkeypatch.setattr(core._wires, "flush", interrupted)
             with pytest.raises(KeyboardInterrupt):
                 kv.get("k")
@@ -215,7 +217,7 @@ class Neighbour:
             self.got.append(error)
 
     def join(self) -> list[Any]:
-        """What came of it, if it was started."""
+        """Return the thread's outcome, if it was started."""
         if self._thread.ident is not None:
             self._thread.join(30)
             assert not self._thread.is_alive()
@@ -224,7 +226,7 @@ class Neighbour:
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 def test_ctrl_c_in_one_thread_does_not_affect_another(leads: bool) -> None:
-    """Its call goes on, whatever the interrupted one has half done as leader or as follower."""
+    """The other call completes, whether the interrupted thread was the leader or a follower."""
     neighbour: Neighbour
     arrived = threading.Event()
     holding = False

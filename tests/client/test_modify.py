@@ -20,7 +20,7 @@ def test_merged_values_expire_with_the_last_of_them() -> None:
     hand = Hand(dynamo.merge.union)
     answer = found(b"c", ["a"], ["b"])
     for value in answer.values:
-        value.append(value[0] + 60_000)  # by the clock of the node that took it
+        value.append(value[0] + 60_000)  # by the coordinator's clock
     hand.get(answer, written(b"d"))
     assert hand.ops[-1].tail[3] == 60_000
 
@@ -50,7 +50,7 @@ def test_modify_refuses_a_function_that_changes_its_argument_and_returns_nothing
             kv.modify(key, change, nothing)
     assert (kv["cart"], kv["user"]) == (["tea"], {"langs": ["py"]})
     assert (kv.get("new"), nothing) == (None, [])
-    assert kv.modify("cart", lambda cart: None) is None  # by intention
+    assert kv.modify("cart", lambda cart: None) is None  # returning None on purpose
 
 
 def test_modify_does_not_change_the_default_of_its_caller() -> None:

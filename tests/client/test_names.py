@@ -40,7 +40,7 @@ pytestmark = pytest.mark.net
 
 
 class Resolver:
-    """Knows the names of a test. One without addresses is answered when `released`."""
+    """A fake resolver. Lookups of names that start with "slow" block until `released` is set."""
 
     def __init__(self) -> None:
         self.known: dict[str, list[str]] = {}
@@ -81,13 +81,15 @@ def port_of(ring: FakeRing) -> int:
 
 
 def closed_port(host: str, port: int = 0) -> socket.socket:
-    """Bound, and not listening: nobody else gets the port, and connections are refused."""
+    """Return a socket that is bound but not listening, which reserves a port and refuses
+    connections.
+    """
     made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     made.bind((host, port))
     return made
 
 
-# --- names that are slow --------------------------------------------------------------------------
+# --- slow lookups ---------------------------------------------------------------------------------
 
 
 def test_slow_lookup_blocks_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
@@ -115,7 +117,7 @@ def test_the_error_says_that_a_name_is_still_being_resolved(resolver: Resolver) 
 def test_consistently_slow_name_is_reached(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is found counts from when it was found."""
+    """The age of a result counts from the end of its lookup."""
     monkeypatch.setattr(wires, "SEARCH_MS", 100)
     resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 0.2
     with FakeRing() as ring, dynamo.connect(f"dynamo://slow.test:{port_of(ring)}") as kv:
@@ -155,7 +157,7 @@ def interrupted(thread: threading.Thread) -> None:
 
 
 def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
-    """The search that the parent has under way has no thread in the child."""
+    """The parent's lookup in progress has no thread in the child."""
     with FakeRing() as ring:
         address = f"slow.test:{port_of(ring)}"
         resolver.known["slow.test"] = ["127.0.0.1"]
@@ -175,12 +177,12 @@ def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
         kv.close()
 
 
-# --- where names lead -----------------------------------------------------------------------------
+# --- resolution -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("found", [["127.0.0.1"], ["127.0.0.9", "127.0.0.1"], ["::1", "127.0.0.1"]])
 def test_a_ring_is_reached_by_name(resolver: Resolver, found: list[str]) -> None:
-    """Also where only one address of several has somebody who listens."""
+    """Even if only one of several addresses accepts connections."""
     resolver.known["ring.test"] = found
 
     async def story(url: str) -> Any:
@@ -242,7 +244,7 @@ def await_(done: Callable[[], bool]) -> None:
 def test_address_change_is_followed_and_stable_lookups_back_off(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also if somebody else has the old address by then, and takes the connection."""
+    """Even if another process has taken over the old address and accepts connections."""
     monkeypatch.setattr(wires, "SEARCH_MS", 10)
     resolver.known["moves.test"] = ["127.0.0.1"]
     with ExitStack() as stack:
@@ -262,7 +264,7 @@ def test_address_change_is_followed_and_stable_lookups_back_off(
         turn_until(client, lambda: bool(client._up) and [*client._places.values()] == [place])
 
 
-# --- what the error says --------------------------------------------------------------------------
+# --- error messages -------------------------------------------------------------------------------
 
 
 def test_unknown_host_fails_without_waiting_for_the_timeout(resolver: Resolver) -> None:
@@ -296,7 +298,7 @@ def test_connection_error_gives_the_cause_for_each_host(resolver: Resolver) -> N
     with ExitStack() as stack:
         closed = stack.enter_context(closed_port("127.0.0.1"))
         full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
-        for _ in range(3):  # the kernel drops what comes beyond, as a firewall would
+        for _ in range(3):  # the kernel drops further connections, as a firewall would
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(full.getsockname())
@@ -387,7 +389,7 @@ def test_admin_requests_skip_slow_and_unknown_names(resolver: Resolver) -> None:
 
 
 def test_tcp_maxrt_is_unset_so_that_paused_nodes_stay_connected() -> None:
-    """With frames on the way to it TCP_MAXRT would do that, as if it were gone."""
+    """TCP_MAXRT would disconnect a paused node that has frames in flight, as if it were gone."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     closed = closed_port("127.0.0.1")
     client = open_wires(f"127.0.0.1:{closed.getsockname()[1]}")
@@ -407,7 +409,7 @@ def test_tcp_maxrt_is_unset_so_that_paused_nodes_stay_connected() -> None:
 def test_config_init_prints_a_url_with_all_nodes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without it commands would ask the first node alone."""
+    """Without it, commands would contact only the first node."""
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.chdir(tmp_path)
     assert main(["config", "init", "ring", "--nodes", "4"]) == 0

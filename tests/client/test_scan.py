@@ -23,7 +23,7 @@ from dynamo.core.values.records import counted, seal_record
 from dynamo.testing import Ring as SimRing
 from tests.support.hand import Hand, value_id
 
-# --- one page of one node -----------------------------------------------------------------------
+# --- one page from one node ---------------------------------------------------------------------
 
 
 def ask(
@@ -36,7 +36,9 @@ def ask(
 
 
 def page(hand: Hand, via: str, arc: int, **options) -> tuple[list[str], bytes, int]:
-    """The keys without their bucket, where to go on, and whether the node counts."""
+    """Return a page's keys without their bucket, its continuation, and whether it counts for a
+    quorum.
+    """
     answer = ask(hand, via, arc, **options)
     assert answer is not None
     assert isinstance(answer, m.ScanIs), answer
@@ -53,7 +55,7 @@ def filled(count: int = 40, **config) -> Hand:
 
 
 def keys_of(hand: Hand, arc: int, count: int = 40) -> list[str]:
-    """The keys of an arc in storage order."""
+    """Return the keys of a partition in storage order."""
     keys = [f"k{i}" for i in range(count) if hand.arc(f"k{i}") == arc]
     return sorted(keys, key=hand.skey)
 
@@ -114,7 +116,7 @@ def test_value_concurrent_with_a_tombstone_is_listed():
 
 
 def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
-    """R4: its silence about other keys says nothing."""
+    """R4: a fallback node's page is no evidence that other keys are absent."""
     hand = Hand(nodes=4, exchange_ms=1_000_000)
     home = hand.owners()[2]
     spare = next(name for name in hand.names if name not in hand.owners())
@@ -137,7 +139,9 @@ def test_replica_that_also_holds_a_hint_lists_the_key_once():
 
 
 def test_a_page_never_ends_between_the_two_rows_of_one_key():
-    """The object row shows nothing, the hint row does: cut between them, the key was lost."""
+    """The object row is a tombstone and the hint row has a value. A split between them lost the
+    key.
+    """
     hand = Hand(nodes=4)
     owner = hand.owners()[0]
     hand.put(owner, "v1")
@@ -145,7 +149,7 @@ def test_a_page_never_ends_between_the_two_rows_of_one_key():
     node = hand.nodes[owner]
     value = (value_id("v2"), 0, 1, 0, b"v2")
     node.hints.take(hand.skey(), hand.owners()[1], dvv.encode([(b"a" * 12, 1, [value])]), True, 1)
-    hand.lose = lambda src, dst, message: True  # or it would be delivered
+    hand.lose = lambda src, dst, message: True  # prevents hinted handoff
     assert page(hand, owner, hand.arc(), limit=1, ms=1)[0] == ["k"]
 
 
@@ -166,7 +170,7 @@ def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
     arc = hand.arc("k7")
     store, skey = hand.stores["n2"], hand.skey("k7")
     record = store.get(OBJECTS, skey)
-    # Rot that keeps the check: the root is the sum of the checks, and the record is found by them.
+    # Corrupt the record but keep its checksum, so that the Merkle root does not change.
     store.put(OBJECTS, skey, record[:-1] + bytes([record[-1] ^ 1]))
     store.commit()
     hand.lose = lambda src, dst, message: True
@@ -230,7 +234,7 @@ def test_page_is_stamped_with_the_ownership_version():
 
 
 def full_arc(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[Hand, int]:
-    """One node with `rows` rows in each of two arcs, on average."""
+    """Return one node with an average of `rows` rows in each of two partitions."""
     hand = Hand(nodes=1, partitions=2)
     store, node = hand.stores["n1"], hand.nodes["n1"]
     for i in range(2 * rows):
@@ -308,11 +312,11 @@ def test_expired_page_requests_are_dropped():
     assert stats["expired"] >= 6
 
 
-# --- a walk over nodes in the hand --------------------------------------------------------------
+# --- walks over manually stepped nodes ----------------------------------------------------------
 
 
 class Walker:
-    """Carries out what a walk asks for, on nodes in the hand; the dead do not answer."""
+    """Runs a walk's operations on the nodes of a `Hand`. Dead nodes do not respond."""
 
     def __init__(
         self, hand: Hand, level: int = 0, after=None, match: bytes = b"", partial=False, **options
@@ -349,13 +353,13 @@ class Walker:
         if answer is None or isinstance(answer, m.Failed):
             op.error = QuorumTimeout(f"no answer of {via}")
         else:
-            if op.kind == m.Ring:  # nodes in the hand share an address, and clients go by it
+            if op.kind == m.Ring:  # these nodes share an address, so give each its own
                 members = [[name, host, i] for i, (name, host, _) in enumerate(answer.members, 1)]
                 answer = replace(answer, members=members)
             op.answer = answer
 
     def bring_in(self) -> None:
-        """One fetch, as a driver does it."""
+        """Run one fetch, as a driver would."""
         flow = self.walk.fetch()
         with suppress(StopIteration):
             ops = next(flow)
@@ -373,7 +377,7 @@ class Walker:
         return self.collect([])
 
     def collect(self, found: list[str]) -> list[str]:
-        """Add to `found` until the walk ends, in one way or the other."""
+        """Add keys to `found` until the walk completes or raises."""
         while not self.walk.complete:
             found += self.fetch()
         return found
@@ -529,8 +533,9 @@ def test_wiped_replica_does_not_count_until_it_has_synced(hand):
 
 
 def test_pages_form_a_quorum_only_with_the_same_ownership_version(hand):
-    """X2. Else two owners before a move and one after it would be enough, and miss what was
-    acknowledged by the other two since."""
+    """X2. Otherwise, replicas from before and after a move could form a quorum that misses writes
+    acknowledged by the other replicas.
+    """
     walker = Walker(hand)
     walker.fetch()
     old, new, few = lists(4, 3), lists(9, 3), lists(4, 1)
@@ -605,7 +610,9 @@ def test_the_cursor_after_any_key_yields_exactly_the_rest(hand):
 
 
 def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
-    """Ctrl-C, a cancelled task: what was listed and not yet read must come again."""
+    """After Ctrl-C or cancellation, keys that were listed but not yet read must be
+    yielded later.
+    """
     walker = Walker(hand)
     found: list[str] = []
     for stop_after in range(60):
@@ -626,7 +633,7 @@ def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
 
 
 def test_pages_of_different_length_are_merged_up_to_the_shortest(hand):
-    """One owner stops early in each page; keys beyond it are named again, and yielded once."""
+    """One replica returns short pages. The keys beyond them are listed again, but yielded once."""
     real = Walker.run
 
     def short(self, op: Op) -> None:
@@ -757,7 +764,7 @@ def test_a_scan_shows_siblings_and_its_context_replaces_them():
 
 
 def test_only_yielded_entries_count_as_read():
-    """Read ahead is not seen: a put must not replace siblings that its user never looked at."""
+    """A put must not replace siblings that were only prefetched and never shown to the caller."""
     with SimRing(nodes=3, seed=3) as sim, sim.client() as kv, sim.client() as other:
         for i in range(4):
             other.put(f"k{i}", 1, context=None)
@@ -864,23 +871,24 @@ def test_asyncio_scan_resumes_and_can_be_cancelled():
     assert found == sorted(f"k{i}" for i in range(100))
 
 
-# --- what is promised, with everything going wrong ----------------------------------------------
+# --- guarantees under faults --------------------------------------------------------------------
 
 
 class Ledger:
-    """What writers know for certain. Times are virtual milliseconds."""
+    """The outcomes that writers observed. Times are in virtual milliseconds."""
 
     def __init__(self) -> None:
         self.acknowledged: dict[str, int] = {}
         self.written: dict[str, None] = {}
-        self.deleting: dict[str, int] = {}  # a delete was begun, and may have happened
-        self.deleted: dict[str, int] = {}  # ... and was acknowledged
+        self.deleting: dict[str, int] = {}  # a delete was started, and may have been applied
+        self.deleted: dict[str, int] = {}  # a delete was acknowledged
         self.writers = 0
 
     def write(self, sim: SimRing, name: str, count: int):
-        """Writes keys of its own, without stand-ins, and deletes some of them again.
+        """Return an actor that writes its own keys with strict quorums, and deletes some of them.
 
-        In a single try each: what a retry leaves across a partition may come back (D5).
+        Each call has one attempt, because a retry across a network partition can resurrect a value
+        (D5).
         """
 
         def act(kv: dynamo.Client) -> None:
@@ -906,7 +914,7 @@ class Ledger:
         return act
 
     def judge(self, began_ms: int, ended_ms: int, found: list[str]) -> None:
-        """Whether a scan that ran to its end kept its promise."""
+        """Check that a completed scan met its guarantees."""
         assert len(found) == len(set(found)), "a key came twice"
         must = {
             key
@@ -938,7 +946,7 @@ def test_a_scan_misses_nothing_that_was_acknowledged_and_shows_no_phantom(faults
                     for entry in scan:
                         found.append(entry.key)
                     break
-                except dynamo.DynamoError as error:  # too few owners: go on from where it was
+                except dynamo.DynamoError as error:  # too few replicas: resume the scan
                     errors += 1
                     if isinstance(error, ScanUnavailable) and errors % 2:
                         scan = kv.scan(after=error.cursor)

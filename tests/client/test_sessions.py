@@ -16,9 +16,9 @@ from dynamo.testing import FakeClient
 
 
 def one_user(seed: int, keep: bool) -> int:
-    """Somebody counts, through one process after another, while the ring splits and heals.
+    """Simulate a user who moves between processes while the network partitions and heals.
 
-    Returns how often a read was older than something that had been seen.
+    Return how many reads were older than a value that the user had already seen.
     """
     went_back = seen = 0
     token = Session().to_token()
@@ -82,7 +82,7 @@ def test_unreachable_version_is_awaited_and_then_raises_stale_read() -> None:
 
         ring.heal()
         assert there.get("k", timeout=10) == "new"
-        there["k"] = "newer"  # over what this session has seen, in whichever process
+        there["k"] = "newer"  # replaces what the session has read in any process
         assert there["k"] == "newer"
         assert not there.read("k").conflict
 
@@ -94,7 +94,7 @@ def test_session_does_not_wait_for_a_purged_key() -> None:
         mine["k"] = 1
         del kv["k"]
         empty = bytes(kv.read("never there").context)
-        while len(bytes(kv.read("k").context)) > len(empty):  # nobody remembers the delete
+        while len(bytes(kv.read("k").context)) > len(empty):  # until the tombstone is purged
             ring.advance(1)
         began = ring.now
         assert mine.get("k") is None
@@ -136,7 +136,7 @@ def test_token_carries_read_contexts_but_does_not_cover_unread_siblings() -> Non
     assert mine["plain"] == 1
     mine.put("torn", "a", context=None)
     kv.put("torn", "b", context=None)
-    mine.put("torn", "c", context=None)  # is told of the others, and has not read them
+    mine.put("torn", "c", context=None)  # learns of the siblings, but does not read them
     again = Session.from_token(session.to_token())
     assert again.memory.floors == session.memory.floors
     there = kv.with_session(again)

@@ -13,7 +13,7 @@ from tests.support.hand import Hand
 
 
 def steps(trace: dynamo.Trace | None) -> list[str]:
-    """Without their times, which are in order."""
+    """Check that the steps are in time order, and return them without their times."""
     assert trace is not None
     assert [step.at for step in trace.steps] == sorted(step.at for step in trace.steps)
     assert all(0 <= step.at <= trace.elapsed for step in trace.steps)
@@ -35,7 +35,7 @@ def test_trace_shows_failover_and_hints_when_a_replica_dies() -> None:
             f"{a} cannot be reached",
             f"client asks {b}",
         ]
-        ring.advance(3)  # it passes for dead by now
+        ring.advance(3)  # until it is marked as down
         written = kv.put("k", 2, w=3, explain=True)
         (stand_in,) = written.stand_ins
         assert f"{b} asks {stand_in} to store a hint for {a}" in steps(written.trace)

@@ -175,10 +175,10 @@ def test_crdts_merge_without_siblings_after_a_network_partition() -> None:
         here.set("tags").add("a", "b")
         ring.wait_converged()
         ring.partition({"n1", "n2"}, {"n3", "n4", "n5"})
-        ring.advance(2)  # until it is known: before, an update may end as "maybe applied"
+        ring.advance(2)  # until it is detected; before that, an update may be "maybe applied"
         here.counter("hits").increment(1)
         there.counter("hits").increment(2)
-        here.set("tags").add("a")  # at the same time as the remove
+        here.set("tags").add("a")  # concurrent with the discard
         there.set("tags").discard("a", "b")
         assert (here["hits"], there["hits"]) == (11, 12)
         ring.heal()
@@ -209,7 +209,7 @@ def test_key_created_concurrently_with_two_types_conflicts_until_deleted() -> No
 
 
 def test_crdt_state_can_be_imported_repeatedly_into_any_ring() -> None:
-    """As export and import do, twice, and back into a ring that has gone on meanwhile."""
+    """Like export and import: repeatedly into another ring, and back into one that has changed."""
     full = b"\x07defaulthits"
     with Ring(nodes=3) as old, Ring(nodes=3, seed=1) as new:
         kv, other = old.client(), new.client()
@@ -267,7 +267,7 @@ def test_asyncio_client_supports_all_crdts() -> None:
 
 
 def test_update_flag_has_a_stable_wire_value() -> None:
-    """The number is for ever: nodes of other versions read it."""
+    """The value must never change, because nodes of other versions read it."""
     assert m.UPDATE == 16
 
 
@@ -279,8 +279,8 @@ def test_crdt_expiry_is_reset_only_by_updates_with_a_ttl() -> None:
             calls.increment(2)
             tags.add("a")
             pause(50)
-            kv.counter("calls").increment()  # leaves the end as it is
-            tags.add("b")  # begins anew
+            kv.counter("calls").increment()  # keeps the expiry
+            tags.add("b")  # resets the expiry
             pause(20)
             assert (calls.value, tags.value) == (0, {"a", "b"})
             calls.increment()

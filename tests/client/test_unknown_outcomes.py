@@ -10,7 +10,7 @@ from dynamo.testing import FakeClient
 
 
 def test_repeating_a_timed_out_put_creates_no_conflict() -> None:
-    """The error says that this is safe; it stood beside itself."""
+    """The error message says that this is safe, so the value must not become its own sibling."""
     for applied in (True, False):
         kv = FakeClient()
         kv["k"] = 1
@@ -35,7 +35,7 @@ def test_another_value_after_a_timeout_replaces_what_was_stored() -> None:
 
 
 def test_put_repeated_after_an_unknown_outcome_wins_as_a_new_write() -> None:
-    """It was taken for the old one: acknowledged, and nothing was written."""
+    """Regression: it was mistaken for the earlier put, and acknowledged without being written."""
     with Ring(nodes=3) as ring, ring.client() as kv, ring.client() as other:
         kv.set_properties(conflicts="newest")
         kv["k"] = "on"
@@ -111,7 +111,7 @@ def test_blind_put_after_a_timed_out_blind_put_creates_siblings() -> None:
 
 
 def test_put_with_a_lower_w_succeeds_after_an_unknown_outcome() -> None:
-    """The error advises w=1; the old put was sent first, at its old level, and failed again."""
+    """Regression: the error suggests w=1, but the earlier put was first resent at its old level."""
     with Ring(nodes=3) as ring, ring.client(via="n1") as kv:
         ring.partition({"n1"}, {"n2", "n3"})
         for _ in range(3):

@@ -21,9 +21,10 @@ from dynamo.testing import FakeClient
 
 
 def seen_twice(ask: Callable[[str], Any], kv: FakeClient) -> list[Any]:
-    """What is left when one request reads, another one writes, and a third one writes.
+    """Return the siblings left after one request reads, a second writes, and a third writes.
 
-    Were they all one, or this thread, the last would have read the first value, and not the second.
+    If the requests shared a scope with each other or with this thread, the last write would use the
+    context of the first value, and leave the second as a sibling.
     """
     kv["k"] = 1
     with dynamo.request():
@@ -103,7 +104,7 @@ def test_starlette() -> None:
     async def read(request: Any) -> PlainTextResponse:
         return PlainTextResponse(str(await asyncio.to_thread(lambda: kv["k"])))
 
-    def write(request: Any) -> PlainTextResponse:  # in a thread of the framework's
+    def write(request: Any) -> PlainTextResponse:  # runs in the framework's thread pool
         kv["k"] = 3
         return PlainTextResponse("ok")
 
@@ -166,7 +167,7 @@ def test_list_and_file_wrapper_bodies_are_returned_unwrapped() -> None:
 
 
 def test_framework_detection_does_not_change_the_current_request() -> None:
-    FakeClient()  # from here on Flask tells of its requests
+    FakeClient()  # subscribes to Flask's request signals
     app = Flask("shop")
 
     @app.get("/")

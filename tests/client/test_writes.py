@@ -25,7 +25,7 @@ Connect = Callable[..., dynamo.Client]
 
 @pytest.fixture(params=["simulated", pytest.param("real", marks=pytest.mark.net)])
 def new_ring(request: pytest.FixtureRequest) -> Callable[[int], Any]:
-    """Makes a ring of so many nodes."""
+    """Return a factory for rings of a given size."""
     if request.param == "simulated":
         return lambda nodes: dynamo.sim.Ring(nodes=nodes)
     return lambda nodes: dynamo.local(nodes=nodes, durability="memory")
@@ -33,7 +33,7 @@ def new_ring(request: pytest.FixtureRequest) -> Callable[[int], Any]:
 
 @pytest.fixture
 def connect() -> Iterator[Connect]:
-    """Makes clients, and closes them."""
+    """Return a factory for clients, which are closed after the test."""
     with ExitStack() as clients:
 
         def connected(ring: Any, **options: Any) -> dynamo.Client:
@@ -57,7 +57,7 @@ def simulated() -> Iterator[dynamo.sim.Ring]:
 
 
 def shown(kv: dynamo.Client) -> list[Any]:
-    """All values of "k", as a request sees them that does nothing else."""
+    """Return all values of "k", as read by a separate request."""
     with dynamo.request():
         return sorted(kv.read("k").siblings, key=str)
 
@@ -68,7 +68,7 @@ def in_thread(call: Callable[[], Any]) -> None:
     thread.join()
 
 
-# --- who has read nothing -------------------------------------------------------------------------
+# --- writes without a read ------------------------------------------------------------------------
 
 
 def test_put_without_a_read_replaces_the_value_of_any_writer(ring: Any, connect: Connect) -> None:
@@ -93,7 +93,7 @@ def test_put_takes_a_second_round_trip_only_after_another_writer(
 
 
 def split(ring: Any, connect: Connect) -> None:
-    """Two sides write L and R, and meet again."""
+    """Write L and R on the two sides of a network partition, then heal it."""
     ring.partition({"n1", "n2"}, {"n3", "n4", "n5"})
     connect(ring, via="n1").put("k", ["L"])
     connect(ring, via="n4").put("k", ["R"])
@@ -162,7 +162,7 @@ def test_high_latency_writer_is_not_starved_by_a_busy_one() -> None:
         assert shown(ring.client()) == ["last"]
 
 
-# --- who has read ---------------------------------------------------------------------------------
+# --- writes after a read --------------------------------------------------------------------------
 
 
 def test_put_keeps_writes_made_since_its_read_as_siblings(simulated: Any) -> None:
@@ -198,7 +198,7 @@ def test_requests_in_one_process_do_not_share_read_contexts(ring: Any, connect: 
             a["k"] = 3
         assert shown(b) == [3]
     a["k"] = 1
-    assert a["k"] == 1  # outside of requests it is this thread
+    assert a["k"] == 1  # outside a request, the thread is the scope
     b["k"] = 2
     a["k"] = 3
     assert shown(b) == [2, 3]
@@ -266,7 +266,7 @@ def test_idle_thread_context_falls_back_to_the_process_context() -> None:
         assert shown(kv) == left
 
 
-# --- changes --------------------------------------------------------------------------------------
+# --- modify ---------------------------------------------------------------------------------------
 
 
 def test_slow_modify_under_contention_applies_once_or_not_at_all(simulated: Any) -> None:
@@ -307,7 +307,7 @@ def test_concurrent_modify_calls_all_apply(simulated: Any, conflicts: str) -> No
     assert shown(simulated.client()) == [160]
 
 
-# --- frames that come late ------------------------------------------------------------------------
+# --- delayed frames -------------------------------------------------------------------------------
 
 
 def values(hand: Hand, node: str) -> list[bytes]:
@@ -315,8 +315,9 @@ def values(hand: Hand, node: str) -> list[bytes]:
 
 
 def test_delayed_put_round_does_not_overwrite_later_writes() -> None:
-    """A put is refused at one node, as x is there, and stored at a slow one. Somebody reads both
-    and writes w; then the put's next round arrives, over x."""
+    """One node rejects a put because x exists, and a slow node stores it. A client reads both
+    values and writes w. Then the put's next round arrives, with the context of x.
+    """
     hand = Hand()
     slow, quick, _ = hand.owners()
     hand.put(quick, "x")
