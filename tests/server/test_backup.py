@@ -28,7 +28,9 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
 
 
 def fill(ring: Ring, count: int = 50) -> Context:
-    """Plain keys, one that was deleted, and one with two values; the context of the latter."""
+    """Write plain keys, a deleted key and a key with two siblings. Return the context of
+    the last.
+    """
     with ring.client(timeout=10) as kv:
         for i in range(count):
             kv.put(f"key{i}", i)

@@ -40,16 +40,16 @@ from tests.support.stub_node import STATUS, StubNode, from_client
 
 pytestmark = pytest.mark.net
 
-REFUSED_S = 0.4  # in which nobody gets in who should not
+REFUSED_S = 0.4  # how long to watch for a connection that must not succeed
 PATIENCE_S = 10.0
 PING = m.Ping(1)
 
 
-# --- The six cases of a ZAP handler ---------------------------------------------------------------
+# --- ZAP handler cases ----------------------------------------------------------------------------
 
 
 class Door:
-    """A server socket with keys, and a handler that lets one key in, while there is one."""
+    """A CURVE server socket, and an optional ZAP handler that accepts one key."""
 
     def __init__(self) -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -65,7 +65,7 @@ class Door:
         self.port = self.socket.bind_to_random_port("tcp://127.0.0.1")
 
     def lets_in(self, key: KeyPair | None, seconds: float = REFUSED_S) -> bool:
-        """Whether a socket with this key, None for none, is ever connected."""
+        """Return whether a socket with this key, or with none, connects within `seconds`."""
         with zmq.Context() as outside, outside.socket(zmq.PUSH) as caller:
             caller.linger = 0
             caller.setsockopt(zmq.IMMEDIATE, 1)
@@ -95,7 +95,7 @@ def door() -> Iterator[Door]:
 
 
 def test_curve_without_a_zap_domain_accepts_any_key(door: Door) -> None:
-    """Why there is more to it than keys: without a domain nobody asks whose they are."""
+    """Keys alone are not enough: without a ZAP domain, nothing checks whose key it is."""
     door.socket.curve_server = True
     door.socket.curve_secretkey = door.server.secret.encode()
     door.open()
@@ -131,11 +131,11 @@ def test_zap_handler_accepts_only_the_known_key(door: Door) -> None:
 
 
 class Rig:
-    """n1 with keys around a stub core; n2's key, and clients, are in the hands of the test."""
+    """n1 with authentication, around a stub core. The test acts as n2 and as the clients."""
 
     def __init__(self, directory: Path) -> None:
         client, peer = port_ranges(2)
-        # The ports of n2 follow on those of n1; nobody listens there.
+        # The ports of n2 follow those of n1, and are unused.
         assert main(["config", "init", str(directory), "--nodes", "2", "--secure",
                      "--client-port", str(client), "--peer-port", str(peer)]) == 0  # fmt: skip
         self.directory = directory
@@ -223,7 +223,7 @@ def test_peer_port_rejects_unknown_and_client_keys(rig: Rig) -> None:
 
 
 def test_rejected_peer_gets_an_auth_failure_and_connects_once_admitted(rig: Rig) -> None:
-    """It joins, and the news of its key is slower than the node. (It asks again: `refusals`.)"""
+    """A joining node can connect before its key is gossiped. For its retries, see `refusals`."""
     key = new_pair()
     n3 = rig.peer(key)
     rig.sockets.append(told := n3.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH))
@@ -329,7 +329,7 @@ def test_restore_and_stop_detect_a_running_node_without_an_access_key(
         stopping._check(shell, rig.settings)
 
 
-# --- Files and words ------------------------------------------------------------------------------
+# --- Key files and messages -----------------------------------------------------------------------
 
 
 def test_key_files_must_be_private_and_are_never_overwritten(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from dynamo.core.base import messages as m
 from dynamo.server import admission
 from dynamo.server.admission import Admission
 
-COST_US = 50.0  # of a message, as a new `Admission` takes it to be
+COST_US = 50.0  # the cost per message that a new `Admission` assumes
 ROOM = int(admission.TURN_MS_MAX * 1_000 / COST_US)
 
 
@@ -27,7 +27,7 @@ def numbers(requests: list[Any]) -> list[int]:
 
 
 def pressed(door: Admission, per_ms: int, ms: int, every_ms: int = 5) -> tuple[int, int]:
-    """So many requests arrive per ms; how many are taken up, and how many refused."""
+    """Offer `per_ms` requests per ms, and return how many are admitted and how many rejected."""
     taken = 0
     for now_ms in range(every_ms, ms + 1, every_ms):
         taken += len(door.admit(gets(per_ms * every_ms), 0, now_ms))
@@ -42,7 +42,7 @@ def test_requests_that_fit_in_one_turn_are_admitted_directly() -> None:
 
 
 def test_burst_is_served_in_order_without_rejections() -> None:
-    """A batch has 512 operations under way, and no reason to be told off."""
+    """A client batch has 512 operations in flight, and must not be rejected for that."""
     door = Admission()
     taken = door.admit(gets(300), 0, 1)
     now_ms = 1
@@ -63,7 +63,7 @@ def test_peer_messages_have_priority_but_leave_clients_a_minimum() -> None:
 
 
 def test_admission_rate_is_stable_when_each_request_causes_three_messages() -> None:
-    """By the messages of the last turn alone it was full and empty in turn."""
+    """Counting only the last turn's messages made the capacity oscillate between full and empty."""
     door, taken = Admission(), 0
     rooms = []
     for now_ms in range(5, 1_000, 5):
@@ -73,9 +73,9 @@ def test_admission_rate_is_stable_when_each_request_causes_three_messages() -> N
 
 
 def test_overload_is_rejected_immediately_and_the_queue_stays_short() -> None:
-    """Five times what is served: the queue is as long as `WAIT_MS`, whatever is asked."""
+    """At five times the capacity, the queue still holds only `WAIT_MS` of work."""
     door = Admission()
-    per_ms = ROOM // 5  # one room in each turn of 5 ms
+    per_ms = ROOM // 5  # the capacity of one turn, every 5 ms
     taken, refused = pressed(door, 5 * per_ms, 2_000)
     assert taken == per_ms * 2_000
     assert refused + len(door) == 4 * per_ms * 2_000
@@ -138,7 +138,7 @@ def test_requests_below_the_rate_limit_are_not_queued() -> None:
 
 
 def test_loop_sleeps_briefly_while_rate_limited() -> None:
-    """Else a node at its limit spins, and takes requests up one by one."""
+    """Otherwise, a node at its limit would spin and admit requests one at a time."""
     door = Admission(per_s=100)
     door.admit(gets(10), 0, 1)
     assert len(door)
@@ -150,7 +150,7 @@ def test_loop_sleeps_briefly_while_rate_limited() -> None:
 
 
 def test_requests_queued_during_a_node_pause_are_rejected() -> None:
-    """Clients have asked others meanwhile, and the work would be done for nobody."""
+    """The clients have failed over by then, so the work would be wasted."""
     door = Admission()
     door.admit(gets(ROOM + 140), 0, 1)
     waiting = len(door)
@@ -160,7 +160,7 @@ def test_requests_queued_during_a_node_pause_are_rejected() -> None:
 
 def test_queue_is_bounded_in_bytes() -> None:
     door = Admission()
-    door.measure(32 * 20_000.0, 32)  # they cost more, too
+    door.measure(32 * 20_000.0, 32)  # they also cost more
     door.admit([put(4 << 20)] * 2 * ROOM, 0, 1)
     assert len(door) <= admission.WAITING_BYTES_MAX // (4 << 20)
     assert door.refused
@@ -177,7 +177,7 @@ def test_turn_capacity_adapts_to_the_measured_message_cost() -> None:
 
 def test_one_slow_turn_barely_changes_the_cost_estimate() -> None:
     door = Admission()
-    door.measure(1e6, 32)  # a second: trees were added up
+    door.measure(1e6, 32)  # one second, as when Merkle trees are summed
     assert len(door.admit(gets(500), 0, 1)) > 0.8 * ROOM
 
 

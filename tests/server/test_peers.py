@@ -22,11 +22,11 @@ from dynamo.server.peers import REOPEN_MS, Peers
 pytestmark = pytest.mark.net
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01NULL" + bytes(48)
-GARBLED = b"\x04\x07\x05REAXY\x00"  # where READY is due
+GARBLED = b"\x04\x07\x05REAXY\x00"  # in place of READY
 
 
 def garble_once(garbler: socket.socket) -> None:
-    """Greet whoever connects, with a flipped bit in it, until ZeroMQ has seen that it is wrong."""
+    """Send a corrupt handshake to the next connection, and wait until ZeroMQ closes it."""
     connection, _ = garbler.accept()
     with connection:
         connection.sendall(GREETING + GARBLED)
@@ -35,7 +35,7 @@ def garble_once(garbler: socket.socket) -> None:
 
 
 def open_peers(context: zmq.Context[zmq.Socket[bytes]], port: int, retry_ms: int) -> Peers:
-    """The queues of n1, of which n2 is the only peer, and has not answered yet."""
+    """Return the send queues of n1, whose only peer, n2, has not responded yet."""
 
     def connect(address: Any) -> zmq.Socket[bytes]:
         made = context.socket(zmq.PUSH)
@@ -52,7 +52,7 @@ def open_peers(context: zmq.Context[zmq.Socket[bytes]], port: int, retry_ms: int
 
 
 def test_peer_is_reconnected_after_a_corrupt_handshake() -> None:
-    """PC3: ZeroMQ itself never tries again."""
+    """PC3: ZeroMQ itself never retries."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as garbler:
         port = garbler.getsockname()[1]
@@ -70,14 +70,14 @@ def test_peer_is_reconnected_after_a_corrupt_handshake() -> None:
 
 
 def test_restarted_peer_is_reconnected_immediately() -> None:
-    """PC4: ZeroMQ itself would try again in ten minutes here."""
+    """PC4: with these settings, ZeroMQ itself would retry only after ten minutes."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as first:
         port = first.getsockname()[1]
         peers = open_peers(context, port, 600_000)
         first.accept()[0].close()
         peers.is_ghost("n2", 4 << LIFE_BITS | 11, 0)
-        first.accept()[0].close()  # it was reached at once then, too
+        first.accept()[0].close()  # that boot also caused an immediate reconnect
     peer = context.socket(zmq.PULL)
     peer.bind(f"tcp://127.0.0.1:{port}")
     try:
@@ -112,7 +112,7 @@ def test_client_reconnects_after_a_corrupt_handshake(monkeypatch: pytest.MonkeyP
 def test_client_reconnects_to_a_connected_but_unresponsive_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Somebody in between may have lost the other end, and keep this one open."""
+    """A proxy or NAT may have lost the far end while keeping this end open."""
     monkeypatch.setattr(wires, "RENEW_MS", 200)
     monkeypatch.setattr(wires, "LOOK_MS", 10)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -142,7 +142,7 @@ def turn_until(client: wires.Wires, address: str, done: Callable[[], bool]) -> N
 
 
 def reached(peers: Peers, now_ms: int, seconds: float) -> bool:
-    """Whether a frame gets through to n2, if it is tried for so long of real time."""
+    """Return whether a frame can be sent to n2 within `seconds` of real time."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         queue = peers.queue("n2", now_ms)

@@ -43,7 +43,7 @@ PORT_KEY = new_pair()
 
 
 class Other:
-    """The peer port of another node, which says yes, no, or nothing to whoever connects."""
+    """Another node's peer port, which accepts, rejects or ignores connections."""
 
     def __init__(self) -> None:
         self.says: bytes | None = None
@@ -66,7 +66,7 @@ class Other:
 
 
 class Rig:
-    """n1, a member of a ring of four, among three others that the test speaks for."""
+    """n1 in a ring of four. The test acts as the other three nodes."""
 
     def __init__(self) -> None:
         members = [Member(f"n{at}", "127.0.0.1", 7000 + at, 7100 + at) for at in range(1, 5)]
@@ -96,7 +96,7 @@ class Rig:
             self.reach(other.place)
 
     def until(self, done: Callable[[], object], pass_ms: int = 0) -> None:
-        """Real time for the sockets; the clock of the node moves by `pass_ms` at each look."""
+        """Wait in real time, and advance the node's clock by `pass_ms` at each poll."""
         deadline = time.monotonic() + PATIENCE_S
         while not done():
             assert time.monotonic() < deadline, "nothing happened"
@@ -131,7 +131,9 @@ def rig() -> Iterator[Rig]:
 
 
 def test_node_rejected_by_all_peers_serves_again_once_accepted(rig: Rig) -> None:
-    """As a node does whose key was revoked, and one that joins before its key is known."""
+    """This applies to a node whose key was revoked, and to one that joins before its key
+    is known.
+    """
     assert rig.cluster.closed is None
     rig.says(REFUSED, REFUSED, REFUSED)
     rig.reach_all()
@@ -156,7 +158,7 @@ def test_one_rejecting_peer_does_not_stop_a_node_from_serving(rig: Rig) -> None:
 
 
 def test_one_accepting_peer_does_not_outweigh_two_rejections(rig: Rig) -> None:
-    """Two that were removed together, and are started again, take each other's keys."""
+    """Two nodes that were removed together and then restarted still accept each other's keys."""
     rig.says(LET_IN, REFUSED, REFUSED)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
@@ -187,11 +189,11 @@ def test_node_serves_when_no_peer_is_reachable(rig: Rig) -> None:
     for place in places:
         rig.reach(place)
     rig.turn()
-    rig.until(lambda: rig.cluster.closed is None)  # though no time has passed for it: see `turn`
+    rig.until(lambda: rig.cluster.closed is None)  # although its clock has not advanced: see `turn`
 
 
 def test_starting_node_waits_a_bounded_time_for_authentication(rig: Rig) -> None:
-    rig.reach_all()  # who take the connection, and say nothing: they hang
+    rig.reach_all()  # the peers accept the connection, and then hang
     rig.until(lambda: all(other._zap.poll(0) for other in rig.others))
     for _ in range(40):
         rig.turn()
@@ -216,7 +218,7 @@ def test_node_stops_serving_when_it_learns_of_its_own_revocation(rig: Rig) -> No
 def test_accepted_node_stops_serving_if_rejected_on_reconnect(
     rig: Rig,
 ) -> None:
-    """As it does with whoever answers nothing, and no news of the revocation has come."""
+    """A node reconnects to unresponsive peers, and may not have heard of its revocation."""
     rig.says(LET_IN, LET_IN, LET_IN)
     rig.reach_all()
     rig.until(lambda: all(other.asked for other in rig.others))
@@ -227,7 +229,7 @@ def test_accepted_node_stops_serving_if_rejected_on_reconnect(
 
 
 def test_rejection_persists_across_reconnects_until_the_peer_is_dropped(rig: Rig) -> None:
-    """A queue is replaced every few seconds while its peer does not answer."""
+    """A send queue is replaced every few seconds while its peer does not respond."""
     rig.says(REFUSED, None, None)
     first = rig.reach(rig.others[0].place)
     rig.until(lambda: "refuse the key" in rig.why_closed)
@@ -237,13 +239,13 @@ def test_rejection_persists_across_reconnects_until_the_peer_is_dropped(rig: Rig
     for _ in range(10):
         rig.refusals.look(rig.now_ms)
         assert "refuse the key" in rig.why_closed
-    second.close()  # whom nobody has business with any more, has no say either
+    second.close()  # a peer without a connection no longer counts
     rig.until(lambda: rig.cluster.closed is None, pass_ms=REACH_MS)
 
 
 def test_number_of_monitored_connections_is_bounded(rig: Rig) -> None:
     sockets = [rig.context.socket(zmq.PUSH) for _ in range(2 * WATCHED_MAX)]
-    for number, socket in enumerate(sockets):  # which need not connect for that
+    for number, socket in enumerate(sockets):  # they need not connect
         rig.refusals.watch(socket, f"place {number}")
     assert len(rig.refusals._knocks) == WATCHED_MAX
     for socket in sockets:
@@ -256,7 +258,7 @@ def test_number_of_monitored_connections_is_bounded(rig: Rig) -> None:
 
 
 class Nodes:
-    """A ring with keys, and commands of the person who has the admin's."""
+    """A ring with authentication, whose commands run with the admin key."""
 
     def __init__(self, directory: Path, count: int) -> None:
         self.directory = directory
@@ -299,7 +301,7 @@ class Nodes:
         return (self.directory / f"{name}.log").read_text()
 
     def ask(self, name: str) -> str:
-        """What a client gets that asks this node alone: a value, or why there is none."""
+        """Read through this node only, and return the value or the error message."""
         url = f"dynamo://127.0.0.1:{self.client_port + int(name[1:]) - 1}"
         key = str(self.directory / "ring" / "admin.key")
         with dynamo.connect(url, key=key, via=name, r=1, w=1, timeout=2.0) as kv:
@@ -331,7 +333,7 @@ def test_rejected_node_does_not_serve_while_its_peers_are_reachable(nodes: Nodes
     nodes.run("put", "greeting", "hello")
     assert all(_soon(lambda name=name: nodes.ask(name) == "hello") for name in ("n3", "n4"))
 
-    # Removed and revoked while it was down: its own disk knows nothing of that.
+    # Removed and revoked while it was down, so its own store has no record of that.
     nodes.kill("n4")
     assert _soon(lambda: "peer is down" in nodes.log("n1"))
     nodes.run("cluster", "remove", "n4", "--yes")
@@ -339,22 +341,22 @@ def test_rejected_node_does_not_serve_while_its_peers_are_reachable(nodes: Nodes
     nodes.run("keys", "revoke", "n4")
     nodes.start("n4")
     until = time.monotonic() + 3
-    while time.monotonic() < until:  # from the first moment on
+    while time.monotonic() < until:  # starting immediately
         assert "was refused by n4" in nodes.ask("n4")
     assert _soon(lambda: "the other nodes refuse the key of n4" in nodes.ask("n4"))
 
-    # Revoked while it runs.
+    # Revoked while it is running.
     nodes.run("keys", "revoke", "n3")
     assert _soon(lambda: "the key of n3 was revoked" in nodes.ask("n3")), nodes.ask("n3")
 
-    # One that joins before its key is known.
+    # Joining before its key is known.
     nodes.run("config", "init", "--join", "ring/n1.toml")
     nodes.start("n5")
     assert _soon(lambda: "refuse the key of n5" in nodes.log("n5")), nodes.log("n5")
     nodes.run("keys", "admit", "ring/n5.key")
     assert _soon(lambda: "n5 does not belong to the ring yet" in nodes.log("n5")), nodes.log("n5")
 
-    # With nobody in reach a node cannot know, and what it has is better than nothing.
+    # With no peer reachable, a node cannot know that it was revoked, so it serves its data.
     nodes.kill("n1", "n2", "n3", "n4", "n5")
     nodes.start("n4")
     assert _soon(lambda: nodes.ask("n4") == "hello"), nodes.ask("n4")

@@ -71,7 +71,7 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
         DYNAMO_NODE_DATA_DIR="elsewhere/n1",
         DYNAMO_CLUSTER_PARTITIONS="64",
         DYNAMO_TUNING_PROBE_MS="700",
-        DYNAMO_URL="dynamo://127.0.0.1:9",  # the client's, and no concern of a node
+        DYNAMO_URL="dynamo://127.0.0.1:9",  # a client setting, which nodes ignore
     )
     assert found.durability == "memory"
     assert found.faults
@@ -130,7 +130,7 @@ def test_node_must_be_listed_in_members_with_the_same_addresses(tmp_path: Path) 
     assert "no [[members]] and no seeds" in refusal(tmp_path, alone)
 
 
-# --- A node that is to join -------------------------------------------------------------------
+# --- A joining node ---------------------------------------------------------------------------
 
 JOINER = """
 [node]
@@ -155,7 +155,7 @@ def test_joining_node_has_seeds_and_no_initial_members(tmp_path: Path) -> None:
     with_secret(tmp_path)
     found = settings(tmp_path, JOINER)
     assert found.members == []
-    assert found.seeds == ["127.0.0.1:7101", "127.0.0.1:7102"]  # itself is none
+    assert found.seeds == ["127.0.0.1:7101", "127.0.0.1:7102"]  # excluding itself
     assert found.me == Member("n3", "127.0.0.1", 7003, 7103, "west")
     assert found.cluster == settings(tmp_path).cluster
 
@@ -177,7 +177,9 @@ def test_seeds_from_the_command_line_or_environment_override_the_file(tmp_path: 
 
 
 def test_joining_node_never_creates_a_cluster_secret(tmp_path: Path) -> None:
-    """It would be another ring's, and nobody would ever understand a frame of it."""
+    """That secret would belong to a different ring, and every peer would reject the
+    node's frames.
+    """
     wrong = refusal(tmp_path, JOINER)
     assert f"there is no secret file {tmp_path}/cluster.secret: copy it from a node" in wrong
     assert not (tmp_path / "cluster.secret").exists()
@@ -238,7 +240,7 @@ def test_missing_or_binary_config_file_is_rejected(tmp_path: Path) -> None:
         load(tmp_path / "raw.toml", {})
 
 
-# --- Beyond loopback, and keys ----------------------------------------------------------------
+# --- Non-loopback addresses and authentication ------------------------------------------------
 
 
 def test_non_loopback_node_requires_authentication_or_insecure(tmp_path: Path) -> None:
@@ -252,7 +254,7 @@ def test_non_loopback_node_requires_authentication_or_insecure(tmp_path: Path) -
 
 
 def founded(tmp_path: Path) -> Path:
-    """The file of n1 of a ring with keys."""
+    """Initialize a ring with authentication, and return the configuration file of n1."""
     argv = ["config", "init", str(tmp_path / "ring"), "--hosts", "10.0.0.1,10.0.0.2"]
     assert main(argv) == 0
     return tmp_path / "ring" / "n1.toml"
@@ -290,7 +292,7 @@ def test_each_invalid_key_setting_has_a_specific_message(
 
 
 def test_node_with_authentication_never_creates_a_cluster_secret(tmp_path: Path) -> None:
-    """Each machine would make another one."""
+    """Each machine would create a different one."""
     file = founded(tmp_path)
     (file.parent / "cluster.secret").unlink()
     with pytest.raises(ConfigError, match="there is no secret file"):

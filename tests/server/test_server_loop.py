@@ -41,7 +41,7 @@ PATIENCE_S = 30.0
 
 
 class Rig:
-    """A server named n1 around a stub, its peer n2 played by the test, and clients."""
+    """A server named n1 around a stub node. The test acts as its peer n2 and as the clients."""
 
     def __init__(self, tmp_path: Path, faults: bool = False, tuning: str = "") -> None:
         self.ports = free_ports(4)
@@ -87,18 +87,18 @@ class Rig:
             self.server.turn(10)
 
     def receive(self, source: zmq.Socket[bytes]) -> frames.Frame:
-        """The next frame at one of the test's own sockets."""
+        """Return the next frame received by one of the test's sockets."""
         self.turn_until(lambda: source.poll(0))
         return frames.decode_frame(source.recv(), self.tag, frozenset(m.KINDS.values()))
 
     def answers(self) -> bool:
-        """Whether a client gets its STATUS answered."""
+        """Return whether the server responds to a client's STATUS."""
         client = self.client()
         client.send(from_client(STATUS))
         return self.receive(client)[3] == [m.StatusIs(7, b"{}")]
 
     def connected(self) -> zmq.Socket[bytes]:
-        """The receiving end of n2, once n1 has found it."""
+        """Return the receiving socket of n2, once n1 has connected to it."""
         pull = self.peer_in()
         self.turn_until(lambda: self.send_peer(PING) or pull.poll(10))
         last = m.Ping(1 << 30)  # frames arrive in order, so no earlier ping can follow this one
@@ -113,8 +113,8 @@ class Rig:
         self.server.turn(0)
 
 
-# For a process of its own, which is what is at stake: a node whose loop is busy, and a client that
-# is killed with more frames under way than the node takes in meanwhile.
+# Runs in its own process, because the failure is an abort. The node's loop is busy, and a client
+# resets its connection with more frames in flight than the node has read.
 BUSY_NODE = """
 import socket, struct, sys, time
 from pathlib import Path
@@ -164,7 +164,7 @@ def faulty(tmp_path: Path) -> Iterator[Rig]:
     made.close()
 
 
-# --- In ---------------------------------------------------------------------------------------
+# --- Receiving --------------------------------------------------------------------------------
 
 
 def garbage(tag: bytes, port: str) -> dict[str, bytes]:
@@ -225,7 +225,7 @@ def test_oversized_frame_affects_only_its_own_connection(tmp_path: Path) -> None
 def test_node_survives_a_client_reset_with_frames_still_queued(
     tmp_path: Path,
 ) -> None:
-    """libzmq#4364: with heartbeats of ZeroMQ's the process aborts."""
+    """libzmq#4364: with ZeroMQ's heartbeats enabled, the process aborts."""
     command = [sys.executable, "-c", BUSY_NODE, str(tmp_path)]
     ended = subprocess.run(
         command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=30
@@ -236,7 +236,7 @@ def test_node_survives_a_client_reset_with_frames_still_queued(
 def test_connected_but_unresponsive_peer_is_reconnected(
     rig: Rig,
 ) -> None:
-    """PC3: whoever is in between may have lost the other end."""
+    """PC3: a proxy or NAT may have lost the far end."""
     rig.connected()
     peers, mute_ms = rig.server._peers, loop.monotonic_ms() + 60_000
     first = peers.queue("n2", mute_ms)
@@ -281,7 +281,7 @@ def test_frames_of_an_earlier_boot_are_dropped_until_the_later_goes_silent(
         push.send(frames.encode_frame(rig.tag, "n2", life, 0, [m.Ping(seq)]))
     rig.turn_until(lambda: rig.node.stats["frames_of_ghosts"] == 2)
     assert [message.seq for _, message, _ in rig.node.seen] == [1, 3, 4]
-    # n2 lost its disk and counts from 1 again: once life 6 is silent, life 1 is no ghost.
+    # n2 lost its disk and counts boots from 1 again. Once boot 6 is silent, boot 1 is accepted.
     clock[0] += rig.settings.config.suspicion_ms
     push.send(frames.encode_frame(rig.tag, "n2", 1, 0, [m.Ping(6)]))
     rig.turn_until(lambda: len(rig.node.seen) == 4)
@@ -290,15 +290,15 @@ def test_frames_of_an_earlier_boot_are_dropped_until_the_later_goes_silent(
 def test_frames_of_a_boot_known_to_have_ended_are_always_dropped(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both had been started anew, and what n2 had put before was new again.
+    """Regression: after both nodes had restarted, an old put from n2 was accepted as new.
 
-    Nobody can tell the age of the first frame of a life.
+    The age of the first frame of a boot cannot be determined.
     """
     clock = [1_000_000]
     monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
     rig.node.cluster.take("l/n2", (6, 77))
     push = rig.peer_out()
-    # (5, 77) is the process that is at 6 now, whose number has risen.
+    # (5, 77) is the same process as (6, 77), before its boot number was raised.
     for seq, (number, ident) in enumerate(((6, 77), (5, 77), (5, 78), (7, 79))):
         clock[0] += rig.settings.config.suspicion_ms
         life = number << frames.LIFE_BITS | ident
@@ -315,7 +315,7 @@ def test_delayed_frame_is_dated_by_its_send_time(rig: Rig, monkeypatch: pytest.M
     push = rig.peer_out()
     push.send(frames.encode_frame(rig.tag, "n2", 1, 500, [PING]))
     rig.turn_until(lambda: rig.node.seen)
-    clock[0] += 7_000  # this node was stopped
+    clock[0] += 7_000  # this node was paused
     push.send(frames.encode_frame(rig.tag, "n2", 1, 600, [PING]))
     rig.turn_until(lambda: len(rig.node.seen) == 2)
     assert [born for _, _, born in rig.node.seen] == [1_000_000, 1_000_100]
@@ -324,7 +324,7 @@ def test_delayed_frame_is_dated_by_its_send_time(rig: Rig, monkeypatch: pytest.M
 def test_requests_beyond_one_step_are_queued_in_order(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten of what a message is taken to cost
+    monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten messages at the assumed cost
     monkeypatch.setattr(admission, "RESERVED", 0)
     monkeypatch.setattr(loop, "monotonic_ms", lambda: 1_000_000)  # no request waits too long
     rig.server._intake = admission.Admission()
@@ -336,7 +336,7 @@ def test_requests_beyond_one_step_are_queued_in_order(
     assert max(rig.node.steps) == 10
 
 
-# --- Out --------------------------------------------------------------------------------------
+# --- Sending ----------------------------------------------------------------------------------
 
 
 def test_a_step_sends_one_frame_per_receiver(rig: Rig) -> None:
@@ -383,7 +383,7 @@ def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(
     assert rig.node.stats["frames_dropped_full"] == 7
     assert rig.node.gone == ["n2"]
     assert rig.answers()
-    # And in time: what it gets when it comes must not be the past.
+    # The backlog is also bounded in time, so that a returning peer gets no stale frames.
     monkeypatch.setattr(queue.backlog, "hold_ms", 0)
     rig.turn_until(lambda: queue.backlog.bytes_held == 0)
     assert rig.node.stats["frames_dropped_late"] == 3
@@ -482,7 +482,7 @@ def test_injected_fault_blocks_both_directions_until_cleared(faulty: Rig) -> Non
     assert rig.receive(pull)[3] == [m.Ping(3)]
 
 
-# --- Nodes come and go ------------------------------------------------------------------------
+# --- Membership changes -----------------------------------------------------------------------
 
 GOSSIP = m.Gossip([3, 2, 2, 8], 5, 77, 1)
 
@@ -492,7 +492,7 @@ def record(port: int, incarnation: int = 1) -> tuple[Any, ...]:
 
 
 class Place:
-    """Where another node listens."""
+    """The listening socket of another node."""
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
@@ -501,7 +501,7 @@ class Place:
         self.socket.bind(f"tcp://127.0.0.1:{self.port}")
 
     def hears(self, addressee: str, message: m.Message) -> bool:
-        """Whether what is sent to an addressee arrives here."""
+        """Return whether a message sent to `addressee` arrives at this socket."""
         self.rig.node.outbox.append((addressee, message))
         deadline = time.monotonic() + PATIENCE_S
         while not self.socket.poll(10):
@@ -545,7 +545,7 @@ def test_removed_node_gets_replies_over_a_temporary_connection(
     cluster, peers, place = rig.node.cluster, rig.server._peers, Place(rig)
     cluster.take("n/n3", record(place.port))
     assert place.hears("n3", m.Ping(1))
-    rig.send_peer(PING)  # to n2, where nobody listens: it waits
+    rig.send_peer(PING)  # n2 is not listening, so the frame is queued
     assert len(peers.polled) == 1
     cluster.take("w/n3", (1, REMOVED, 1, 0))
     cluster.take("w/n2", (2, REMOVED, 1, 0))
@@ -588,7 +588,7 @@ def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
 
 
 def test_non_member_frames_are_accepted_only_with_the_cluster_tag(rig: Rig) -> None:
-    """Member or not, the core decides what it may say: here is only told who can be a node."""
+    """The loop checks only that the sender can be a node. The core decides what it may send."""
     push = rig.peer_out()
     push.send(frames.encode_frame(b"notours!", "n3", 1, 0, [GOSSIP]))
     push.send(frames.encode_frame(rig.tag, "n3", 1, 0, [GOSSIP, PING]))
@@ -601,7 +601,7 @@ def test_non_member_frames_are_accepted_only_with_the_cluster_tag(rig: Rig) -> N
 
 
 def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
-    """PC1. A life that was heard as a stranger's is an earlier one of the member's, too."""
+    """PC1. A boot seen while the node was a non-member still counts after it joins."""
     push, cluster = rig.peer_out(), rig.node.cluster
 
     def say(boot: int, seq: int, sender: str = "n3") -> None:
@@ -683,7 +683,7 @@ def test_every_core_event_has_a_log_message() -> None:
     assert noted - {"malformed"} <= SENTENCES.keys()
 
 
-# --- Start and end ----------------------------------------------------------------------------
+# --- Startup and shutdown ---------------------------------------------------------------------
 
 
 def test_port_in_use_error_names_the_port(rig: Rig) -> None:
@@ -700,7 +700,7 @@ def test_a_watched_descriptor_wakes_the_loop(rig: Rig) -> None:
     server = Server(rig.settings, rig.node, {reader: lambda: server.stop()})
     try:
         os.write(writer, b"x")
-        server.run()  # would wait for 10 s otherwise, and then go on
+        server.run()  # would otherwise never return
     finally:
         server.close()
         os.close(reader)
@@ -730,7 +730,7 @@ class Process:
         return found
 
     def end(self) -> tuple[int, str, str]:
-        """Exit code and what was left on stdout and stderr."""
+        """Return the exit code, and the remaining stdout and stderr."""
         out, err = self.popen.communicate(timeout=PATIENCE_S)
         return self.popen.returncode, out, err
 
@@ -742,7 +742,7 @@ class Process:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
-    """Start nodes; the configuration is there for the test to change."""
+    """Write a configuration, which the test may change, and return a function that starts nodes."""
     made: list[Process] = []
     ports = free_ports(2)
     text = (
@@ -792,7 +792,7 @@ def test_node_keeps_running_after_a_signal_handled_by_a_profiler(
     line = process.ready()
     process.popen.send_signal(signal.SIGUSR1)
     with dynamo.connect(f"dynamo://{line['client']}/b", timeout=10) as store:
-        for number in range(3):  # each is a turn of the loop at least
+        for number in range(3):  # each takes at least one turn of the loop
             store.put(f"key {number}", b"value")
     process.popen.send_signal(signal.SIGTERM)
     assert process.end()[0] == 0
@@ -810,7 +810,7 @@ def test_exit_with_stdin_stops_the_node_at_end_of_input(start: Callable[..., Pro
 def test_a_second_process_on_the_directory_or_the_port_is_refused(
     start: Callable[..., Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For now: whoever starts nodes may try again (`test_starts`)."""
+    """The exit code allows a service manager to retry (see `test_starts`)."""
     start().ready()
     code, out, err = start().end()
     assert (code, out) == (1, "")

@@ -35,7 +35,7 @@ ORDERS = [f"order:{number}" for number in range(30)]
 
 
 class Site:
-    """A ring as `dynamo config init` writes it down, and its nodes as people start them."""
+    """A ring created by `dynamo config init`, whose nodes are started as an operator would."""
 
     def __init__(self, folder: Path, capsys: Out, *options: str, nodes: int = 3) -> None:
         client, peer = port_ranges(nodes)
@@ -55,7 +55,7 @@ class Site:
         return str(self.folder / f"{name}.toml")
 
     def told(self, *argv: str, code: int = exits.OK) -> dict[str, Any]:
-        """What a command says of this ring."""
+        """Run a command against this ring and return its JSON output."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("DYNAMO_KEY", self.key)
             return run_json(self.capsys, *argv, "--url", self.url, code=code)
@@ -92,7 +92,7 @@ class Site:
         return dynamo.connect(self.url, key=self.key, timeout=10)
 
     def holds(self) -> dict[str, list[Any]]:
-        """All that there is, as every owner has it."""
+        """Return the siblings of every key, read from all replicas."""
         with self.client() as kv:
             return {entry.key: kv.read(entry.key, r="all").siblings for entry in kv.scan()}
 
@@ -169,12 +169,12 @@ def test_staging_and_production_stay_consistent_while_nodes_crash(
     }
 
 
-# --- Which ring it is -----------------------------------------------------------------------------
+# --- Ring identity --------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A backup of three nodes with 16 partitions, beside the ring that it is of."""
+    """A backup of three nodes with 16 partitions, next to the directory of the original ring."""
     folder = tmp_path_factory.mktemp("saved")
     with dynamo.local(nodes=3, path=folder / "ring", partitions=16) as ring:
         with ring.client(timeout=10) as kv:
@@ -239,7 +239,7 @@ def test_restore_dry_run_reports_the_target_ring_and_changes_nothing(
 def test_restore_with_the_original_secret_rejoins_that_ring_and_says_so(
     saved: Path, staging: Site
 ) -> None:
-    """Earlier versions gave it to whoever restored a backup."""
+    """Earlier versions copied the secret when they restored a backup."""
     secret = staging.folder / "cluster.secret"
     shutil.copy(saved / "n1" / "cluster.secret", secret)
     argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), "--dry-run"]
@@ -283,7 +283,7 @@ def test_restore_with_different_ring_settings_is_refused_without_changes(
 def test_backup_of_another_ring_is_refused_while_the_target_ring_is_running(
     saved: Path, tmp_path: Path, capsys: Out
 ) -> None:
-    """Somebody has named the wrong backup."""
+    """The operator has named the wrong backup."""
     with dynamo.local(nodes=3, path=tmp_path / "ring", partitions=16) as ring:
         ring.stop("n2")
         argv = ["restore", str(saved / "n2"), "-c", str(ring.path / "n2" / "node.toml")]

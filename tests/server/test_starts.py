@@ -40,7 +40,7 @@ DATA = Path("/data/n1")
 
 
 def caused(error: Exception, cause: Exception) -> Exception:
-    """An error as it is after `raise error from None` while `cause` was handled."""
+    """Return `error` as it is after `raise error from None` while handling `cause`."""
     try:
         try:
             raise cause
@@ -84,7 +84,7 @@ def test_store_opening_errors_are_classified() -> None:
 
 
 class Node:
-    """`node start` of one node, whose file and data directory are the test's to spoil."""
+    """Runs `node start` for one node, whose configuration and data directory the test can break."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -154,7 +154,7 @@ def test_ctrl_c_stops_a_node_that_is_waiting_for_its_port(node: Node) -> None:
 
 @pytest.mark.net
 def test_node_waits_for_its_network_address_to_come_up(node: Node) -> None:
-    """In a namespace that has loopback only, as a machine has that boots."""
+    """Runs in a namespace with only loopback, like a machine that is booting."""
     apart = ["unshare", "-n", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     if os.geteuid() != 0 or subprocess.run([*apart, "true"], capture_output=True).returncode:
         pytest.skip("network namespaces need root, and ip of iproute2")
@@ -217,7 +217,7 @@ def test_locked_data_directory_exits_with_a_restartable_code(node: Node) -> None
 
 @pytest.mark.net
 def test_leftovers_of_an_interrupted_backup_are_removed_at_startup(node: Node) -> None:
-    """RocksDB writes NAME.tmp first, and then gives it its name."""
+    """RocksDB writes NAME.tmp first, and then renames it."""
     left = [node.data / "backup.part", node.data / "backup.part.tmp"]
     for folder in left:
         folder.mkdir(parents=True)
@@ -226,12 +226,12 @@ def test_leftovers_of_an_interrupted_backup_are_removed_at_startup(node: Node) -
     assert not any(folder.exists() for folder in left)
 
 
-# --- A disk of its own ----------------------------------------------------------------------------
+# --- On a small file system -----------------------------------------------------------------------
 
 
 @pytest.fixture
 def small_disk(node: Node) -> Iterator[Callable[[str], None]]:
-    """The data directory on 48 MiB of memory; called with options, it is mounted anew."""
+    """Mount a 48 MiB tmpfs as the data directory, and yield a function that remounts it."""
     node.data.mkdir()
     mounted = ["mount", "-t", "tmpfs", "-o", "size=48m", "none", str(node.data)]
     if os.geteuid() != 0 or subprocess.run(mounted, capture_output=True).returncode:
@@ -248,7 +248,7 @@ def fill(path: Path) -> None:
 
 
 def delete_for_ever(kv: dynamo.Client) -> None:
-    """Deletes are taken while puts are refused."""
+    """Deletes are still accepted while puts are rejected."""
     while True:
         kv.delete("x" * 1000)
 

@@ -87,7 +87,7 @@ def ask(port: int, path: str, method: str = "GET") -> tuple[int, str]:
 
 
 def samples(text: str) -> dict[tuple[str, tuple[str, ...]], float]:
-    """(name, label values) -> value, read as Prometheus reads it."""
+    """Parse metrics as Prometheus does, into (name, label values) -> value."""
     return {
         (sample.name, tuple(sample.labels.values())): sample.value
         for family in parser.text_string_to_metric_families(text)
@@ -152,8 +152,8 @@ def test_idle_and_non_reading_connections_do_not_block_others(lone: Lone) -> Non
         for _ in range(5):
             assert lone.health()[0] == 200
             assert lone.get("/metrics")[0] == 200
-        assert time.monotonic() - began < web.PATIENCE_S  # nobody had to wait for the others' end
-        for each in idle:  # and that comes; at once for those that made room
+        assert time.monotonic() - began < web.PATIENCE_S  # no request waited for them to time out
+        for each in idle:  # they are closed eventually, or at once if evicted
             with suppress(ConnectionResetError):
                 assert each.recv(1) == b""
     finally:
@@ -181,19 +181,19 @@ def test_paused_node_is_unhealthy_until_resumed(lone: Lone) -> None:
 def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: Lone) -> None:
     lone.await_health(200)
     (answering,) = children(lone.process.pid)
-    os.kill(answering, signal.SIGTERM)  # as whoever stops a whole group does: it stays
+    os.kill(answering, signal.SIGTERM)  # ignored, as it may be sent to the whole group
     assert lone.health()[0] == 200
     os.kill(answering, signal.SIGKILL)
     lone.await_health(200)
     (answering,) = children(lone.process.pid)
     lone.process.kill()
-    lone.start()  # at once: the port is let go by then
+    lone.start()  # immediately: the port has been released by then
     lone.await_health(200)
     assert until(lambda: not runs(answering), 20)
 
 
 def runs(pid: int) -> bool:
-    """Whether it does anything yet; whoever has to reap it may take his time."""
+    """Return whether the process is running. A zombie that has not been reaped yet is not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -210,7 +210,7 @@ def children(pid: int) -> list[int]:
 @pytest.mark.thorough
 @pytest.mark.net
 def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None:
-    """The loop itself, around a core that sleeps."""
+    """Runs the real loop around a stub core that blocks."""
 
     awake = threading.Event()
     awake.set()
@@ -241,7 +241,7 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
     try:
         for _ in range(100):
             assert ask(port, "/healthz")[0] == 200
-        # However many ask, the loop is asked once a second.
+        # However many requests arrive, the loop is queried only once a second.
         assert all(later - one > 0.9 for one, later in pairwise(answers))
         awake.clear()  # the next step lasts until the stall has been reported
         assert until(lambda: ask(port, "/healthz")[0] != 200, 20)
@@ -260,7 +260,7 @@ def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None
         scrapes.close()
 
 
-# --- where it may listen --------------------------------------------------------------------------
+# --- listening addresses --------------------------------------------------------------------------
 
 
 def test_a_missing_package_is_named_with_the_command_that_installs_it(
@@ -339,7 +339,7 @@ def test_open_metrics_flag_does_not_imply_insecure(
     assert [found.door for found in seen] == ["loopback", "open"][: 1 + (flag == "--insecure")]
 
 
-# --- what was asked and answered ------------------------------------------------------------------
+# --- request counters -----------------------------------------------------------------------------
 
 
 def put(req: int) -> m.Message:
@@ -373,7 +373,7 @@ def test_outcomes_are_counted_by_request_kind() -> None:
         ("get", "ok"): 1,
     }
     assert timing.durations()["put"].total_ms == 10
-    timing.asked(b"d", [put(3)], 11_000, 11_000)  # by now the first is one of the time before
+    timing.asked(b"d", [put(3)], 11_000, 11_000)  # the first one is now in the previous window
     timing.answered(b"d", [failed(2, m.TIMED_OUT), m.PutOk(3, b"", [], [], [], b"")], 11_001)
     assert timing.outcomes()["put", "timed_out"] == timing.outcomes()["put", "ok"] == 1
     assert timing.remembered == 0
@@ -386,7 +386,7 @@ def test_one_request_in_16_is_timed_and_memory_is_bounded() -> None:
     timing.answered(b"c", [m.GetOk(req, b"", [], []) for req in range(160)], 30)
     assert sum(timing.durations()["get"].buckets) == 160 // (UNTIMED + 1)
     assert timing.outcomes()["get", "ok"] == 160
-    for first in range(0, 5 * ASKED_MAX, 1_000):  # that nobody answers
+    for first in range(0, 5 * ASKED_MAX, 1_000):  # never answered
         timing.asked(b"c", [put(req) for req in range(first, first + 1_000)], 0, 0)
     assert timing.remembered <= 2 * (ASKED_MAX + 1_000)
     timing.asked(b"c", [put(16)], 0, 0)
