@@ -110,7 +110,7 @@ def owned_anew(path: Path) -> Path:
 
 
 def without_a_note(path: Path) -> Path:
-    """As an earlier version left it, and renamed."""
+    """Rename the directory and remove the location record, which earlier versions did not write."""
     (path / copies.PLACE).unlink()
     return renamed(path)
 
@@ -162,7 +162,7 @@ def test_incomplete_copy_is_rejected_with_an_explanation(tmp_path: Path) -> None
     with ring(tmp_path / "shop", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1
     with ring(tmp_path / "shop", nodes=1):
-        pass  # its rows are in a table by now
+        pass  # reopening flushes its rows to an SST file
     play = shutil.copytree(tmp_path / "shop", tmp_path / "play")
     tables = list((play / "n1" / "data").glob("*.sst"))
     assert tables
@@ -172,13 +172,13 @@ def test_incomplete_copy_is_rejected_with_an_explanation(tmp_path: Path) -> None
         ring(play).open()
 
 
-# --- The pipe by which users of a ring are told ---------------------------------------------------
+# --- The pipe that tracks a ring's users ----------------------------------------------------------
 
 
 def test_ring_in_use_by_invisible_processes_cannot_be_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As those of another container, whose processes have other numbers here."""
+    """For example, users in another container, whose pids differ here."""
     with ring(tmp_path / "ring", nodes=1) as opened, opened.client(timeout=10) as kv:
         kv["a"] = 1
         with monkeypatch.context() as patch:

@@ -68,14 +68,14 @@ def shared_three() -> Iterator[Ring]:
 
 @pytest.fixture
 def five(shared_five: Ring) -> Iterator[Ring]:
-    """Five nodes in memory, whole again after each test."""
+    """Five in-memory nodes, restored after each test."""
     yield shared_five
     restore(shared_five)
 
 
 @pytest.fixture
 def three(shared_three: Ring) -> Iterator[Ring]:
-    """Three nodes on disk, whole again after each test."""
+    """Three nodes on disk, restored after each test."""
     yield shared_three
     restore(shared_three)
 
@@ -86,7 +86,7 @@ def restore(ring: Ring) -> None:
         ring.start(name)
 
 
-# --- Life of a ring ---------------------------------------------------------------------------
+# --- Lifecycle --------------------------------------------------------------------------------
 
 
 def test_a_ring_serves_when_entered_and_leaves_neither_process_nor_file() -> None:
@@ -102,7 +102,7 @@ def test_a_ring_serves_when_entered_and_leaves_neither_process_nor_file() -> Non
         assert all(alive(pid) for pid in running.values())
     assert not any(alive(pid) for pid in running.values())
     assert not path.exists()
-    ring.close()  # again: nothing happens
+    ring.close()  # closing twice does nothing
     with pytest.raises(RuntimeError, match="not open"):
         _ = ring.url
 
@@ -197,7 +197,7 @@ def ring_port(url: str) -> int:
     return int(url.rpartition(":")[2])
 
 
-# --- Nodes that come --------------------------------------------------------------------------
+# --- Adding nodes -----------------------------------------------------------------------------
 
 
 @pytest.mark.thorough
@@ -284,7 +284,7 @@ def test_restarted_node_receives_the_writes_it_missed(three: Ring) -> None:
         kv.put_many({f"key-{number}": number for number in range(50)}, raise_on_error=True)
         old = pids(three)["n2"]
         three.kill("n2")
-        three.kill("n2")  # again: nothing happens
+        three.kill("n2")  # killing twice does nothing
         assert not alive(old)
         kv.put_many({f"key-{number}": -number for number in range(50)}, raise_on_error=True)
         with pytest.raises(dynamo.NotConverged) as caught:
@@ -331,7 +331,7 @@ def test_paused_node_is_marked_down_and_recovers_on_resume(three: Ring) -> None:
 def test_a_wiped_node_is_filled_again_by_the_others(three: Ring) -> None:
     with three.client(timeout=10) as kv:
         kv.put_many({f"wiped-{number}": number for number in range(20)}, raise_on_error=True)
-        # More starts than the empty store will have: its start counter falls back to 1.
+        # Raise the boot counter, which falls back to 1 when the store is wiped.
         for _ in range(2):
             three.kill("n2")
             three.start("n2")
@@ -343,12 +343,12 @@ def test_a_wiped_node_is_filled_again_by_the_others(three: Ring) -> None:
         assert len(kv.get_many([f"wiped-{number}" for number in range(20)], r="all").found) == 20
 
 
-# --- Partitions -------------------------------------------------------------------------------
+# --- Network partitions -----------------------------------------------------------------------
 
 
 @pytest.mark.thorough
 def test_both_sides_of_a_network_partition_accept_writes_and_then_merge(five: Ring) -> None:
-    five.partition({"n1", "n2"})  # the others form one further group
+    five.partition({"n1", "n2"})  # the other nodes form the second side
     with five.client(via="n1", timeout=10) as left, five.client(via="n4", timeout=10) as right:
         left.put("cart", "tea", timeout=5)
         right.put("cart", "jam", timeout=5)
@@ -415,7 +415,9 @@ def verdict() -> Verdict:
 
 
 def test_roots_count_only_from_the_round_after_the_last_hint() -> None:
-    """W1: the home was asked before a hint was delivered to it, and the stand-in after."""
+    """W1: the target replica was queried before a hint was delivered, and the fallback
+    node after.
+    """
     judge = verdict().judge
     assert not judge({"a": answer(), "b": answer(), "c": answer(hints=1)})
     assert not judge({"a": answer(), "b": answer(), "c": answer()})

@@ -61,7 +61,7 @@ class User:
         return self.process.stdout.readline().strip()
 
     def end(self) -> str:
-        """Let it end by itself; what it complained of."""
+        """Let the process exit normally, and return its stderr."""
         return self.process.communicate(timeout=60)[1]
 
     def kill(self) -> None:
@@ -87,7 +87,7 @@ def soon(condition, seconds: float = 30.0) -> bool:
 
 @pytest.fixture
 def path(tmp_path: Path) -> Iterator[Path]:
-    """Of a ring that nobody uses when the test is over."""
+    """The path of a ring, which must have no users left after the test."""
     made = tmp_path / "data"
     yield made
     while User.started:
@@ -103,7 +103,7 @@ def one(path: Path | str) -> Ring:
 # --- Without a with block ---------------------------------------------------------------------
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # nobody closes clients in a notebook
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # notebooks do not close clients
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_ring_opens_on_first_use_and_can_be_recreated_as_in_a_notebook(path: Path) -> None:
     ring = one(path)
@@ -206,7 +206,7 @@ def test_concurrent_openers_share_one_ring_and_the_last_one_stops_it(path: Path)
     assert node(path).pid == first
     assert third.end() == ""
     assert not node(path).runs
-    shutil.copytree(path, path.parent / "copy")  # no pipe is left that would be in its way
+    shutil.copytree(path, path.parent / "copy")  # no named pipe is left to break the copy
     with one(path.parent / "copy") as ring, ring.client(timeout=10) as kv:
         assert kv["2"] == 1
 
@@ -221,7 +221,7 @@ def test_killing_all_users_stops_the_nodes_and_loses_no_data(path: Path) -> None
     with (
         one(path) as ring,
         ring.client(timeout=10) as kv,
-    ):  # at once: the old node may be ending yet
+    ):  # the old node may still be exiting
         assert kv["a"] == 1
         user = User(path)
         user.await_ready()
@@ -241,11 +241,11 @@ def test_any_user_can_control_nodes_started_by_another(path: Path) -> None:
         ring.kill("n1")
         assert user.ask("ring._process('n1').running") == "False"
         user.ask("ring.start('n1')")
-        ring.stop("n1")  # the exit code that this process knows is that of the kill
+        ring.stop("n1")  # the last exit code this process saw is from the kill
         ring.start("n1")
         assert user.ask("kv['a']") == "1"
         assert user.ask("ring.stop('n1')") == "None"
-        late = User(path)  # whoever comes needs a node, and starts one where none runs
+        late = User(path)  # a new user starts a node if none is running
         late.await_ready()
         assert kv["a"] == 1
         assert late.end() == ""
@@ -340,11 +340,11 @@ def test_forked_child_never_stops_the_parents_nodes_and_can_outlive_it(path: Pat
 
 
 def test_ring_held_only_by_forks_of_a_killed_process_can_be_opened(path: Path) -> None:
-    """A kernel of a notebook was killed, and the workers of its pool have not noticed yet."""
+    """A notebook kernel was killed, and the workers of its pool have not noticed yet."""
     first = User(path)
     first.await_ready()
     assert first.ask('kv.put("a", 1) and None') == "None"
-    # The worker holds what it has inherited, and ends by itself.
+    # The worker keeps the descriptors that it inherited.
     worker = int(first.ask("(p := __import__('os').fork()) or __import__('time').sleep(120)"))
     try:
         first.process.kill()
