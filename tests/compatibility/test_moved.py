@@ -69,7 +69,7 @@ FIRST_RELEASE = {
         virtualloop
     """,
 }
-# Of those that have another name now, something by which each is known.
+# For each renamed module, an attribute that identifies it.
 KNOWN_BY = {
     "dynamo.cli.simone": "What", "dynamo.cli.transfer": "import_", "dynamo.cli.data": "siblings",
     "dynamo.client.leader": "Waiter", "dynamo.client.scans": "AsyncScan",
@@ -84,7 +84,9 @@ KNOWN_BY = {
 
 @pytest.fixture(autouse=True)
 def _only_this_checkout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An editable install of another checkout would find there what has moved here."""
+    """An editable install of another checkout could supply the modules that have moved in
+    this one.
+    """
     finders = [f for f in sys.meta_path if getattr(f, "__name__", "") != "_EditableFinder"]
     monkeypatch.setattr(sys, "meta_path", finders)
 

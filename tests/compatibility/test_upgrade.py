@@ -31,7 +31,7 @@ from tests.support.ringload import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 
-BEFORE_PROPERTIES = "2d142c2"  # the last commit whose nodes know of no properties of buckets
+BEFORE_PROPERTIES = "2d142c2"  # the last commit without bucket properties
 KEYS = [f"key{number}" for number in range(20)]
 
 
@@ -47,7 +47,7 @@ def holds_what_was_written(kv: Any) -> None:
 
 
 def ends_ms(ring: Any, key: str) -> int:
-    """When a value ends, as one of its owners has it."""
+    """Return a value's expiry time, as stored on one of its replicas."""
     nodes = {
         name: Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2])) for name in ring.nodes
     }
@@ -97,7 +97,7 @@ def check_stored_ring(path: Path) -> None:
 
 
 def there_and_back(old: Path, patch: pytest.MonkeyPatch) -> Load:
-    """Five nodes of the old code, each replaced by the new one, and then two of them by the old."""
+    """Upgrade five old nodes one at a time under load, and then downgrade two of them."""
 
     def run(code: Path) -> None:
         patch.setattr(processes, "_environment", lambda: environment(code))
@@ -121,7 +121,7 @@ def there_and_back(old: Path, patch: pytest.MonkeyPatch) -> Load:
     return load
 
 
-# A client that is told what to do, and says what came of it; each time for somebody else.
+# A client that runs commands from stdin, each as a separate request, and prints the results.
 CLIENT = """
 import contextlib, json, sys, dynamo
 kv = dynamo.connect(sys.argv[1], timeout=5)
@@ -149,7 +149,7 @@ for line in sys.stdin:
 
 
 class Client:
-    """A client in a process of its own, of whichever version."""
+    """A client of the given version, in its own process."""
 
     def __init__(self, code: Path, url: str) -> None:
         self._process = subprocess.Popen(
@@ -195,7 +195,7 @@ def test_old_and_current_clients_and_nodes_share_a_key(
     sides: tuple[Client, Client],
 ) -> None:
     old, new = sides
-    for number in range(6):  # keys of which each node is the first owner once in a while
+    for number in range(6):  # several keys, so that the primary replica varies
         key = f"turns{number}"
         assert old("put", key, 1) is True
         assert new("put", key, 2) is True
@@ -226,7 +226,9 @@ def test_old_and_current_clients_and_nodes_share_a_key(
 def test_rolling_upgrade_under_load_preserves_counters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What nodes of the first release would harm is refused until the last of them is gone."""
+    """Updates that first-release nodes would corrupt are rejected until the last one is
+    upgraded.
+    """
     old, counts = code_of(FIRST_RELEASE, tmp_path), 0
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with (
@@ -252,7 +254,7 @@ def test_rolling_upgrade_under_load_preserves_counters(
         for via in ring.nodes:
             with ring.client(via=via, timeout=10) as kv:
                 kv.counter("ends", ttl=3_600).increment()
-                kv.counter("ends").increment()  # keeps the end
+                kv.counter("ends").increment()  # keeps the expiry
         with ring.client(timeout=10) as kv:
             assert kv.counter("ends").value == 6
         assert ends_ms(ring, "ends") > 0

@@ -48,7 +48,7 @@ MESSAGES = {
     64: ("GOAL", "nnnnl"), 70: ("STATE", "nnnb"), 71: ("STATE_IS", "nnnl"),
     72: ("PARENTS", "nnnnb"), 73: ("LEAVES", "nnnnl"),
 }  # fmt: skip
-# What later versions have put behind the fields of a message, as those mean it who leave it out.
+# Fields that later versions appended to messages, with the defaults for senders that omit them.
 ADDED = {"PUT": [0],
     "PUT_OK": [b""], "GET_OK": [0, b"", 0], "CONFLICT": [0],
     "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
@@ -68,7 +68,7 @@ ITEMS = {
 PING = "647901004abe31fd95c408636c757374657231a26e3103cd04d291922907"
 
 
-# Messages that go inside of others are arrays, too.
+# Nested messages are also arrays.
 LETTERS = {"int": "n", "bytes": "b", "str": "s", "list": "l", "Raw": "l"}
 
 
@@ -77,7 +77,7 @@ def name_of(kind: type[m.Message]) -> str:
 
 
 def fields(kind: type[m.Message]) -> str:
-    """The types of a message on the wire, that of its number first."""
+    """Return the wire types of a message's fields, starting with its kind number."""
     types = [get_origin(x.type) or x.type for x in msgspec.structs.fields(kind)]
     return "n" + "".join(LETTERS[x.__name__] for x in types)
 
@@ -99,7 +99,7 @@ def test_frame_encoding_is_unchanged():
 
 
 def test_frames_of_the_first_release_decode_without_loss():
-    """Whatever came behind their fields since means to these senders what it meant then."""
+    """The defaults of fields added since then preserve the meaning of these frames."""
     hand, kinds = Hand(4), frozenset(m.KINDS.values())
     recorded = {name: bytes.fromhex(text) for name, text in json.loads(FRAMES.read_text()).items()}
     assert len(recorded) > 35
@@ -132,7 +132,7 @@ def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
 
 
 def first_stores() -> dict[str, MemoryStore]:
-    """Stores with something of everything: siblings, counts, sets, what ends, deletes and hints."""
+    """Return stores with siblings, counters, sets, expiring values, tombstones and hints."""
     hand = Hand(4)
     a, b, home = hand.owners()
     for key in ("k", "plain", "ends", "gone"):
