@@ -76,7 +76,7 @@ def test_cities_with_the_same_name_and_country_get_distinct_keys():
     assert list(found) == ["US/Springfield", "US/Springfield/2", "AU/Springfield"]
 
 
-# --- What may have become of a write ----------------------------------------------------------
+# --- Checking write outcomes ------------------------------------------------------------------
 
 
 def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
@@ -85,7 +85,7 @@ def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
     assert [book.plausible(7, 7 + n * KEYS, book.acked[7]) for n in range(4)] == [
         False,  # older: an acknowledged write was lost
         True,
-        True,  # tried, and perhaps applied
+        True,  # attempted, and possibly applied
         False,  # never written
     ]
     assert not book.plausible(7, 8 + KEYS, 0), "another key's value"
@@ -93,7 +93,7 @@ def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
     assert KEYS % THREADS == 0, "or two writers share a key"
 
 
-# --- The screen, from canned moments ----------------------------------------------------------
+# --- The screen, from canned scenes -----------------------------------------------------------
 
 NODES = tuple(NodeScene(f"n{i}", keys=6_000 + i) for i in range(1, 6))
 OWNERS = tuple(tuple(f"n{(arc + copy) % 5 + 1}" for copy in range(3)) for arc in range(64))
@@ -205,17 +205,17 @@ def test_key_press_is_acknowledged_before_its_action_runs():
     assert "Partitioning the network" in "".join(screen(moment(busy=live.scene().busy), 80, 24))
 
 
-# --- The real thing ---------------------------------------------------------------------------
+# --- The demo as a process --------------------------------------------------------------------
 
 
 def environment(tmp_path: Path) -> dict[str, str]:
-    """With a directory for temporary files of its own, to see what is left in it."""
+    """Return an environment with a private TMPDIR, so that leftover files can be detected."""
     changed = {"TMPDIR": str(tmp_path), "TERM": "xterm-256color", "COLUMNS": "100"}
     return {k: v for k, v in os.environ.items() if k != "DYNAMO_URL"} | changed
 
 
 def left_behind(tmp_path: Path) -> list[str]:
-    """Node processes whose files are below here, and those files."""
+    """Return the files under `tmp_path`, and the node processes that use them."""
     found = [str(path) for path in tmp_path.iterdir()]
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
@@ -275,7 +275,7 @@ def test_scripted_demo_json_report(tmp_path):
 
 @pytest.mark.net
 def test_failed_check_is_marked_and_exits_1(tmp_path):
-    """Copies that differ after a millisecond would do so in any ring: two looks take longer."""
+    """Convergence cannot be confirmed within 1 ms, because it takes two rounds of requests."""
     done = subprocess.run(
         [*DEMO, *FEW, "--timeout", "1ms"],
         env=environment(tmp_path),
@@ -323,7 +323,7 @@ def test_broken_pipe_ends_the_demo_silently(tmp_path):
 
 
 class Screen:
-    """The demo on a terminal of its own. `text` is what it wrote, without its control sequences."""
+    """The demo on its own pseudo-terminal. `text` is its output without control sequences."""
 
     def __init__(self, tmp_path: Path, *options: str, **environ: str) -> None:
         self._master, slave = pty.openpty()
@@ -345,7 +345,7 @@ class Screen:
 
     @property
     def text(self) -> str:
-        """What was written since the last key."""
+        """The output since the last key press."""
         text = self.raw[self._from :].decode("utf-8", "replace")
         return re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", text)
 
@@ -357,7 +357,7 @@ class Screen:
                 time.sleep(0.01)  # its other end is closed
 
     def until(self, pattern: str, seconds: float = 40.0) -> float:
-        """Wait until it shows `pattern`; how long it took."""
+        """Wait until the output matches `pattern`, and return the time taken."""
         began = time.monotonic()
         while not re.search(pattern, self.text):
             assert time.monotonic() - began < seconds, f"no {pattern!r} in\n{self.text[-4_000:]}"
@@ -369,7 +369,7 @@ class Screen:
         os.write(self._master, key.encode())
 
     def end(self) -> int:
-        """Wait until it has ended; its exit code."""
+        """Wait for the demo to exit, and return its exit code."""
         deadline = time.monotonic() + 30
         while self.process.poll() is None:
             assert time.monotonic() < deadline, "it does not end"
@@ -378,7 +378,7 @@ class Screen:
         return self.process.returncode
 
     def restored(self) -> bool:
-        """Whether the terminal is as it was, the second screen left and the cursor shown."""
+        """Return whether the terminal's modes, main screen and cursor are restored."""
         modes = subprocess.check_output(["stty", "-a"], stdin=self.slave)
         last_screen = max(self.raw.rfind(b"\x1b[?1049l"), 0) > self.raw.rfind(b"\x1b[?1049h")
         last_cursor = self.raw.rfind(b"\x1b[?25h") > self.raw.rfind(b"\x1b[?25l")
@@ -393,7 +393,7 @@ class Screen:
 
 
 def controlling(slave: int) -> None:
-    """Make the terminal the one that Ctrl-C comes from. Runs in the child."""
+    """Make `slave` the controlling terminal, so that it delivers Ctrl-C. Runs in the child."""
     import fcntl
     import termios
 
@@ -409,7 +409,7 @@ def on_screen(tmp_path: Path) -> Iterator[Screen]:
 
 @pytest.mark.net
 def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path):
-    """Kill, revive, partition, heal, look, resolve, quit: each key is shown to work at once."""
+    """Kill, restart, partition, heal, inspect, resolve and quit."""
     on_screen.until(r"press  k ")
     on_screen.press("k")
     on_screen.until(r"n3 was killed")
