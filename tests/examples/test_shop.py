@@ -26,7 +26,7 @@ CLICKS = 160
 
 
 class Shop:
-    """The shop behind gunicorn, over a ring."""
+    """The shop running under gunicorn against a ring."""
 
     def __init__(self, url: str, log: Path, *options: str) -> None:
         (self.port,) = free_ports(1)
