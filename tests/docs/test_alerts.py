@@ -27,7 +27,7 @@ RULES = next(
 MINUTES = 100
 NODES = ("n1", "n2", "n3")
 
-# Metric with its further labels -> what each node of a ring that is well tells, minute by minute.
+# Metric and its other labels -> the series that each healthy node reports, one sample per minute.
 WELL = {
     'up{job="dynamo"': "1x100",
     "dynamo_ready{": "1x100",
@@ -55,7 +55,7 @@ WELL = {
     'process_open_fds{job="dynamo"': "100x100",
     'process_max_fds{job="dynamo"': "1024x100",
 }
-# Alert -> what n1 tells instead.
+# Alert -> the series that n1 reports instead.
 ILL = {
     "DynamoNodeDown": {'up{job="dynamo"': "0x100"},
     "DynamoNodeNotReady": {"dynamo_ready{": "0x100"},
@@ -84,7 +84,7 @@ ILL = {
 
 
 def told(instead: dict[str, str]) -> list[dict[str, str]]:
-    """What Prometheus scrapes of a ring in which the first node tells something else."""
+    """Return the series that Prometheus scrapes when the first node reports `instead`."""
     series = []
     for node in NODES:
         values = WELL | (instead if node == NODES[0] else {})
@@ -95,7 +95,7 @@ def told(instead: dict[str, str]) -> list[dict[str, str]]:
 
 
 def fired(instead: dict[str, str], expected: list[str], folder: Path) -> str:
-    """What promtool says against that, "" if just these alerts fire."""
+    """Return promtool's complaints, or "" if exactly the expected alerts fire."""
     (folder / "rules.yaml").write_text(RULES, "utf-8")
     firing = {
         "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',

@@ -35,7 +35,7 @@ METRIC = re.compile(r"\b(?:dynamo|process)_[a-z_]+\b")
 
 @pytest.fixture
 def figures(tmp_path: Path) -> Figures:
-    """Of a node that is not run."""
+    """The metrics of a node that has not been started."""
     settings = write_settings(tmp_path, free_ports(4), False, "")
     made = Node(
         settings.config, settings.me, settings.members, settings.cluster, MemoryStore(),
@@ -105,7 +105,7 @@ def test_metrics_are_cached_for_one_second(
 
 
 def test_node_that_is_not_ready_reports_why(figures: Figures) -> None:
-    report = figures.report()  # it has heard of nobody yet
+    report = figures.report()  # it has not heard from any peer yet
     assert report["ready"] is False
     assert report["why"] == "n1 has not heard from another node of its ring yet"
 
@@ -137,7 +137,7 @@ def test_the_unit_comes_with_the_package() -> None:
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd here")
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / "dynamo@.service"
-    # The program must exist, and here it is not where the page puts it.
+    # The executable must exist, and is not installed at the documented path here.
     unit.write_text(UNIT.read_text().replace("/opt/dynamo/bin/dynamo", sys.executable))
     command = ["systemd-analyze", "verify", "--man=no", str(tmp_path / "dynamo@n1.service")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

@@ -32,7 +32,7 @@ def test_the_examples_of_a_page_run(
     text = page.read_text("utf-8")
     found = run(text, slow=False, name=page.name)
     for variable, shown in found.items():
-        if variable.startswith("shown"):  # what the page then shows
+        if variable.startswith("shown"):  # output that the page displays
             assert f"{shown}\n" in [block.text for block in blocks(text)]
 
 
@@ -48,7 +48,7 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path) -> None:
 
 
 class Console(InteractiveConsole):
-    """Takes lines as a person types them, and runs nothing."""
+    """Parses lines as the interactive interpreter does, but runs nothing."""
 
     def runcode(self, code: object) -> None:
         pass
@@ -59,7 +59,7 @@ class Console(InteractiveConsole):
 
 @pytest.mark.parametrize("page", [README, DOCS / "tutorial.md"], ids=lambda page: page.stem)
 def test_examples_can_be_pasted_into_the_interactive_interpreter(page: Path) -> None:
-    """A blank line ends a block there, and a block ends with nothing else."""
+    """In the interpreter, a blank line ends a compound statement, and nothing else does."""
     console = Console()
     for block in programs(page.read_text("utf-8"), slow=False):
         waits = [console.push(line) for line in block.text.splitlines()]
@@ -67,7 +67,7 @@ def test_examples_can_be_pasted_into_the_interactive_interpreter(page: Path) -> 
 
 
 def anchors(page: Path) -> set[str]:
-    """Of the headings, as GitHub makes them."""
+    """Return the anchors of a page's headings, as GitHub generates them."""
     lines = page.read_text("utf-8").splitlines()
     headings = [line.lstrip("#").strip().lower() for line in lines if re.match("#+ ", line)]
     return {re.sub(r"[^\w\- ]", "", heading).replace(" ", "-") for heading in headings}
@@ -90,7 +90,7 @@ def test_links_resolve_and_every_page_is_reachable_from_readme() -> None:
 
 def test_prose_lines_fit_100_columns() -> None:
     for page in PAGES:
-        if page == reference.PAGE:  # signatures are as long as they are
+        if page == reference.PAGE:  # signatures are not wrapped
             continue
         shown = {
             line for block in blocks(page.read_text("utf-8")) for line in block.text.split("\n")

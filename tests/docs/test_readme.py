@@ -38,7 +38,7 @@ def test_remaining_commands_run_in_sequence(readme: str, tmp_path: Path) -> None
 
 
 def test_first_block_runs_the_demo_and_the_second_runs_the_tests(readme: str) -> None:
-    """Each works alone on a fresh machine, so each begins by making the environment."""
+    """Each block must work alone on a fresh machine, so each starts by creating the environment."""
     shown = [block.text for block in commands(readme)]
     assert shown[0].startswith("python3 -m venv .venv &&")
     assert "pip install ." in shown[0]
@@ -60,7 +60,7 @@ def test_readme_is_short(readme: str) -> None:
     assert len(readme.splitlines()) <= 170
 
 
-# --- The reader of pages itself ---------------------------------------------------------------
+# --- The page parser --------------------------------------------------------------------------
 
 SAMPLE = """\
 # Sample
