@@ -21,6 +21,8 @@ ENV DYNAMO_NODE_DRAIN_MS=8000
 USER 10001:10001
 WORKDIR /var/lib/dynamo
 EXPOSE 7001 7101 7201
+# The check ignores proxy settings, which Docker copies from its client into containers.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
-    CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:7201/healthz')"]
+    CMD ["python", "-c", "import urllib.request as r; \
+    r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7201/healthz')"]
 CMD ["dynamo", "node", "start"]

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
 
-from tests.support.pods import DEPLOY, compose
+from tests.support.pods import DEPLOY, compose, image_environment
 
 
 @pytest.mark.thorough
@@ -25,16 +27,60 @@ def test_the_statefulset_matches_the_kubernetes_schema(tmp_path: Path) -> None:
         assert (done.returncode == 0) == (file == good), done.stdout
 
 
-@pytest.mark.skipif(not shutil.which("docker-compose"), reason="docker-compose is not installed")
-def test_the_compose_file_gives_every_node_the_same_environment() -> None:
-    if subprocess.check_output(["docker-compose", "version", "--short"]).startswith(b"1."):
-        pytest.skip("the file needs Compose 2 or later")
-    argv = ["docker-compose", "-f", DEPLOY / "compose.yaml", "--profile", "five", "config"]
-    services = json.loads(subprocess.check_output([*argv, "--format", "json"]))["services"]
+@pytest.fixture
+def docker_compose() -> list[str]:
+    """The command that runs Compose 2 or later. Checking a file needs no container engine."""
+    installed = str(Path(sys.executable).with_name("docker-compose"))
+    for command in ([installed], ["docker", "compose"], ["docker-compose"]):
+        if shutil.which(command[0]):
+            done = subprocess.run(
+                [*command, "version", "--short"], capture_output=True, check=False
+            )
+            if done.returncode == 0 and not done.stdout.startswith(b"1."):
+                return command
+    pytest.skip("Docker Compose 2 or later is not installed")
+
+
+@pytest.mark.thorough
+def test_the_compose_file_is_valid_and_gives_every_node_the_same_environment(
+    docker_compose: list[str], tmp_path: Path
+) -> None:
+    good, bad = DEPLOY / "compose.yaml", tmp_path / "bad.yaml"
+    argv = [*docker_compose, "-f", good, "--profile", "five", "config", "--format", "json"]
+    services = json.loads(subprocess.check_output(argv))["services"]
     for number in range(5):
         node = services[f"dynamo-{number}"]
         assert node["hostname"] == f"dynamo-{number}"
-        assert node["environment"].items() <= compose().environment.items()
+        assert node["environment"] | image_environment() == compose().environment
+        assert Path(node["build"]["context"], node["build"]["dockerfile"]).is_file()
+    bad.write_text(good.read_text().replace("cap_drop", "cap_drops"))
+    done = subprocess.run([*docker_compose, "-f", bad, "config"], capture_output=True, check=False)
+    assert done.returncode != 0
+    assert b"cap_drops" in done.stderr
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+@pytest.mark.parametrize("status", [200, 503])
+def test_the_health_check_of_the_image_ignores_proxy_settings(status: int) -> None:
+    """Docker copies the proxy settings of its client into containers."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(status if self.path == "/healthz" else 404)
+            self.end_headers()
+
+    text = (DEPLOY / "Dockerfile").read_text().replace("\\\n", "")
+    (command,) = re.findall(r"^HEALTHCHECK .* CMD (.*)", text, re.M)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.timeout, address = 30, f"127.0.0.1:{server.server_port}"
+        command = command.replace(image_environment()["DYNAMO_NODE_METRICS"], address)
+        assert address in command
+        argv = [sys.executable, *json.loads(command)[1:]]
+        # A proxied request would have the whole URL as its path.
+        with subprocess.Popen(argv, env={"http_proxy": f"http://{address}"}) as check:
+            server.handle_request()
+    assert check.returncode == (status != 200)
 
 
 def test_the_systemd_unit_keeps_the_disk_failure_marker() -> None:
