@@ -21,6 +21,7 @@ DELIMITERS = ",\t;|"
 SAMPLE_ROWS = 100
 _DECLARED = re.compile(r'"?sep=(.)"?[\r\n]', re.IGNORECASE)  # Excel's optional first line
 _TOTAL = re.compile(r"\s*(grand |sub)?totals?:?\s*", re.IGNORECASE)
+_COMMA_NUMBER = re.compile(r"-?[0-9]+(\.[0-9]{3})*(,[0-9]{3})*,[0-9]+(\.[0-9]+)?")
 
 
 class _Layout(NamedTuple):
@@ -118,7 +119,7 @@ class Table:
     def _column_types(self) -> dict[str, str]:
         asked = dict(self._options.types)
         others = asked.pop("*", "text")
-        keys = [find_field(self.columns, name) for name in self._options.key]
+        keys = [find_field(self.columns, name) or "_id" for name in self._options.key]
         types = {name: others for name in self.columns if others != "auto" or name not in keys}
         for wanted, kind in asked.items():
             if (name := find_field(self.columns, wanted)) is None:
@@ -183,4 +184,6 @@ class Table:
                 typed[name] = cells.convert(text[name], kind, self._options.decimal_comma)
             except ValueError as error:
                 return Row(line, None, 0, f"column {name!r} is not of type {kind}", str(error))
+            if kind == "auto" and typed[name] is text[name] and _COMMA_NUMBER.fullmatch(text[name]):
+                warning = "a number with separators stays text (see --decimal-comma)"
         return Row(line, text | typed if typed else text, self._size, "", warning)

@@ -5,6 +5,7 @@ The converters raise one of `INVALID` for a malformed value.
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -16,6 +17,8 @@ PLAIN, MONGO, DYNAMODB, REDIS = "plain", "mongoexport", "dynamodb", "redis-dump"
 INVALID = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UUID_SUBTYPE = 4
+_OBJECT_ID = re.compile(r"ObjectId\(([0-9a-f]{24})\)")
+_BASE64_LINES = re.compile(r"([A-Za-z0-9+/]{60}\n)*[A-Za-z0-9+/=]{4,60}\n")
 _Converters = dict[str, Callable[[Any], object]]
 
 
@@ -63,6 +66,12 @@ def from_mongo(value: Any) -> Any:
     return {name: from_mongo(item) for name, item in value.items()}
 
 
+def from_mongo_cell(cell: Any) -> Any:
+    """Convert a cell from `mongoexport --type=csv`, so that an ObjectId reads as in JSON."""
+    found = _OBJECT_ID.fullmatch(cell) if type(cell) is str else None
+    return found[1] if found else from_mongo(cell)
+
+
 def _mongo_date(value: Any) -> object:
     try:
         if isinstance(value, str):
@@ -101,7 +110,8 @@ def from_dynamodb(fields: dict[str, Any]) -> dict[str, object]:
 
 def _item(fields: dict[str, Any]) -> dict[str, Any]:
     item = fields.get("Item")
-    return item if len(fields) == 1 and isinstance(item, dict) else fields
+    wrapped = isinstance(item, dict) and fields.keys() <= {"Item", "ConsumedCapacity"}
+    return fields["Item"] if wrapped else fields
 
 
 def _is_attribute(value: object) -> bool:
@@ -144,7 +154,44 @@ def from_redis(fields: dict[str, Any]) -> object:
     """Return the value of a redis-dump line. A sorted set becomes a dict of scores by member."""
     if fields["type"] not in _REDIS:
         raise ValueError(f"the type {fields['type']!r:.40} is not supported")
-    return _REDIS[fields["type"]](fields["value"])
+    value, size = fields["value"], fields.get("size")
+    # With --base64, "size" is still the length of the original string.
+    shorter = type(value) is str and type(size) is int and size < len(value)
+    if shorter and _BASE64_LINES.fullmatch(value):
+        return _text_or_bytes(b64decode(value))
+    return _REDIS[fields["type"]](value)
+
+
+def is_redis_entry(entry: object) -> bool:
+    """Whether a value is a member of the object that the npm package redis-dump writes."""
+    return isinstance(entry, dict) and "value" in entry and str(entry.get("type")) in _REDIS
+
+
+def redis_line(key: str, entry: dict[str, Any]) -> dict[str, Any]:
+    """Return such a member as a line of the Ruby gem."""
+    return {"key": key, "ttl": -1} | entry
+
+
+def with_bytes(value: Any) -> Any:
+    """Replace each string that has escaped, undecodable bytes with the original bytes."""
+    if type(value) is list:
+        return list(map(with_bytes, value))
+    if type(value) is dict:
+        return {with_bytes(name): with_bytes(item) for name, item in value.items()}
+    return _text_or_bytes(value.encode(errors="surrogateescape")) if type(value) is str else value
+
+
+def _text_or_bytes(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+def _scores(pairs: Any) -> dict[object, float]:
+    """The Ruby gem writes [member, score], and the npm package [score, member]."""
+    ordered = (x if isinstance(_list(x)[0], str | bytes) else x[::-1] for x in _list(pairs))
+    return {member: float(score) for member, score in ordered}
 
 
 _REDIS: _Converters = {
@@ -152,5 +199,5 @@ _REDIS: _Converters = {
     "list": _list,
     "hash": _only(dict),
     "set": lambda members: set(_list(members)),
-    "zset": lambda pairs: {member: float(score) for member, score in dict(pairs).items()},
+    "zset": _scores,
 }

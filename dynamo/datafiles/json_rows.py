@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 import msgspec
 
+from dynamo.datafiles import dialects
 from dynamo.datafiles.rows import DataFileError, Row, stop_at, too_long
 from dynamo.datafiles.source import Source, has_invalid_bytes
 from dynamo.storage.textfile import BOM
@@ -20,6 +22,11 @@ _EXPORTED = re.compile(r'\{"bucket":.{1,10000}?,"siblings":\[')
 SCAN_OUTPUT = re.compile(
     r'\s*\{\s*(?:"(?:Scanned)?Count"\s*:\s*\d+\s*,\s*)*"Items"\s*:\s*'
     r'(?=\[\s*(?:\{\s*"[^"]*"\s*:\s*\{\s*"[A-Z]{1,4}"|\]\s*,\s*"(?:Scanned)?Count"))'
+)
+_SCAN_OUTPUT_SIZE = 1_000  # characters that are enough to recognize it
+_REDIS_LINE = re.compile(r'\{"db":\d+,"key":"')
+_REDIS_OBJECT = re.compile(
+    r'\s*\{\s*"(?:[^"\\]|\\.)*"\s*:\s*\{\s*"type"\s*:\s*"(?:string|list|z?set|hash)"\s*,\s*"value"'
 )
 _BLANK = f" \t\r\n\f\v\x1a{BOM}"
 _TOKEN = re.compile(f"[^{_BLANK}]")
@@ -36,6 +43,9 @@ def _row(source: Source, line: int, text: str) -> Row:
         return Row(line, None, 0, "a value that cannot be stored", str(error))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         if has_invalid_bytes(text):
+            if _REDIS_LINE.match(text):  # redis-dump writes binary strings as they are
+                with suppress(ValueError, RecursionError):
+                    return Row(line, dialects.with_bytes(json.loads(text)), len(text))
             return source.misencoded(line)
         return Row(line, None, 0, "not JSON", _advice(text, str(error)))
 
@@ -109,10 +119,26 @@ def _is_cut(text: str) -> bool:
     return False
 
 
-class Document:
-    """Reads the elements of top-level arrays, and any other top-level values."""
+def is_redis_object(head: str) -> bool:
+    """Whether a file is one object of Redis entries, as the npm package redis-dump writes."""
+    if not _REDIS_OBJECT.match(head):
+        return False
+    try:
+        return all(map(dialects.is_redis_entry, _decode(head).values()))
+    except (msgspec.DecodeError, RecursionError):
+        return _is_cut(head)
 
-    def __init__(self, source: Source, limit: int) -> None:
+
+class Document:
+    """Reads the elements of top-level arrays, and any other top-level values.
+
+    With `redis`, reads the members of top-level objects instead. `has_more_pages` tells whether
+    the last DynamoDB scan stopped before the end of its table.
+    """
+
+    def __init__(self, source: Source, limit: int, redis: bool = False) -> None:
+        self.has_more_pages = False
+        self._redis = redis
         self._source = source
         self._limit = limit
         self._text = ""
@@ -122,28 +148,46 @@ class Document:
 
     def __iter__(self) -> Iterator[Row]:
         while token := self._peek():
-            if wrapper := SCAN_OUTPUT.match(self._text, self._at):
+            if len(self._text) - self._at < min(_SCAN_OUTPUT_SIZE, self._limit):
+                self._fill()
+            if self._redis and token == "{":
+                yield from self._sequence(self._redis_entry, "object", "}")
+            elif wrapper := SCAN_OUTPUT.match(self._text, self._at):
                 self._advance(wrapper.end())
-                yield from self._array()
+                yield from self._sequence(self._record, "array", "]")
                 # Parse the rest of the wrapper, which holds only statistics.
                 self._text, self._at = '{"Items":0' + self._text[self._at :], 0
-                self._record()
+                rest = self._record().value or {}
+                self.has_more_pages = bool(rest.get("NextToken") or rest.get("LastEvaluatedKey"))
             elif token == "[":
-                yield from self._array()
+                yield from self._sequence(self._record, "array", "]")
             else:
                 yield self._record()
 
-    def _array(self) -> Iterator[Row]:
+    def _sequence(self, element: Callable[[], Row], kind: str, end: str) -> Iterator[Row]:
         self._at += 1
-        while (token := self._peek()) != "]":
+        while (token := self._peek()) != end:
             if not token:
-                raise self._invalid("the array is not closed, so the file may be truncated")
-            yield self._record()
+                raise self._invalid(f"the {kind} is not closed, so the file may be truncated")
+            yield element()
             if (token := self._peek()) == ",":
                 self._at += 1
-            elif token not in ("]", ""):
-                raise self._invalid("expected a comma between the elements of the array")
+            elif token not in (end, ""):
+                raise self._invalid(f"expected a comma between the elements of the {kind}")
         self._at += 1
+
+    def _redis_entry(self) -> Row:
+        key = self._record()
+        if self._peek() != ":":
+            raise self._invalid("expected a colon after the key; the file may be truncated")
+        self._at += 1
+        self._peek()
+        row = self._record()
+        if key.problem or row.problem:
+            return key if key.problem else row
+        if type(row.value) is not dict:
+            return Row(key.line, None, 0, "not a Redis entry", "to read whole objects, use --key")
+        return row._replace(line=key.line, value=dialects.redis_line(key.value, row.value))
 
     def _record(self) -> Row:
         while True:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import IO
 
 from dynamo.datafiles.csv_rows import Table
-from dynamo.datafiles.json_rows import SCAN_OUTPUT, Document, line_rows
+from dynamo.datafiles.json_rows import SCAN_OUTPUT, Document, is_redis_object, line_rows
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row
 from dynamo.datafiles.source import Source
 
@@ -27,7 +27,8 @@ class Records:
     def __init__(self, stream: IO[bytes], options: ReadOptions, name: str = "") -> None:
         source = self._source = Source(stream, options.encoding)
         self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
-        self.format = options.format or _detect(source.head, name)
+        redis = options.key in ((), ("key",)) and is_redis_object(source.head)
+        self.format = options.format or ("json" if redis else _detect(source.head, name))
         self.is_empty = not source.head.strip()
         self.table: Table | None = None
         self._rows: Iterable[Row]
@@ -35,7 +36,7 @@ class Records:
             if self.format == "jsonl":
                 self._rows = line_rows(source, options.record_size_max)
             elif self.format == "json":
-                self._rows = Document(source, options.record_size_max)
+                self._rows = Document(source, options.record_size_max, redis)
             else:
                 self._rows = self.table = Table(source, options)
                 self.format = "tsv" if self.table.delimiter == "\t" else "csv"
@@ -48,6 +49,11 @@ class Records:
     def share(self) -> float | None:
         """The fraction of the file that has been read, or None for a pipe."""
         return self._source.position / self._bytes if self._bytes else None
+
+    @property
+    def has_more_pages(self) -> bool:
+        """Whether the file, once it is read, ends with an unfinished DynamoDB scan."""
+        return isinstance(self._rows, Document) and self._rows.has_more_pages
 
     @contextmanager
     def _decoding(self) -> Iterator[None]:

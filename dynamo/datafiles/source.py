@@ -22,6 +22,7 @@ _OTHER_FORMATS = (
     (rb"(?s).{257}ustar( +)?\x00", "a tar archive: unpack it"),
     (rb"REDIS\d{4}", "a Redis RDB snapshot: export the data with redis-dump"),
     (rb"\*\d+\r\n\$\d+\r\n", "a list of Redis commands: export the data with the redis-dump gem"),
+    (rb"(DEL|SET) {5}\S", "a list of Redis commands: export the data with redis-dump --json"),
     (rb"\$ion_1_0|\xe0\x01\x00\xea", "Amazon Ion: export the table as DynamoDB JSON"),
     (rb"PAR1\x15", "a Parquet file: convert it to CSV or JSON Lines"),
     (rb"SQLite format 3\x00", "an SQLite database: export a table as CSV"),

@@ -109,6 +109,33 @@ def test_cells_are_typed_only_on_request():
     assert values('1\t"x\n', columns=("a", "b"), no_quotes=True) == [{"a": "1", "b": '"x'}]
 
 
+def test_missing_value_markers_apply_only_to_columns_with_a_named_type():
+    data = "a,b,c,d,e\nNA,\\N,NULL,NA,NA\n"
+    types = {"a": "int", "b": "date", "c": "float", "d": "auto"}
+    assert values(data, types=types) == [{"a": None, "b": None, "c": None, "d": "NA", "e": "NA"}]
+
+
+@pytest.mark.parametrize("cell", ["1.5", "1.000", "inf"])
+def test_a_cell_that_may_not_be_whole_is_not_an_int(cell):
+    assert values(f"n\n{cell}\n", types={"n": "int"}) == ["column 'n' is not of type int"]
+
+
+@pytest.mark.parametrize("before_end", [1, 5, 20])
+def test_a_scan_page_may_start_at_the_end_of_a_chunk(before_end):
+    page = '{"Items": [{"id": {"S": "a"}}], "Count": 1}'
+    assert values(page.ljust(json_rows.CHUNK - before_end) + page) == [{"id": {"S": "a"}}] * 2
+
+
+def test_a_redis_object_is_read_one_entry_at_a_time():
+    entry = {"type": "string", "value": "x" * 1_000}
+    data = json.dumps({f'"{at}': entry for at in range(500)}, indent=1)
+    expected = [{"key": f'"{at}', "ttl": -1, **entry} for at in range(500)]
+    assert values(data, record_size_max=2_000) == expected
+    for end in (-1, -20, data.rindex('": {') + 1, data.rindex('": {') + 2):
+        with pytest.raises(DataFileError, match="may be truncated"):
+            rows(data[:end])
+
+
 @given(st.lists(st.dictionaries(st.text(), st.text() | st.integers() | st.none()) | st.integers()))
 def test_an_array_may_be_split_anywhere(items):
     with pytest.MonkeyPatch.context() as patch:

@@ -108,7 +108,7 @@ def import_(
         raise exits.Refused("stdin is a terminal: specify a FILE, or pipe lines into the command")
     reading = replace(reading, key=options.key or ("key",))
     with open_records(file, reading) as source, scratch_database() as scratch:
-        _check_columns(shell, source, reading)
+        _check_columns(shell, source, reading, bool(options.key))
         mapper = Mapper(name.encode(), options, source.table is not None)
         start = Place(from_line or 1, from_record or 1)
         run = _Run(shell, file, source, mapper)
@@ -116,7 +116,7 @@ def import_(
         return run.preview(intake) if dry_run else run.store(intake, start)
 
 
-def _check_columns(shell: Shell, source: Records, reading: ReadOptions) -> None:
+def _check_columns(shell: Shell, source: Records, reading: ReadOptions, key_given: bool) -> None:
     table = source.table
     if table is None:
         for_csv = reading.types or reading.columns or reading.delimiter or reading.lowercase_header
@@ -124,7 +124,7 @@ def _check_columns(shell: Shell, source: Records, reading: ReadOptions) -> None:
             raise click.UsageError("CSV options were given, but the file is JSON: see --format")
         return
     for key in reading.key if table.columns else ():
-        if find_field(table.columns, key) is None:
+        if find_field(table.columns, key) is None and (key_given or "_id" not in table.columns):
             raise DataFileError(
                 f"the file was read as {source.format.upper()}, but its header on line "
                 f"{table.header_line:,} has no column {key!r}. {field_list(table.columns)}",
@@ -215,6 +215,9 @@ class _Run:
             doubts.add(
                 f"no record has the field {name!r}", 1, 1, "check the spelling in the options"
             )
+        if self._source.has_more_pages:
+            advice = "the table may have more items; scan it without --limit or --max-items"
+            doubts.add("the DynamoDB scan is incomplete", 1, 1, advice)
         if shell.json:
             head = {"file": None if self._file == "-" else self._file, "lines": intake.read}
             warnings = {"warnings": doubts.as_json()} if doubts.counts else {}

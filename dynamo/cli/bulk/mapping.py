@@ -26,6 +26,7 @@ _SHORT_FORM = frozenset(("key", "value", "bucket", "ttl", "expires_ms"))
 _EXPORTED = frozenset(("key", "siblings", "bucket", "context", "expires_ms", "identical"))
 _REDIS = frozenset(("key", "value", "ttl", "db", "type", "size"))
 _EXPIRY_NAME = re.compile("ttl$|expir|time_?to_?live", re.IGNORECASE)
+_ROUNDED = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,21 +64,28 @@ class Mapper:
     def start(self, fields: dict[str, Any], warn: Warn) -> None:
         """Examine the first record of the file."""
         options = self._options
-        self.dialect = options.dialect or (
-            dialects.PLAIN if self._tabular else dialects.detect(fields)
-        )
+        self.dialect = options.dialect or self._detect(fields)
         self._first_db = fields.get("db")
         if self.dialect == dialects.MONGO and not self.key:
-            if options.dialect or not {"key", "value"} <= fields.keys():
+            names = set(map(str.lower, fields)) if self._tabular else fields.keys()
+            if options.dialect or not {"key", "value"} <= names:
                 self.key = ("_id",)
-            elif not isinstance(fields["_id"], dict):  # nothing shows that MongoDB wrote it
-                self.dialect = dialects.PLAIN
+            elif not self._tabular and not isinstance(fields["_id"], dict):
+                self.dialect = dialects.PLAIN  # nothing shows that MongoDB wrote it
         if not self.key and (options.value or options.group):
             self.key = ("key",)
         for wanted in self.key if self._tabular and not options.value else ():
             if (name := find_field(fields, wanted)) not in (wanted, None):
                 advice = "field names keep the case of the header; see --lowercase-header"
                 warn(f"the key column is spelled {name!r}", advice)
+
+    def _detect(self, fields: dict[str, Any]) -> str:
+        if not self._tabular:
+            return dialects.detect(fields)
+        has_key = self.key or find_field(fields, "key")
+        cell = fields.get("_id")
+        is_mongo = cell is not None and (not has_key or dialects.from_mongo_cell(cell) != cell)
+        return dialects.MONGO if is_mongo else dialects.PLAIN
 
     def selects(self, fields: Any) -> bool:
         """Whether a record is in the chosen Redis database."""
@@ -105,6 +113,7 @@ class Mapper:
                 fields = {names.get(name, name): cell for name, cell in fields.items()}
                 if fields.get("bucket") == "":
                     del fields["bucket"]
+                _check_key_cell(fields.get("key"), warn)
             record = self._key_value(fields, converted or self._tabular, warn)
             if record.plain and not options.ttl_field:
                 ttl = fields.get("ttl")
@@ -135,7 +144,8 @@ class Mapper:
     def _converted(self, fields: dict[str, Any], warn: Warn) -> dict[str, Any]:
         try:
             if self.dialect == dialects.MONGO:
-                return {name: dialects.from_mongo(value) for name, value in fields.items()}
+                convert = dialects.from_mongo_cell if self._tabular else dialects.from_mongo
+                return {name: convert(value) for name, value in fields.items()}
             if self.dialect == dialects.DYNAMODB:
                 return dialects.from_dynamodb(fields)
             if self._options.redis_db is None and fields.get("db") != self._first_db:
@@ -173,8 +183,8 @@ class Mapper:
         """Map a record whose key fields were named."""
         options = self._options
         parts = [_required(fields, name, "key") for name in self.key]
-        if self._tabular and any(type(x) is str and x != x.strip() for x in parts):
-            warn("a key with surrounding spaces", "the spaces are part of the stored key")
+        for part in parts if self._tabular else ():
+            _check_key_cell(part, warn)
         prefix = options.key_prefix.encode()
         if options.group is None:
             full = full_key(self._bucket, prefix + b":".join(map(_key_bytes, parts)))
@@ -226,6 +236,16 @@ class Mapper:
         if not seconds:
             warn("a ttl of 0", "the value is stored without an expiry of its own")
         return math.ceil(seconds * 1000)
+
+
+def _check_key_cell(cell: object, warn: Warn) -> None:
+    if type(cell) is not str:
+        return
+    if cell != cell.strip():
+        warn("a key with surrounding spaces", "the spaces are part of the stored key")
+    elif "E+" in cell and _ROUNDED.fullmatch(cell):
+        advice = "a spreadsheet may have dropped digits; format the column as text and save again"
+        warn("a key in scientific notation", advice)
 
 
 def _cause(error: Exception) -> str:

@@ -216,7 +216,9 @@ def grouped(bucket: bytes, group: bytes, sort: Any) -> bytes:
 
 
 def bytes_of(name: Any) -> bytes:
-    """Return a key or bucket name that is given as text or {"b64": ...}. Raises BadLine."""
+    """Return a key or bucket name given as text, bytes or {"b64": ...}. Raises BadLine."""
+    if isinstance(name, bytes):
+        return name
     try:
         return name.encode() if isinstance(name, str) else b64decode(name["b64"], validate=True)
     except (TypeError, KeyError, ValueError):
