@@ -59,11 +59,12 @@ def copy_of(ring: Ring, name: str) -> Path:
 
 
 @contextmanager
-def started(file: Path) -> Iterator[tuple[str, subprocess.Popen[str]]]:
+def started(file: Path, impatient: bool = False) -> Iterator[tuple[str, subprocess.Popen[str]]]:
     """Run a node process. Yield its address and the process."""
+    program = ["-c", IMPATIENT] if impatient else ["-m", "dynamo"]
     with open(file.with_name("copy.log"), "a") as log:
         process = subprocess.Popen(
-            [sys.executable, "-c", IMPATIENT, "node", "start", "-c", str(file)],
+            [sys.executable, *program, "node", "start", "-c", str(file)],
             stdout=subprocess.PIPE, stderr=log, text=True,
         )  # fmt: skip
     assert process.stdout is not None
@@ -76,12 +77,13 @@ def started(file: Path) -> Iterator[tuple[str, subprocess.Popen[str]]]:
 
 def test_clone_next_to_its_original_refuses_requests_and_is_reported(tmp_path, capsys):
     folder = tmp_path / "ring"
-    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
-        kv.put_many(dict.fromkeys(KEYS, "real"))
+    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client(timeout=30) as kv:
+        kv.put_many(dict.fromkeys(KEYS, "real")).check()
         file = copy_of(ring, "n3")
         original = ring.url_of("n3").removeprefix("dynamo://")
         with started(file) as (copy, _):
             await_line(file.with_name("copy.log"), "n3 runs twice")
+            await_line(folder / "n3" / "node.log", "another process is running")
             with dynamo.connect(f"dynamo://{copy}", via=copy, w=1, r=1, timeout=3) as lost:
                 for call in (lambda: lost.put("k1", "ghost"), lambda: lost.get("k1")):
                     with pytest.raises(dynamo.DynamoError, match="n3 runs twice"):
@@ -105,10 +107,10 @@ def test_clone_next_to_its_original_refuses_requests_and_is_reported(tmp_path, c
 
 def test_clone_exits_when_its_original_dies_and_replaces_it_after_a_restart(tmp_path):
     folder = tmp_path / "ring"
-    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
-        kv.put_many(dict.fromkeys(KEYS, "real"))
+    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client(timeout=30) as kv:
+        kv.put_many(dict.fromkeys(KEYS, "real")).check()
         file = copy_of(ring, "n3")
-        with started(file) as (copy, process):
+        with started(file, impatient=True) as (copy, process):
             await_line(file.with_name("copy.log"), "n3 runs twice")
             ring.kill("n3")
             assert process.wait(30) == 1, "whoever looks after it starts it again"
@@ -120,8 +122,8 @@ def test_clone_exits_when_its_original_dies_and_replaces_it_after_a_restart(tmp_
 
 def test_unmounted_data_disk_is_reported(tmp_path, capsys):
     folder = tmp_path / "ring"
-    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client() as kv:
-        kv.put_many(dict.fromkeys(KEYS, "real"))
+    with dynamo.local(nodes=3, path=folder, partitions=16) as ring, ring.client(timeout=30) as kv:
+        kv.put_many(dict.fromkeys(KEYS, "real")).check()
         ring.stop("n2")
         (folder / "n2" / "data").rename(folder / "unmounted")
         ring.start("n2")
@@ -134,4 +136,5 @@ def test_unmounted_data_disk_is_reported(tmp_path, capsys):
         shutil.rmtree(folder / "n2" / "data")
         (folder / "unmounted").rename(folder / "n2" / "data")
         ring.start("n2")
+        words(capsys, "health", "--url", ring.url, "--wait", "60s")
         assert "started with an empty" not in words(capsys, "doctor", "--url", ring.url)

@@ -27,6 +27,7 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring, local
 from dynamo.server.admin import Admin
 from dynamo.storage import rocks, runs
@@ -37,7 +38,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
 KINDS = ("wiped", "an older copy", "an older copy, untold")
 WORKERS, KEYS = 4, 12
 REST_S = 60.0
-AGE_S = 3.0  # age of the copy; rollback heartbeats are sent once a second here
+HEARTBEATS = 3  # the age of a copy; there is about one a second here
 ABSENT = "absent"
 
 
@@ -133,6 +134,21 @@ def older_copy(ring: Ring, name: str, folder: Path) -> Path:
     return folder / name / "data"
 
 
+def status(ring: Ring, name: str) -> dict[str, Any]:
+    return ring._ask_status([name], REST_S)[name]
+
+
+def await_heartbeats(ring: Ring, name: str) -> None:
+    """Wait until the node has raised its boot number, by which peers recognize an older disk."""
+    seen = set()
+
+    def advanced() -> bool:
+        seen.add(status(ring, name)["boot"])
+        return len(seen) > HEARTBEATS
+
+    assert until(advanced, REST_S), seen
+
+
 def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
     """Kill a node, and restart it with an empty or restored directory."""
     data = ring.path / name / "data"
@@ -163,13 +179,14 @@ def rounds(count: int, kind: str, folder: Path) -> str:
             for _ in range(count):
                 name = rng.choice(ring.nodes)
                 copy = older_copy(ring, name, folder / "copy")
-                time.sleep(AGE_S)
+                await_heartbeats(ring, name)
                 began = time.monotonic()
                 lose(ring, name, kind, copy)
                 ring.wait_converged(REST_S)
                 took.append(time.monotonic() - began)
-                noticed += ring._ask_status([name], 5.0)[name]["stats"].get("rolled_back", 0)
+                noticed += status(ring, name)["stats"].get("rolled_back", 0)
                 assert load.wrong == []
+            until(lambda: load.writes > 50 * count, REST_S)
             load.stop()
         ring.wait_converged(REST_S)
         load.check()

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo.embedded.pidfile import until
 from dynamo.server.keyring import new_pair, write_key
 from dynamo.storage.secretfile import read_client_key
 from tests.support import ROOT
@@ -230,11 +231,11 @@ def test_connection_of_a_vanished_client_is_closed(machines: Machines) -> None:
     assert client(0, "for i in range(16): kv[str(i)] = b'x' * 900_000").wait() == 0
     reader = client(4, "while True: kv.get_many(map(str, range(16)))")
     try:
-        time.sleep(3)
+        assert until(lambda: connections() > 0, 60)
+        time.sleep(3)  # let responses be in flight when the link goes down
         assert connections() > 0
         ip("-n", machines.names[0], "link", "set", "port4", "down")
-        time.sleep(10)
-        assert connections() == 0
+        assert until(lambda: connections() == 0, 30)
     finally:
         reader.kill()
         reader.wait()

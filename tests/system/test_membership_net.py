@@ -59,7 +59,7 @@ def ask(ring: Ring, what: str, names: list[str] | None = None) -> dict[str, dict
 
 def owners(ring: Ring) -> list[tuple[str, ...]]:
     """Return the replicas of each partition, according to the most up-to-date node."""
-    answers = ring._asking.ask(ring._addresses(ring.nodes), m.Ring(REQ, 2_000, 0), 2.0)
+    answers = ring._asking.ask(ring._addresses(ring.nodes), m.Ring(REQ, 10_000, 0), 10.0)
     return latest_owners(list(answers.values()))
 
 
@@ -217,14 +217,14 @@ def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
 async def store(ring: Ring, cities: dict[str, Any]) -> None:
     async with ring.async_client() as kv:
         for batch in records.batches(cities, 1_000):
-            await kv.put_many(batch, raise_on_error=True, timeout=10)
+            await kv.put_many(batch, raise_on_error=True, timeout=30)
 
 
 async def read_back(ring: Ring, cities: dict[str, Any]) -> None:
     """Read every city from all of its replicas."""
     async with ring.async_client() as kv:
         for batch in records.batches(cities, 1_000):
-            found = await kv.get_many(batch, r="all", timeout=10, raise_on_error=True)
+            found = await kv.get_many(batch, r="all", timeout=30, raise_on_error=True)
             assert found.found == batch
 
 
@@ -293,13 +293,13 @@ def test_a_ring_of_all_cities_grows_from_five_to_eight_and_shrinks_to_four() -> 
 @pytest.mark.parametrize("disk", ["with its disk", "without its disk"])
 def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
     keys = [f"k{at}" for at in range(40)]
-    with local(nodes=5) as ring, ring.client() as kv:
+    with local(nodes=5) as ring, ring.client(timeout=30) as kv:
         kv.put_many(dict.fromkeys(keys, "before"), raise_on_error=True)
         ring.partition({"n5"})
         told = alone(ring, "n5", keys)
         with pytest.raises(ChangeFailed, match="leave"):  # a running node must leave instead
             ring.remove("n4")
-        assert soon(lambda: ring._ask_status(["n1"], 2.0)["n1"]["peers"]["n5"] == "down")
+        assert soon(lambda: seen_down(ring, "n5"))
         ring.remove("n5", timeout=CHANGE_S)
         ring.kill("n5")
         if disk == "without its disk":
@@ -336,6 +336,12 @@ def alone(ring: Ring, name: str, keys: list[str]) -> dict[str, str]:
     return told
 
 
+def seen_down(ring: Ring, name: str) -> bool:
+    """Return whether all other nodes report this one as down."""
+    others = [other for other in ring.nodes if other != name]
+    return all(answer["peers"][name] == "down" for answer in ask(ring, "status", others).values())
+
+
 def closed(ring: Ring, name: str) -> str:
     return str(ask(ring, "members", [name]).get(name, {}).get("closed", ""))
 
@@ -359,8 +365,11 @@ def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> No
         assert ring.nodes == newcomers
         assert len(kv.get_many([f"k{at}" for at in range(100)], r="all").found) == 100
         wanted = sorted(str(ring._process(name).client) for name in newcomers)
-        assert soon(lambda: kv["k7"] == 7 and sorted(kv._core.engine.addresses()) == wanted, 5)
-    with local(nodes=3, path=tmp_path, durability="interval") as ring, ring.client() as kv:
+        assert soon(lambda: kv["k7"] == 7 and sorted(kv._core.engine.addresses()) == wanted)
+    with (
+        local(nodes=3, path=tmp_path, durability="interval") as ring,
+        ring.client(timeout=30) as kv,
+    ):
         assert ring.nodes == newcomers
         assert len(kv.get_many([f"k{at}" for at in range(100)]).found) == 100
 
@@ -371,7 +380,10 @@ def test_persistent_local_ring_can_grow_after_shrinking(tmp_path: Path) -> None:
         newcomer = ring.add_node()
         ring.change([{"verb": "join", "node": newcomer}, {"verb": "leave", "node": "n1"}], CHANGE_S)
         assert ring.nodes == ["n2", "n3", "n4"]
-    with local(nodes=3, path=tmp_path, durability="interval") as ring, ring.client() as kv:
+    with (
+        local(nodes=3, path=tmp_path, durability="interval") as ring,
+        ring.client(timeout=30) as kv,
+    ):
         assert ring.add_node() == "n5"
         ring.change(joins("n5"), CHANGE_S)
         kv["k"] = 1

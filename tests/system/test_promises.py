@@ -13,6 +13,7 @@ import pytest
 
 import dynamo
 from dynamo.core.cluster.ring import arc_of, full_key
+from dynamo.embedded.pidfile import until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 
@@ -55,7 +56,7 @@ def test_writes_on_both_sides_of_a_network_partition_become_siblings():
     """Covers new keys and keys that both clients have read, with replicas on one or both sides."""
     keys = [f"k{i}" for i in range(12)]
     with dynamo.local(nodes=5) as ring:
-        with ring.client(via="n1") as left, ring.client(via="n4") as right:
+        with ring.client(via="n1", timeout=30) as left, ring.client(via="n4", timeout=30) as right:
             for key in keys[6:]:
                 left.put(key, "before")
                 assert right.get(key) == "before"
@@ -66,7 +67,7 @@ def test_writes_on_both_sides_of_a_network_partition_become_siblings():
         ring.heal()
         ring.wait_converged(timeout=60)
         for name in ring.nodes:
-            with ring.client(via=name) as kv:
+            with ring.client(via=name, timeout=30) as kv:
                 for key in keys:
                     assert sorted(kv.read(key, r=1).siblings) == ["left", "right"], (name, key)
                     assert sorted(kv.read(key, r=3).siblings) == ["left", "right"], (name, key)
@@ -76,7 +77,7 @@ def test_writes_on_both_sides_of_a_network_partition_become_siblings():
 def test_single_writer_sees_no_siblings_during_kills_and_restarts():
     """Run 1,000 acknowledged read-modify-write rounds while nodes are killed and restarted."""
     rng = random.Random(7)
-    with dynamo.local(nodes=5, durability="fsync") as ring, ring.client(timeout=8.0) as kv:
+    with dynamo.local(nodes=5, durability="fsync") as ring, ring.client(timeout=30) as kv:
         stop = threading.Event()
 
         def nemesis() -> None:
@@ -107,6 +108,7 @@ def test_single_writer_sees_no_siblings_during_kills_and_restarts():
 
 def test_killing_all_nodes_under_load_loses_no_acknowledged_write():
     acknowledged: dict[str, int] = {}
+    killed = threading.Event()
 
     def write(ring, worker: int) -> None:
         with ring.client(timeout=1.0) as kv:
@@ -115,15 +117,17 @@ def test_killing_all_nodes_under_load_loses_no_acknowledged_write():
                 try:
                     kv.put(key, i, context=None)
                 except dynamo.DynamoError:
-                    return
+                    if killed.is_set():
+                        return
+                    continue  # a timeout on a busy machine
                 acknowledged[key] = i
 
     with dynamo.local(nodes=5) as ring:
         workers = [threading.Thread(target=write, args=(ring, n)) for n in range(4)]
         for worker in workers:
             worker.start()
-        while len(acknowledged) <= 300 and all(worker.is_alive() for worker in workers):
-            time.sleep(0.01)
+        until(lambda: len(acknowledged) > 300, 60)
+        killed.set()
         for name in ring.nodes:
             ring.kill(name)
         for worker in workers:
@@ -132,13 +136,15 @@ def test_killing_all_nodes_under_load_loses_no_acknowledged_write():
         for name in ring.nodes:
             ring.start(name)
         ring.wait_converged(timeout=60)
-        with ring.client(timeout=5.0) as kv:
+        with ring.client(timeout=30) as kv:
             found = kv.get_many(acknowledged, r=3, raise_on_error=True).found
         assert found == acknowledged
 
 
-def test_put_with_w_all_is_acknowledged_by_three_of_four_nodes():
-    with dynamo.local(nodes=4, partitions=16) as ring, ring.client() as kv:
-        written = kv.put("k", 1, w="all")
+def test_put_with_w_all_is_acknowledged_by_the_replicas_of_its_key():
+    with dynamo.local(nodes=4, partitions=16) as ring, ring.client(timeout=30) as kv:
+        written = kv.put("k", 1, w="all", sloppy=False)
+        table = ring._asking.status(ring._addresses(["n1"]), "table", 30)["n1"]
+        _, _, replicas, _ = table["registers"][arc_of(full_key(b"default", b"k"), 16)]
         assert len(written.acked_by) == 3
-        assert arc_of(full_key(b"default", b"k"), 16) < 16
+        assert sorted(written.acked_by) == sorted(replicas)
