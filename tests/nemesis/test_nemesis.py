@@ -6,13 +6,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from dynamo.embedded.pidfile import until
 from tests.nemesis import __main__ as console
 from tests.nemesis import mixes
 from tests.nemesis.faults import cut
@@ -216,7 +216,7 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
         [sys.executable, "-m", "tests.nemesis", "run", "--mix", "pause,kill"], cwd=ROOT, env=told,
         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
     )  # fmt: skip
-    time.sleep(12)
+    assert until(lambda: any(tmp_path.glob("nemesis-*/events.log")), 60), "no fault has begun"
     assert mentioning(tmp_path)
     running.send_signal(signal.SIGINT)
     assert running.wait(60) == 130

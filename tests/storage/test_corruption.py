@@ -36,6 +36,7 @@ import dynamo
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.embedded.pidfile import until
 from dynamo.storage import StoreError, database, repairing, rocks, runs
 from dynamo.storage.directory import open_database
 from dynamo.storage.offline import Remains
@@ -401,6 +402,7 @@ def disguise(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from killed stores
+@pytest.mark.timeout(300)
 def test_corrupt_data_is_never_returned_or_replicated(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -614,6 +616,7 @@ class Clients:
 
 
 @pytest.mark.net
+@pytest.mark.timeout(300)
 def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> None:
     path = tmp_path / "ring"
     known = {f"key{number}": 0 for number in range(3_000)}
@@ -632,9 +635,10 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
         pids = {name: ring._process(name).pid for name in ring.nodes}
         with Clients(ring, known) as clients:
             assert main(["repair", "--read", "--url", ring.url, "--timeout", "60"]) == 0
-            time.sleep(2)
+            enough = clients.done + 100  # more operations after the repair
+            until(lambda: clients.wrong or clients.done > enough, 60)
         assert clients.wrong == []
-        assert clients.done > 100
+        assert clients.done > enough
         ring.wait_converged(timeout=60)
         assert pids == {name: ring._process(name).pid for name in ring.nodes}
         assert all(ring._process(name).running for name in ring.nodes)

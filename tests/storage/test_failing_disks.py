@@ -458,7 +458,7 @@ class Node:
         process = subprocess.Popen(command, **pipes)
         try:
             assert '"ready": true' in process.stdout.readline()
-            with dynamo.connect(self.url, timeout=2) as kv:
+            with dynamo.connect(self.url, timeout=30) as kv:
                 yield process, kv
         finally:
             process.kill()
@@ -473,9 +473,11 @@ def test_node_exits_with_a_message_on_io_errors_and_restarts_with_all_data(
     taken = []
     with node.serving() as (process, kv):
         fail_tables(place, "write")
-        with contextlib.suppress(dynamo.DynamoError):
-            for number in range(1000):
-                kv[f"{number}"] = value_of(number)
+        for number in range(1000):
+            if process.poll() is not None:
+                break
+            with contextlib.suppress(dynamo.DynamoError):  # the node is exiting, or just slow
+                kv.put(f"{number}", value_of(number), timeout=2)
                 taken.append(number)
         _, said = process.communicate(timeout=30)
         assert (process.returncode, "Traceback" in said) == (1, False)
