@@ -31,7 +31,8 @@ from dynamo.sim.campaigns.hunt import JUDGED, Hunt
 from dynamo.sim.runs.profiles import PROFILES, short
 from dynamo.sim.zoo import needs
 
-pytestmark = pytest.mark.thorough
+# A test may wait for a pool that is still working on earlier bugs.
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 TRIED_MAX = 100  # seeds; one in ten would do
 # Bugs that need many seeds: together they take a third as long as all the others.

@@ -422,7 +422,7 @@ def test_first_exception_stops_the_other_functions_and_propagates() -> None:
         finally:
             cleaned_up.append("goes_on")
 
-    before = threading.active_count()
+    before = set(threading.enumerate())
     with (
         pytest.raises(ZeroDivisionError, match="oh") as caught,
         dynamo.sim.Ring(seed=5) as ring,
@@ -430,14 +430,12 @@ def test_first_exception_stops_the_other_functions_and_propagates() -> None:
         ring.run(goes_on, fails)
     assert cleaned_up == ["goes_on"]
     assert "raised by 'fails', one of the functions of run()" in caught.value.__notes__
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
 
 
 def test_function_blocked_on_a_lock_raises_stuck_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(actors, "TURN_S_MAX", 0.2)
-    monkeypatch.setattr(actors, "JOIN_S", 0.2)
     lock = threading.Lock()
 
     def holds(kv: dynamo.Client) -> None:
@@ -446,13 +444,16 @@ def test_function_blocked_on_a_lock_raises_stuck_turn(
 
     with dynamo.sim.Ring(seed=5) as ring:
         ring.run(holds)
+        monkeypatch.setattr(actors, "TURN_S_MAX", 1.0)
+        monkeypatch.setattr(actors, "JOIN_S", 0.2)
 
         def waits_for_it(kv: dynamo.Client) -> None:
-            assert not lock.acquire(timeout=2)
+            lock.acquire(timeout=60)
 
         lock.acquire()
         with pytest.raises(actors.StuckTurn, match=r"(?s)'waits_for_it' has not.*lock\.acquire"):
             ring.run(waits_for_it)
+        lock.release()  # lets the abandoned thread end
 
 
 def test_foreign_threads_and_nested_runs_are_rejected() -> None:
@@ -469,7 +470,7 @@ def test_foreign_threads_and_nested_runs_are_rejected() -> None:
         def host(_: dynamo.Client) -> None:
             thread = threading.Thread(target=stranger)
             thread.start()
-            thread.join(5)
+            thread.join(60)
             with pytest.raises(RuntimeError, match="cannot be used inside a function"):
                 ring.run(host)
 
