@@ -35,6 +35,7 @@ from dynamo.client import errors
 from dynamo.client.causality.context import Context
 from dynamo.core.cluster.ring import Member, Table, full_key
 from dynamo.server.config import Address, ConfigError
+from tests.support.stalls import ignore_stalls
 
 NOBODY = "dynamo://127.0.0.1:9"
 
@@ -198,14 +199,20 @@ def test_every_error_has_one_exit_code(error: BaseException, code: int) -> None:
 
 
 @pytest.mark.parametrize("argv", [["get", "k"], ["put", "k", "v"], ["status"], ["explain", "k"]])
-def test_unreachable_ring_exits_3(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_ring_exits_3(
+    argv: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ignore_stalls(monkeypatch)
     assert main([*argv, "--url", NOBODY, "--timeout", "150ms"]) == exits.UNREACHABLE
     out, err = capsys.readouterr()
     assert out == ""
     assert "127.0.0.1:9" in err
 
 
-def test_an_error_with_json_is_one_object_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_error_with_json_is_one_object_on_stderr(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ignore_stalls(monkeypatch)
     argv = ["get", "k", "--url", NOBODY, "--timeout", "150ms", "--json"]
     assert main(argv) == exits.UNREACHABLE
     out, err = capsys.readouterr()

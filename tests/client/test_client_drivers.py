@@ -24,6 +24,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
 from tests.support.client_fakes import FakeRing, failed, ring_is, silent
+from tests.support.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 
@@ -264,7 +265,8 @@ def test_deadline_block_spans_calls_and_cannot_be_extended() -> None:
             dynamo.deadline(0)
 
 
-def test_connection_error_lists_each_unreachable_seed() -> None:
+def test_connection_error_lists_each_unreachable_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    ignore_stalls(monkeypatch)
     with socket.socket() as taken:  # bound and not listening: connections are refused
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"

@@ -35,6 +35,7 @@ from dynamo.server.loop import Server
 from dynamo.server.peers import Peers
 from dynamo.storage import names
 from tests.support.client_fakes import FakeRing, ring_is
+from tests.support.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 
@@ -72,6 +73,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     made = Resolver()
     monkeypatch.setattr(socket, "getaddrinfo", made.getaddrinfo)
     monkeypatch.setattr(names, "_of_process", [])
+    ignore_stalls(monkeypatch)
     yield made
     made.released.set()
 
