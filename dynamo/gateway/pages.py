@@ -7,12 +7,14 @@ from collections.abc import AsyncIterator
 from hashlib import blake2b
 from typing import Any
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from dynamo.client.calls.ranges import encoded, span_of
 from dynamo.client.calls.results import Entry
 from dynamo.client.causality.context import from_text, to_text
 from dynamo.core.base import sort_keys
+from dynamo.core.base.messages import Span
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import limits, schemas, values
 from dynamo.gateway.call import Call
@@ -99,34 +101,40 @@ class _Range:
         return page
 
     async def watch(self, page: Page, changed: Changed) -> Page:
-        """Reread the page whenever the group's watch reports a state that the page lacks.
+        while not changed(page):
+            page = await self._next(page)
+        return page
+
+    async def _next(self, known: Page) -> Page:
+        """Watch the keys that a page spans, and reread it when they differ from it.
 
         The watch starts after the page was read, so it never reports a key that was deleted in
         between. The page is therefore also reread periodically until the two agree.
         """
         states, now = self._call.view.watch(), asyncio.get_running_loop().time
+        states._watcher.span = self._span_of(known)
         seen: dict[SortKey, str] = {}
         agreed, due = False, now() + RECHECK_S
-        while not changed(page):
-            agreed = agreed or seen == page.etags
+        while True:
+            agreed = agreed or seen == known.etags
             entry = await states.poll(None if agreed else max(due - now(), 0.001))
             reread = not agreed and now() >= due
-            if entry is not None and self._affects(page, entry.key):
+            if entry is not None:
                 seen.pop(entry.key, None)
                 seen |= {entry.key: entry.etag} if entry.exists else {}
-                reread |= seen.get(entry.key) != page.etags.get(entry.key)
+                reread |= seen.get(entry.key) != known.etags.get(entry.key)
             if reread:
-                page = await self.read()
+                if (page := await self.read()).etags != known.etags:
+                    return page
                 agreed, due = False, now() + RECHECK_S
-        return page
 
-    def _affects(self, page: Page, key: SortKey) -> bool:
-        span, raw = self._span, encoded(key)
-        if page.last is not None:
-            last = encoded(page.last)
-            if raw < last if span.reverse else raw > last:
-                return False
-        return span.low <= raw < span.high
+    def _span_of(self, page: Page) -> Span:
+        """Return the selected keys, without those beyond a full page."""
+        if page.last is None:
+            return self._span
+        if self._span.reverse:
+            return replace(self._span, low=encoded(page.last))
+        return replace(self._span, high=encoded(page.last) + b"\0")
 
 
 def _cursor_key(cursor: bytes) -> SortKey | None:

@@ -6,6 +6,8 @@ from http.client import HTTPConnection
 
 import pytest
 
+from dynamo.client.protocol.outcomes import shown_key
+from dynamo.client.watching.watcher import Watcher
 from dynamo.gateway import limits, pages
 from tests.support.gateway import Api, cause, gateway_for, running, until
 
@@ -62,6 +64,26 @@ def test_a_range_is_returned_when_one_of_its_own_keys_changes(polled, kv):
     assert after(lambda: [group.put(key, "new") for key in (5, 0, 3)]) == [(4, "old"), (3, "new")]
     assert after(lambda: group.delete(4)) == [(3, "new"), (2, "old")]
     assert after(lambda: group.put(4, "back")) == [(4, "back"), (3, "new")]
+
+
+@pytest.mark.parametrize(("reverse", "spanned"), [("false", {0, 1}), ("true", {8, 9})])
+def test_a_wait_on_a_page_reads_no_other_keys(polled, kv, monkeypatch, reverse, spanned):
+    group, read, accept = kv.group("g"), set(), Watcher._accept
+    group.put_many(dict.fromkeys(range(10), "old")).check()
+
+    def record(watcher, found):
+        read.add(shown_key(found.full))
+        accept(watcher, found)
+
+    def change():
+        until(lambda: read >= spanned)
+        for key in range(2, 8):
+            group[key] = "new"
+        group[1 if 1 in spanned else 8] = "new"
+
+    monkeypatch.setattr(Watcher, "_accept", record)
+    assert polled(f"/groups/g/keys?limit=2&reverse={reverse}", change).status == 200
+    assert read == spanned
 
 
 def test_a_key_deleted_before_the_group_watch_starts_is_noticed(api, kv, monkeypatch):
