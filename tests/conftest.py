@@ -1,13 +1,13 @@
-"""The tests run against this checkout, in this process and in every process they start.
+"""Test selection and process-wide setup.
 
-    python -m pytest                  what shows in some minutes whether all works
-    python -m pytest --thorough       the others, marked `thorough`; `.ci/run` does both
-    python -m pytest tests/test_X.py  all of a file
-    python -m pytest -m slow          what takes too long for either
+    python -m pytest                  the quick tests, in about five minutes
+    python -m pytest --thorough       the tests marked `thorough`; `.ci/run` runs both sets
+    python -m pytest tests/test_X.py  the quick and thorough tests of one file
+    python -m pytest -m slow          long campaigns
 
-README installs the package before it runs the tests, and an installed copy goes stale with the
-next edit; node processes would import the copy. So the checkout comes first on the path here and,
-by PYTHONPATH, in children.
+The README's command installs the package before it runs the tests, and that copy is out of date
+after the next edit. The checkout therefore comes first on the import path, here and, through
+PYTHONPATH, in child processes.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import signal
 import sys
 from pathlib import Path
 
+import hypothesis
 import pytest
 
 ROOT = str(Path(__file__).resolve().parent.parent)
@@ -37,6 +38,15 @@ for _number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
         _is_ctrl_c = _number == signal.SIGINT  # some tests interrupt this process
         signal.signal(_number, signal.default_int_handler if _is_ctrl_c else lambda *_: None)
 
+# Property tests generate the same examples in every run, and no example has a time limit.
+hypothesis.settings.register_profile(
+    "seeded",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
+hypothesis.settings.load_profile("seeded")
+
 import dynamo  # noqa: E402
 
 # Blocked by its installed name in setup.cfg: a copy of `dynamo` would be imported before this file
@@ -48,7 +58,7 @@ assert Path(dynamo.__file__).resolve().is_relative_to(ROOT), f"not the checkout:
 
 @pytest.fixture(autouse=True)
 def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A command that is told no ring does not look for those that others run on this machine."""
+    """Keep commands without a URL from discovering unrelated rings on this machine."""
     monkeypatch.setattr("dynamo.cli.common.nearby.PORTS", ())
 
 
@@ -76,7 +86,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Which tests run, which seeds of the simulator `test_sim.py` runs, how long clients soak."""
+    """Add the options that select tests, simulator seeds and the length of the soak test."""
     parser.addoption(
         "--thorough", action="store_true", help="run the tests that a plain run leaves out"
     )
