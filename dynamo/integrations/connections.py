@@ -20,9 +20,8 @@ from dynamo.client.origin import Lineage, after_atexit, freed_in_children
 # A bucket, a URL or a directory. None selects DYNAMO_URL.
 Store = Bucket[Any] | str | os.PathLike[str] | None
 
-DIRECTORY_TIMEOUT_S = (
-    10  # a directory takes no options, and its node has no replica to fail over to
-)
+# A directory takes no options, and its node has no replica to fail over to.
+DIRECTORY_TIMEOUT_S = 10
 
 _lock = freed_in_children(threading.RLock())
 # By process id too, because a forked worker must open an embedded ring to keep it running.
