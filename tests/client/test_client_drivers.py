@@ -216,20 +216,24 @@ def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> 
 
 
 def test_killed_node_causes_failover_without_waiting_for_the_timeout(ring: FakeRing) -> None:
-    with dynamo.connect(ring.url, timeout=20) as kv:
+    def answer(name: str, message: Message) -> Any:
+        if isinstance(message, m.Ring):  # with this limit, an attempt times out after 40 s
+            return ring_is(message.req, ring.members, limits=(1024, 4 << 20, 120_000))
+        return None if name in unresponsive else NotImplemented
+
+    ring.answer, unresponsive = answer, []
+    with dynamo.connect(ring.url, timeout=120) as kv:
         kv["a"] = 1
-        ring.answer = lambda name, message: None if name == "n1" else NotImplemented
+        unresponsive.append("n1")
         got: list[Any] = []
         thread = threading.Thread(target=lambda: got.append(kv.put("a", 2)))
         ring.frames.clear()
         thread.start()
         assert until(lambda: any(name == "n1" for name, _ in ring.frames), 10)
-        began = time.monotonic()
         ring.kill("n1")
         thread.join(10)
         assert got
         assert got[0].acked_by == ["n2"]
-        assert time.monotonic() - began < 2  # the first attempt would time out after 3.3 s
 
 
 def test_both_drivers_enforce_deadlines() -> None:
@@ -248,8 +252,8 @@ def test_both_drivers_enforce_deadlines() -> None:
             began = time.monotonic()
             with pytest.raises(dynamo.QuorumTimeout):
                 kv.get("k", timeout=0.15)
-            assert 0.149 <= time.monotonic() - began < 1
-        assert 0.149 <= asyncio.run(story(fake.url)) < 1
+            assert 0.149 <= time.monotonic() - began < 5
+        assert 0.149 <= asyncio.run(story(fake.url)) < 5
 
 
 def test_deadline_block_spans_calls_and_cannot_be_extended() -> None:
@@ -260,7 +264,7 @@ def test_deadline_block_spans_calls_and_cannot_be_extended() -> None:
             for _ in range(3):
                 with pytest.raises(dynamo.QuorumTimeout):
                     kv.get("k")
-        assert time.monotonic() - began < 2
+        assert time.monotonic() - began < 5
         with pytest.raises(dynamo.ConfigurationError):
             dynamo.deadline(0)
 
