@@ -1,16 +1,16 @@
-"""House rules that a reviewer would otherwise have to remember, read off the syntax trees.
+"""Project conventions, checked on the syntax trees so that reviewers need not remember them.
 
-Layers, imports point down only:
+The package is layered, and imports may only point down:
 
     local, __main__  ->  server, client, sim  ->  storage  ->  core
 
-and nothing in the core can see the world: no clock, socket, thread, global random, and no order
-that depends on hash(). Why so strict: `hash(str)`, and with it the order of a set of strings,
-changes from process to process, so a simulation may pass twice in one process and differ in the
-next; nodes that iterate a set would disagree about the ring.
+The core must be deterministic and free of I/O: no clocks, sockets, threads or global random state,
+and no ordering that depends on hash(). `hash(str)`, and therefore the order of a set of strings,
+differs between processes. A simulation could pass twice in one process and behave differently in
+the next, and nodes that iterate over a set would disagree about the ring.
 
-Each rule is a function from source text to complaints. The second half of the file feeds every
-one of them a few lines that break it: a check that cannot fail checks nothing.
+Each rule is a function from source text to a list of violations. The second half of this file gives
+each rule a few lines that break it, to show that the rule can fail.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ WORLD = {
     *("ssl", "tempfile", "shutil", "pathlib"),
 }
 PICKLES = {"pickle", "cPickle", "_pickle", "shelve", "marshal", "dill", "cloudpickle"}
-# What a layer may import from, besides itself. A module not named here belongs to the top.
+# The other layers that each layer may import. Modules outside these layers form the top layer.
 BELOW = {
     "core": set(),
     "storage": {"core"},
@@ -52,15 +52,15 @@ BELOW = {
     "client": {"core", "storage"},
     "sim": {"core", "storage"},
 }
-# `dynamo.sim.Ring` is offered by its natural name, and loaded only when somebody asks for it.
+# `dynamo.sim.Ring` is re-exported from `dynamo.testing`, and imported only on first use.
 OFFERED = ("dynamo.sim", "dynamo.testing")
-# Says which form of a module runs, and imports nothing: any layer may ask.
+# Selects compiled modules or their sources. It has no project imports, so any layer may use it.
 SOURCES = "dynamo.sources"
-# Runs many seeds in processes, and kills those that hang; nothing else in the simulator may use it.
+# Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.
 FARM = "dynamo.sim.campaigns.farm"
 ZMQ_AT_HOME = ("dynamo.client", "dynamo.server", "bench")
-# Made of packages that form layers, as `PACKAGES` lists them from the top to the bottom. A module
-# beside the packages stands above them, but for these.
+# Packages whose subpackages form layers, listed from top to bottom in `PACKAGES`. Their top-level
+# modules rank above the subpackages, except for FOUNDATIONS, which rank below them.
 ROOMS = {
     room.__name__: room.PACKAGES for room in (dynamo.cli, dynamo.client, dynamo.core, dynamo.sim)
 }
@@ -92,13 +92,13 @@ PRODUCT = read_sources("dynamo")
 ALL = read_sources("dynamo", "bench", "tests")
 
 
-# --- Who imports whom -------------------------------------------------------------------------
+# --- Import rules -----------------------------------------------------------------------------
 
 
 def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]:
-    """(line, module) for every import anywhere in the text, lazily imported ones included.
+    """Yield (line, module) for every import in the text, including lazy imports.
 
-    `from package import name` is an import of the module package.name where there is one.
+    `from package import name` counts as an import of package.name if that module exists.
     """
     package = name if any(other.startswith(name + ".") for other in modules) else None
     for node in ast.walk(ast.parse(text)):
@@ -118,13 +118,13 @@ def imports(name: str, text: str, modules: Sources) -> Iterator[tuple[int, str]]
 
 
 def layer(name: str) -> str:
-    """core, storage, server, client or sim; "top" for everything above them."""
+    """Return the module's layer: core, storage, server, client, sim, or "top" for the rest."""
     parts = name.split(".")
     return parts[1] if len(parts) > 1 and parts[1] in BELOW else "top"
 
 
 def closure(name: str, modules: Sources) -> set[str]:
-    """Every module that comes along with `name`, itself included, in the project or outside."""
+    """Return `name` and every module that it imports transitively, including external ones."""
     seen: set[str] = set()
     queue = [name]
     while queue:
@@ -137,12 +137,12 @@ def closure(name: str, modules: Sources) -> set[str]:
 
 
 def pure(name: str, modules: Sources) -> bool:
-    """Whether nothing that comes along with a module touches the world."""
+    """Return whether the module and its transitive imports avoid every module in WORLD."""
     return not {other.split(".")[0] for other in closure(name, modules)} & WORLD
 
 
 def upward_imports(modules: Sources) -> list[str]:
-    """Imports that do not point down, but for sim -> the pure part of the client."""
+    """Find imports that do not point down. The simulator may import pure client modules."""
     bad = []
     for name, text in modules.items():
         mine = layer(name)
@@ -174,7 +174,7 @@ def foreign_imports_in_core(modules: Sources) -> list[str]:
 
 
 def world_in_simulator(modules: Sources) -> list[str]:
-    """Simulated time is the only time, but for the module that watches processes."""
+    """Find simulator imports of WORLD modules or of FARM, which itself is exempt."""
     return [
         f"{name}:{line}: the simulator imports {other}"
         for name, text in modules.items()
@@ -204,7 +204,7 @@ def pickle_imports(modules: Sources) -> list[str]:
 
 
 def for_types(text: str) -> set[int]:
-    """The lines of imports that only the type checker sees."""
+    """Return the line numbers of the imports under `if TYPE_CHECKING`."""
     return {
         inner.lineno
         for node in ast.walk(ast.parse(text))
@@ -215,7 +215,7 @@ def for_types(text: str) -> set[int]:
 
 
 def upward_imports_in_rooms(modules: Sources) -> list[str]:
-    """The packages of a room form layers, as its docstring lists them."""
+    """Find imports that point up between the layered subpackages of a package in ROOMS."""
 
     def floor(name: str, packages: tuple[str, ...]) -> int:
         top = name.split(".")[2]
@@ -233,7 +233,7 @@ def upward_imports_in_rooms(modules: Sources) -> list[str]:
             f"{name}:{line}: imports {other}"
             for line, other in imports(name, text, modules)
             if other.startswith(f"{room}.") and floor(other, ROOMS[room]) < mine
-            # In the core not even a type is taken from above.
+            # In the core, even type-only imports must not point up.
             if room == "dynamo.core" or line not in for_types(text)
         ]
     return bad
@@ -256,7 +256,7 @@ def cycles_in_core(modules: Sources) -> list[str]:
     return bad
 
 
-# --- What may not be written in the core and the simulator ------------------------------------
+# --- Determinism in the core and the simulator ------------------------------------------------
 
 ORDERED_CONSUMERS = {
     *("list", "tuple", "enumerate", "iter", "zip", "map", "filter", "next", "join", "fromkeys"),
@@ -265,7 +265,7 @@ ORDERED_CONSUMERS = {
 
 
 def is_set(node: ast.expr) -> bool:
-    """A set display, set comprehension, set(...) call, or set algebra on one of them."""
+    """Return whether this is a set display, comprehension or call, or an operation on one."""
     if isinstance(node, ast.Set | ast.SetComp):
         return True
     if isinstance(node, ast.BinOp):
@@ -280,7 +280,7 @@ def is_set(node: ast.expr) -> bool:
 
 
 def iterated(node: ast.AST) -> list[ast.expr]:
-    """What this node goes through in order."""
+    """Return the expressions that this node iterates over in order."""
     if isinstance(node, ast.For | ast.AsyncFor | ast.comprehension):
         return [node.iter]
     if isinstance(node, ast.Starred):
@@ -293,7 +293,7 @@ def iterated(node: ast.AST) -> list[ast.expr]:
 
 
 def chance(node: ast.AST) -> str:
-    """What makes this node's result differ from process to process, or ""."""
+    """Return the reason why this node's result can differ between processes, or ""."""
     if isinstance(node, ast.ImportFrom) and node.module == "random":
         names = [alias.name for alias in node.names if alias.name != "Random"]
         return f"from random import {names[0]}" if names else ""
@@ -420,7 +420,7 @@ def test_nothing_unexpected_at_the_top_level() -> None:
     assert strangers(listed.stdout.splitlines()) == []
 
 
-# --- And each rule can fail -------------------------------------------------------------------
+# --- Each rule can fail -----------------------------------------------------------------------
 
 SMALL = {
     "dynamo": "",

@@ -36,7 +36,7 @@ from tests.support.hand import Hand
 Out = pytest.CaptureFixture[str]
 
 
-# --- what a node remembers ------------------------------------------------------------------------
+# --- probe statistics -----------------------------------------------------------------------------
 
 
 class Probing:
@@ -57,9 +57,9 @@ class Probing:
 
 def test_statistics_report_the_median_and_minimum_round_trip() -> None:
     probing = Probing()
-    assert probing.probe(None) == [-1, -1, 0, 0, 0, -1], "nothing is known of a probe under way"
+    assert probing.probe(None) == [-1, -1, 0, 0, 0, -1], "an in-flight probe is not counted"
     assert probing.probe(7, 3, 90) == [7, 3, 4, 1, 0, 3]
-    assert probing.probe(*[2] * ANSWERS) == [2, 2, 14, 1, 0, 2], "what was before is over"
+    assert probing.probe(*[2] * ANSWERS) == [2, 2, 14, 1, 0, 2], "old round trips have expired"
     assert probing.probe(*[2] * PROBES) == [2, 2, PROBES, 0, 0, 2]
 
 
@@ -141,7 +141,7 @@ def test_metrics_have_a_bounded_number_of_peer_labels() -> None:
     assert many["dynamo_probe_round_trip_seconds"] == [[{"peer": "others"}, 0.021]]
 
 
-# --- what is a fault ------------------------------------------------------------------------------
+# --- fault detection ------------------------------------------------------------------------------
 
 Told = dict[str, dict[str, Any]]
 
@@ -287,7 +287,7 @@ def test_a_link_is_named_when_others_reach_both(count: int, link: list[int], wor
 
 @pytest.mark.parametrize("state", ["up", "suspect"])
 def test_a_link_in_retransmission_backoff_is_reported(state: str) -> None:
-    """TCP waits longer after each loss, so that at times there is no answer at all."""
+    """TCP backs off after each loss, so at times there are no responses at all."""
     told = answers(5)
     for one, other in (("n1", "n3"), ("n3", "n1")):
         told[one]["links"][other][4] = 6
@@ -323,7 +323,7 @@ def test_older_nodes_without_link_statistics_produce_no_finding() -> None:
     assert found(told) == []
 
 
-# --- the screen -----------------------------------------------------------------------------------
+# --- command output -------------------------------------------------------------------------------
 
 
 class Measured(FakeRing):
@@ -402,7 +402,7 @@ def test_fourteen_nodes_fit_and_long_names_are_numbered(show: Show) -> None:
     text = said("links")
     rows = [line for line in text.splitlines() if "example-14" in line]
     assert all(line.startswith("14 storage-eu") for line in rows)
-    assert sum(line.split().count("2") for line in rows) == 13, "in blocks, each column once"
+    assert sum(line.split().count("2") for line in rows) == 13, "each column is in one block"
     assert f"the link between {names[0]} and {names[2]} is losing messages" in " ".join(
         text.split()
     )
@@ -443,9 +443,16 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
         ring.odd[name, "n2"] = [110, 1, 30, 0, 0, 110]
     told = json.loads(said("links", "--json"))
     assert told["links"][0] == {
-        "from": "n1", "to": "n2", "state": "up",
-        "ms": 110, "least_ms": 1, "probes": 30, "lost": 0, "unanswered": 0, "lately_ms": 110,
-    }  # fmt: skip
+        "from": "n1",
+        "to": "n2",
+        "state": "up",
+        "ms": 110,
+        "least_ms": 1,
+        "probes": 30,
+        "lost": 0,
+        "unanswered": 0,
+        "lately_ms": 110,
+    }
     assert len(told["links"]) == 6
     assert [finding["what"][:10] for finding in told["findings"]] == ["n2 is slow"]
 
@@ -471,7 +478,7 @@ def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(
 ) -> None:
     ring, said = show("n1", "n2", "n3")
     ring.nodes["n3"].state = "down"
-    assert "n3 is down; all keys" in " ".join(said("status").split()), "no reason, no word of it"
+    assert "n3 is down; all keys" in " ".join(said("status").split()), "no cause is known yet"
     ring.knocks["n3"] = knock
     for argv in (["status"], ["health"]):
         text = " ".join(said(*argv, code=exits.UNHEALTHY if argv == ["health"] else 0).split())
@@ -518,7 +525,7 @@ def listening(backlog: int) -> Iterator[str]:
 def test_a_connection_attempt_distinguishes_open_refused_and_silent() -> None:
     with ExitStack() as opened:
         there = opened.enter_context(listening(5))
-        full = opened.enter_context(listening(0))  # drops what comes next, as a firewall does
+        full = opened.enter_context(listening(0))  # drops further connections, like a firewall
         with listening(1) as gone:
             pass
         host, _, port = full.partition(":")

@@ -1,7 +1,7 @@
-"""Stand-ins for nodes, for the tests of the client.
+"""Fake nodes for client tests.
 
-`ring_is` and the other makers build answers by hand; `FakeRing` is a thread with one ROUTER per
-node that keeps values in a dict and records what arrives, frame by frame.
+`ring_is` and the other builders construct responses directly. `FakeRing` is a thread with one
+ROUTER socket per node; it stores values in a dict and records each frame that it receives.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 
 TAG = b"fakering"
-HOLD: Any = object()  # an answer to give later: see `FakeRing.release`
+HOLD: Any = object()  # defers a response until `FakeRing.release` is called
 
 
 def ring_is(
@@ -31,7 +31,11 @@ def ring_is(
     owners: list[list[int]] | None = None,
     limits: tuple[int, int, int] = (1024, 4 << 20, 10_000),
 ) -> Message:
-    """A RING_IS. `owners[arc]` are places in `members`; without it all arcs go 0, 1, 2."""
+    """Build a RING_IS response.
+
+    `owners[arc]` lists a partition's replicas as indexes into `members`. By default, every
+    partition is assigned to the first `n` members.
+    """
     n = min(n, len(members))
     table = owners or [list(range(n))] * partitions
     packed = b"".join(
@@ -53,24 +57,25 @@ def failed(
     maybe: int = 0,
     retry_after_ms: int = 0,
 ) -> Message:
-    """A FAILED."""
+    """Build a FAILED response."""
     numbers = (required, received, list(acked), list(silent), maybe, retry_after_ms)
     return m.Failed(req, code, text, *numbers)
 
 
 class FakeRing:
-    """Nodes n1..nk on loopback in one thread. `answer(node, message)` may replace the default.
+    """Nodes n1..nk on loopback, served by one thread.
 
-    It returns the answer, None for silence, HOLD for the default when `release` is called, or
-    NotImplemented for the default at once: an ordinary store in which every put supersedes what
-    was there.
+    The optional `answer(node, message)` callback overrides the default response. It returns a
+    response, None to send nothing, HOLD to send the default response when `release` is called, or
+    NotImplemented to send it immediately. The default is a plain store in which every put replaces
+    the previous value.
     """
 
     def __init__(self, nodes: int = 3, answer: Callable[[str, Message], Any] | None = None) -> None:
         self.answer = answer
-        self.frames: list[tuple[str, list[Message]]] = []  # without questions about the ring
+        self.frames: list[tuple[str, list[Message]]] = []  # excludes RING requests
         self.values: dict[bytes, tuple[int, bytes]] = {}
-        self.clients: set[str] = set()  # all that ever asked, by the names of their sessions
+        self.clients: set[str] = set()  # the session name of every client seen so far
         self._context = zmq.Context()
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
         self.members: list[tuple[str, str, int]] = []
@@ -96,13 +101,13 @@ class FakeRing:
         return next(f"dynamo://{host}:{port}" for n, host, port in self.members if n == name)
 
     def kill(self, name: str) -> None:
-        """Close a node's port; returns when it is closed."""
+        """Close a node's port, and wait until it is closed."""
         self._changed.clear()
         self._kill.append(name)
         assert self._changed.wait(5)
 
     def release(self) -> None:
-        """Answer what was held, now."""
+        """Send the responses that were deferred with HOLD."""
         self._release = True
 
     def __enter__(self) -> FakeRing:
@@ -180,9 +185,9 @@ class FakeRing:
             if message.flags & m.BRIEF:
                 context, values = b"", []
             return m.GetOk(message.req, context, values, [name], 1 << 10 | 2, b"%d" % stamp)
-        raise AssertionError(f"the client sends no {type(message).__name__}")
+        raise AssertionError(f"unexpected {type(message).__name__} from the client")
 
 
 def silent(name: str, message: Message) -> Any:
-    """A node that tells its ring and answers nothing else."""
+    """An `answer` callback that responds to RING requests and ignores all others."""
     return NotImplemented if isinstance(message, m.Ring) else None

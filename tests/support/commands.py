@@ -14,7 +14,7 @@ Out = pytest.CaptureFixture[str]
 
 
 def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
-    """The object that a command puts on stdout."""
+    """Run a command with --json, and return the object that it prints to stdout."""
     capsys.readouterr()
     assert main([*argv, "--json"]) == code
     out, err = capsys.readouterr()

@@ -16,7 +16,7 @@ Loss = tuple[int, bytes, bytes | None]
 
 
 class Rows:
-    """A store with two tables, of which the second one replaces and deletes rows of the first."""
+    """A store with two SST files; the second overwrites and deletes rows of the first."""
 
     def __init__(self, path: Path) -> None:
         rng = random.Random("rows")
@@ -44,7 +44,7 @@ class Rows:
     def copy(self, path: Path) -> Path:
         shutil.rmtree(path, ignore_errors=True)
         shutil.copytree(self.path, path)
-        rocks._stopped.clear()  # as another process finds it
+        rocks._stopped.clear()  # reset the state that a new process would not have
         return path
 
 
@@ -55,7 +55,7 @@ def open_it(path: Path) -> tuple[Any, list[Loss]]:
 
 
 def tables(path: Path) -> list[Path]:
-    """Those with rows, the smaller one first; another one has what the store says of its end."""
+    """Return the SST files with rows, smallest first, without the one for the shutdown record."""
     found = sorted(path.glob("*.sst"), key=lambda table: table.stat().st_size)
     return [table for table in found if table.stat().st_size > 10_000]
 
@@ -75,28 +75,32 @@ def blot(file: Path, at: int, size: int = 512) -> None:
 
 
 def judge(rows: Rows, store: Any, losses: list[Loss]) -> int:
-    """How many keys are missing; each of them must have been told of, and none be another."""
+    """Return the number of missing keys, and check that no corruption went unreported.
+
+    A missing key must lie in a reported range, unless the store is flagged `unclean`. A stale value
+    requires `unclean`, and a resurrected key requires `undeleted`.
+    """
     scanned = dict(store.scan(OBJECTS))
     missing = 0
     for key, value in rows.truth.items():
         found = store.get(OBJECTS, key)
-        assert scanned.get(key) == found, "get and scan agree"
+        assert scanned.get(key) == found, "get and scan disagree"
         if found is None:
             missing += 1
             told = any(
                 space == OBJECTS and start <= key and (end is None or key < end)
                 for space, start, end in losses
             )
-            assert told or store.unclean, f"{key!r} is missing, and nobody was told"
+            assert told or store.unclean, f"{key!r} is missing, but no loss was reported"
         else:
-            assert found == value or store.unclean, f"{key!r} is an older one, and nobody was told"
+            assert found == value or store.unclean, f"{key!r} is stale, but this was not reported"
     for key in rows.deleted:
-        assert store.get(OBJECTS, key) is None or store.undeleted, f"{key!r} is there again"
+        assert store.get(OBJECTS, key) is None or store.undeleted, f"{key!r} was resurrected"
     return missing
 
 
 def use(store: Any) -> None:
-    """Writes go on, compactions too."""
+    """Check that the store still accepts writes and can be compacted."""
     store.put(OBJECTS, b"new", b"1")
     store.commit()
     store._db.compact_range(None, None)

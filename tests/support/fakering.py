@@ -1,7 +1,7 @@
-"""A ring that is made of its answers: what the command line asks of nodes, without any node.
+"""A fake ring that responds to the CLI's admin requests without running any nodes.
 
-`FakeRing` stands where `dynamo.server.admin.Admin` does. Plans are those of the real planner; moves
-take `step` arcs per question about tasks. What real nodes answer is tested in test_cli_net.
+`FakeRing` replaces `dynamo.server.admin.Admin`. Plans come from the real planner, and each request
+for tasks advances the moves by `step` partitions. test_cli_net tests the responses of real nodes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LIMIT = 5 << 20
 
 
 class FakeNode:
-    """One node as the others have it."""
+    """The state of one node, as its peers see it."""
 
     def __init__(self, port: int, zone: str, weight: int, status: str) -> None:
         self.port = port
@@ -30,12 +30,12 @@ class FakeNode:
         self.state = "up"
         self.hints: dict[str, int] = {}
         self.hash = "9f3a21c40b77d015"
-        self.stable_hash = ""  # the same as `hash`, unless set
+        self.stable_hash = ""  # defaults to `hash` if empty
         self.closed = ""
 
 
 class FakeRing:
-    """Answers for all nodes. `nodes`: name -> zone; those in `outside` do not belong to it."""
+    """Responds for all nodes. `nodes` maps names to zones; `outside` lists the non-members."""
 
     def __init__(
         self, nodes: Mapping[str, str], outside: Sequence[str] = (), partitions: int = 64
@@ -51,17 +51,17 @@ class FakeRing:
         self.tasks: list[dict[str, Any]] = []
         self.step = 0
         self.plan_id = "3f9a21c40b77d015"
-        self.extra: dict[str, Any] = {}  # fields of the next plans
+        self.extra: dict[str, Any] = {}  # fields to add to or override in later plans
         self.refusal: dict[str, str] | None = None
-        self.silent = False  # takes changes and does not answer
+        self.silent = False  # if set, changes are recorded but get no response
         self.transfers: dict[str, list[dict[str, Any]]] = {}
-        self.knocks: dict[str, str] = {}  # of nodes that are down: what a connection finds
-        self.done: list[tuple[str, str, dict[str, Any]]] = []  # changes: node, verb, body
+        self.knocks: dict[str, str] = {}  # the result of a connection attempt, per down node
+        self.done: list[tuple[str, str, dict[str, Any]]] = []  # received changes: node, verb, body
 
     def members(self) -> dict[str, tuple[str, int]]:
         return {n: (x.zone, x.weight) for n, x in self.nodes.items() if x.status == "in"}
 
-    # --- as Admin -----------------------------------------------------------------------------
+    # --- the Admin interface ----------------------------------------------------------------------
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
         owners = {name for names in self.cur for name in names}
@@ -101,7 +101,7 @@ class FakeRing:
         told: dict[str, Any] = getattr(self, f"_do_{verb}")(dict(body))
         return True, told
 
-    # --- answers ------------------------------------------------------------------------------
+    # --- status responses -------------------------------------------------------------------------
 
     def _status(self, name: str) -> dict[str, Any]:
         others = {n: x.state for n, x in self.nodes.items() if n != name and x.status != "out"}

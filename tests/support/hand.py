@@ -1,7 +1,8 @@
-"""A ring in the hand: real nodes, messages that a test delivers, holds or loses one by one.
+"""A manually stepped ring of real nodes, in which a test delivers, holds or drops each message.
 
-No sockets, no sleeps, no randomness beyond each node's seeded generator. `run` moves virtual time
-a millisecond at a turn and delivers everything that `lose` and `hold` let through.
+There are no sockets or sleeps, and the only randomness is each node's seeded generator. `run`
+advances virtual time one millisecond per step and delivers every message that matches neither
+`lose` nor `hold`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def value_id(name: str) -> bytes:
 
 
 def checked(message: m.Message, allowed: m.Kinds) -> m.Message:
-    """As it comes out of a frame: its fields have the types that they must have."""
+    """Encode and decode a message, which validates the types of its fields."""
     frame = frames.encode_frame(b"t" * 8, "n1", 1, 0, [message])
     return frames.decode_frame(frame, b"t" * 8, allowed)[3][0]
 
@@ -66,16 +67,21 @@ class Hand:
         return ring.Member(name, "127.0.0.1", 1, 2)
 
     def start(self, name: str) -> Node:
-        """Start a node over the store it has; a store that was used before is a durable one."""
+        """Start a node on its current store. Reusing a store simulates durable storage."""
         seed = len(self.sent) * 100 + self.names.index(name)
         self.nodes[name] = Node(
-            self.config, next(member for member in self.members if member.name == name),
-            self.members, CLUSTER, self.stores[name], random.Random(seed), self.now,
-        )  # fmt: skip
+            self.config,
+            next(member for member in self.members if member.name == name),
+            self.members,
+            CLUSTER,
+            self.stores[name],
+            random.Random(seed),
+            self.now,
+        )
         return self.nodes[name]
 
     def kill(self, name: str) -> None:
-        """Stop a node where it stands; what it had sent is still under way."""
+        """Crash a node immediately. Messages that it has already sent remain in flight."""
         self.stores[name].crash()
         del self.nodes[name]
 
@@ -122,20 +128,20 @@ class Hand:
         (self.held if self.hold(*entry) else self.flying).append(entry)
 
     def release(self) -> None:
-        """Let everything that was held go on its way."""
+        """Stop holding messages, and put the held ones back in flight."""
         self.hold = never
         self.flying += self.held
         self.held = []
 
     def isolate(self, *names: str) -> None:
-        """Lose whatever goes between these nodes and the others."""
+        """Partition the network: drop all messages between these nodes and the others."""
         self.lose = lambda src, dst, message: (src in names) != (dst in names)
 
     def heal(self) -> None:
         self.lose = never
 
     def settle(self, ms: int = 900) -> None:
-        """Heal, and give detectors, hints and exchanges their time."""
+        """Heal the network, and let failure detection, hinted handoff and anti-entropy run."""
         self.heal()
         self.release()
         for node in self.nodes.values():
@@ -147,48 +153,111 @@ class Hand:
     # --- clients ----------------------------------------------------------------------------------
 
     def put(
-        self, via: str, value: str = "v", key: str = "k", mode: int = m.AUTO, context: bytes = b"",
-        attempt: int = 0, put_id: str = "", w: int = 0, pw: int = 0, flags: int = m.SLOPPY,
-        timeout_ms: int = 1000, ttl_ms: int = 0, ms: int = 12, again: bool = True,
-    ) -> m.Message | None:  # fmt: skip
-        """Send a PUT and run; the answer if one came. The value is also the put id.
+        self,
+        via: str,
+        value: str = "v",
+        key: str = "k",
+        mode: int = m.AUTO,
+        context: bytes = b"",
+        attempt: int = 0,
+        put_id: str = "",
+        w: int = 0,
+        pw: int = 0,
+        flags: int = m.SLOPPY,
+        timeout_ms: int = 1000,
+        ttl_ms: int = 0,
+        ms: int = 12,
+        again: bool = True,
+    ) -> m.Message | None:
+        """Send a PUT, run for `ms`, and return the response or None.
 
-        An auto put over one value is sent `again` over it, as the client does.
+        The put id defaults to the value. If `again` is set and an AUTO put conflicts with a single
+        value, the put is resent with that value's context, as the client does.
         """
         self._req += 1
         payload = b"" if flags & m.DELETE else value.encode()
         message = m.Put(
-            self._req, timeout_ms, self.full(key), 1, 0, mode, context, value_id(put_id or value),
-            attempt, w, pw, flags, ttl_ms, payload,
-        )  # fmt: skip
+            self._req,
+            timeout_ms,
+            self.full(key),
+            1,
+            0,
+            mode,
+            context,
+            value_id(put_id or value),
+            attempt,
+            w,
+            pw,
+            flags,
+            ttl_ms,
+            payload,
+        )
         answer = self._ask(via, message, ms)
         if not isinstance(answer, m.Conflict) or len(answer.values) > 1 or not again:
             return answer
         return self.put(
-            via, value, key, m.CAUSAL, answer.context, attempt, put_id, w, pw, flags, timeout_ms,
-            ttl_ms, ms,
-        )  # fmt: skip
+            via,
+            value,
+            key,
+            m.CAUSAL,
+            answer.context,
+            attempt,
+            put_id,
+            w,
+            pw,
+            flags,
+            timeout_ms,
+            ttl_ms,
+            ms,
+        )
 
     def update(
-        self, via: str, kind: int, *ops: list, put_id: str, key: str = "k", attempt: int = 0,
-        context: bytes = b"", w: int = 0, flags: int = m.SLOPPY, timeout_ms: int = 1000,
+        self,
+        via: str,
+        kind: int,
+        *ops: list,
+        put_id: str,
+        key: str = "k",
+        attempt: int = 0,
+        context: bytes = b"",
+        w: int = 0,
+        flags: int = m.SLOPPY,
+        timeout_ms: int = 1000,
         ms: int = 12,
-    ) -> m.Message | None:  # fmt: skip
-        """Send changes of a convergent value and run; the answer if one came."""
+    ) -> m.Message | None:
+        """Send CRDT operations, run for `ms`, and return the response or None."""
         self._req += 1
         message = m.Put(
-            self._req, timeout_ms, self.full(key), 1, 0, m.CAUSAL, context, value_id(put_id),
-            attempt, w, 0, flags | m.UPDATE, 0, msgspec.msgpack.encode([kind, ops]),
-        )  # fmt: skip
+            self._req,
+            timeout_ms,
+            self.full(key),
+            1,
+            0,
+            m.CAUSAL,
+            context,
+            value_id(put_id),
+            attempt,
+            w,
+            0,
+            flags | m.UPDATE,
+            0,
+            msgspec.msgpack.encode([kind, ops]),
+        )
         return self._ask(via, message, ms)
 
     def delete(self, via: str, put_id: str, **options) -> m.Message | None:
         return self.put(via, put_id, flags=m.SLOPPY | m.DELETE, **options)
 
     def get(
-        self, via: str, key: str = "k", r: int = 0, pr: int = 0, flags: int = m.SLOPPY,
-        timeout_ms: int = 1000, ms: int = 12,
-    ) -> m.Message | None:  # fmt: skip
+        self,
+        via: str,
+        key: str = "k",
+        r: int = 0,
+        pr: int = 0,
+        flags: int = m.SLOPPY,
+        timeout_ms: int = 1000,
+        ms: int = 12,
+    ) -> m.Message | None:
         self._req += 1
         message = m.Get(self._req, timeout_ms, self.full(key), 1, 0, r, pr, flags)
         return self._ask(via, message, ms)
@@ -200,42 +269,42 @@ class Hand:
         return self.answer(req)
 
     def answer(self, req: int | None = None) -> m.Message | None:
-        """The answer to a request, by default to the last one."""
+        """Return the response to a request (by default the latest), or None."""
         req = self._req if req is None else req
         found = [reply for reply in self.replies if reply.req == req]
-        assert len(found) <= 1, "C1: answered once"
+        assert len(found) <= 1, "C1: a request got more than one response"
         return found[0] if found else None
 
     def passed_on(self) -> list[tuple[str, int, m.Message]]:
-        """Requests of clients that nodes passed on: to whom, under which number, and what."""
+        """Return the forwarded client requests as (destination, request id, request)."""
         return [
             (dst, message.req, frames.unpack(message.request, m.FROM_CLIENT))
             for _, dst, message in self.sent
             if isinstance(message, m.Forward)
         ]
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------
 
     def row(self, name: str, key: str = "k") -> dvv.Clock:
-        """The clock that a node's store holds for a key."""
+        """Return the clock that a node's store holds for a key."""
         record = self.stores[name].get(OBJECTS, self.skey(key))
         return dvv.decode(record[CHECK_BYTES:]) if record else []
 
     def values(self, name: str, key: str = "k") -> list[str]:
-        """The payloads in a node's row, both dots of a put shown."""
+        """Return the payloads in a node's row. A put stored under two dots appears twice."""
         return sorted(v[4].decode() for v in dvv.values_of(self.row(name, key)))
 
     def read(self, via: str, key: str = "k", **options) -> list[str]:
-        """The values that a reader sees."""
+        """Read a key through a node, and return its sorted values."""
         answer = self.get(via, key, **options)
-        assert answer is not None, "no answer"
+        assert answer is not None, "no response"
         assert isinstance(answer, m.GetOk), answer
         return sorted(payload.decode() for _, payload, *_ in answer.values)
 
     def merged(self, via: str, key: str = "k", **options):
-        """A convergent value, as a reader sees it; None if there is none."""
+        """Read a CRDT through a node, and return its merged value, or None if it is absent."""
         answer = self.get(via, key, **options)
-        assert answer is not None, "no answer"
+        assert answer is not None, "no response"
         assert isinstance(answer, m.GetOk), answer
         states = [convergent.decode(payload) for _, payload, *_ in answer.values]
         return convergent.value(convergent.merge(states), bytes.decode) if states else None
@@ -250,7 +319,7 @@ class Hand:
         return len(list(self.stores[name].scan(HINTS)))
 
     def forget_row(self, name: str, key: str = "k", row: bytes | None = None) -> None:
-        """The store of a node loses a row, or goes back to an earlier record, and says nothing."""
+        """Silently delete a row from a node's store, or roll it back to the record `row`."""
         node = self.nodes[name]
         old = self.stores[name].get(OBJECTS, self.skey(key))
         node.replica.trees.change(self.skey(key), counted(old), -1)

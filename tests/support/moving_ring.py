@@ -12,7 +12,7 @@ from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
 from dynamo.core.safety import paxos
 from tests.support.hand import Hand
 
-# What the driver of a move sends, stage by stage, to whom.
+# For each stage of a move, a predicate that matches the messages that its driver sends.
 STAGES = {
     "propose": lambda msg: isinstance(msg, m.Promise),
     "confirm": lambda msg: isinstance(msg, m.Register) and msg.req and msg.phase == COPYING,
@@ -24,7 +24,7 @@ STAGES = {
 
 
 class Ring(Hand):
-    """A ring whose nodes have been up for long enough to vote (V7); "k" is the key of the tests."""
+    """A ring whose nodes have been up long enough to vote (V7). Tests use the key "k"."""
 
     def __init__(self, nodes: int = 5, **config) -> None:
         super().__init__(nodes, **{"partitions": 4, "gossip_ms": 50, "exchange_ms": 500} | config)
@@ -38,7 +38,7 @@ class Ring(Hand):
         self.sent.clear()
 
     def go(self, *owners: str, via: str = "", arc: int | None = None) -> None:
-        """Have people want these owners of the arc."""
+        """Set the target replicas of a partition, as an operator's change would."""
         node = self.nodes[via or next(iter(self.nodes))]
         self.tasks += 1
         number = self.arc() if arc is None else arc
@@ -49,7 +49,7 @@ class Ring(Hand):
         return self.nodes[name].table.registers[self.arc()]
 
     def until(self, met: Callable[[], bool], ms: int = 15_000) -> int:
-        """Run until something is so; how long it took."""
+        """Run until `met()` is true, and return the elapsed virtual time in milliseconds."""
         began = self.now
         while not met():
             assert self.now - began < ms, self.why()
@@ -57,7 +57,7 @@ class Ring(Hand):
         return self.now - began
 
     def until_sent(self, stage: str, ms: int = 3_000) -> None:
-        """Run until a driver has sent the first message of a stage, and let none of it arrive."""
+        """Run until a driver sends the first message of a stage, and stop before it arrives."""
         seen = len(self.sent)
         self.until(lambda: any(STAGES[stage](msg) for _, _, msg in self.sent[seen:]), ms)
 
@@ -69,12 +69,13 @@ class Ring(Hand):
         return all(r.phase in (STABLE, DONE) and r.cur == owners for r in found)
 
     def why(self) -> str:
-        lines = [f"{name} {self.register(name)} {node.moves.view()}" for name, node in
-                 self.nodes.items()]  # fmt: skip
+        lines = [
+            f"{name} {self.register(name)} {node.moves.view()}" for name, node in self.nodes.items()
+        ]
         return "\n".join(lines)
 
     def check_data(self) -> None:
-        """Every owner holds what was written, and everybody reads it."""
+        """Check that every running replica has the data, and that every node can read it."""
         self.settle(1500)
         owners = self.owners()
         keys = [

@@ -1,9 +1,10 @@
-"""The least that a change of the ring can move: a linear program over shares and zone caps.
+"""The minimum data movement for a ring change, as a linear program over shares and zone caps.
 
-Each replica of each arc is a variable between 0 and 1 for every member, and costs 1 where that
-member did not hold the arc before. Lists have their length, loads lie between floor and ceil of
-the share, zones below their cap. Its minimum is a lower bound for any planner; the program is a
-flow, so some plan reaches it.
+There is one variable between 0 and 1 for each pair of partition and member. It costs 1 if the
+member did not hold the partition before. The constraints are that each preference list has the
+required length, each member's load lies between the floor and ceiling of its share, and no zone
+exceeds its cap. The minimum is a lower bound for any planner. The program is a network flow
+problem, so some plan achieves it.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from dynamo.core.cluster.planner import Members, Owners, Quota
 
 
 def moved(before: list[Owners], after: list[Owners]) -> int:
-    """How many replicas did."""
+    """Return the number of replicas that moved between two tables."""
     return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
 
 
 def least_moves(before: list[Owners], members: Members, n: int) -> int:
-    """How many replicas have to travel from a table to the best one for `members`."""
+    """Return the minimum number of replica moves from `before` to a valid table for `members`."""
     quota = Quota(members, n, len(before))
     names, arcs = quota.names, len(before)
     zones = sorted(set(quota.zone.values()))

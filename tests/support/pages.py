@@ -1,11 +1,12 @@
-"""What pages of the manual show is run: Python blocks as one program, commands as one shell script.
+"""Run a manual page's examples: Python blocks as one program, commands as one shell script.
 
-A block that cannot run here says why in a comment of its own, on the line before the fence:
+A block that cannot run in a test gives the reason in a comment on the line before its fence:
 
     <!-- not run: needs a ring on other machines -->
 
-and one that takes minutes is marked `<!-- slow -->`; it runs, after the blocks before it, with
-`-m slow`. Commands are typed into an empty directory; nodes that they leave running are stopped.
+A block that takes minutes is marked `<!-- slow -->`. It runs only with `-m slow`, after the blocks
+that precede it. Commands run in an empty directory, and any nodes that they leave running are
+stopped.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ COMMANDS = ("sh", "bash", "shell", "console")
 
 class Block(NamedTuple):
     language: str
-    line: int  # of the first line of text, counted from 1
+    line: int  # 1-based number of the block's first line of text
     text: str
     mark: str  # "", "slow" or "not run: why"
 
 
 def blocks(markdown: str) -> list[Block]:
-    """All fenced blocks. A mark is the nearest line above the fence that is not empty."""
+    """Return all fenced blocks. A block's mark is on the last non-empty line above its fence."""
     found: list[Block] = []
     lines = markdown.splitlines()
     at = 0
@@ -74,7 +75,7 @@ def commands(markdown: str) -> list[Block]:
 
 
 def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]:
-    """Run the blocks in one fresh namespace; a traceback names the page and its true line."""
+    """Run the Python blocks in one new namespace. Tracebacks show the page and its line."""
     namespace: dict[str, object] = {"__name__": "__main__"}
     for block in programs(markdown, slow):
         code = compile("\n" * (block.line - 1) + block.text, name, "exec")
@@ -83,26 +84,31 @@ def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]
 
 
 def type_in(shown: list[Block], folder: Path) -> str:
-    """Type these commands into one shell, in this empty directory. Returns what they printed."""
+    """Run the command blocks in one shell in the empty `folder`, and return their output."""
     script = "set -euxo pipefail\n"
     script += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
     script += "".join(block.text for block in shown)
     _check_free(*range(7001, 7006), *range(7101, 7106))
     shell = subprocess.Popen(
-        ["bash", "-c", script], cwd=folder, env=_shell(folder / "bin"), text=True,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-    )  # fmt: skip
+        ["bash", "-c", script],
+        cwd=folder,
+        env=_shell(folder / "bin"),
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+    )
     try:
         printed, _ = shell.communicate(timeout=280)
     except subprocess.TimeoutExpired:
-        os.killpg(shell.pid, signal.SIGKILL)  # the nodes hold the pipe
+        os.killpg(shell.pid, signal.SIGKILL)  # kill the whole group: nodes keep the pipe open
         printed, _ = shell.communicate()
     assert shell.returncode == 0, printed
     return printed
 
 
 def _shell(folder: Path) -> dict[str, str]:
-    """An environment in which `dynamo` is this checkout, and nothing of ours decides for it."""
+    """Return an environment in which `dynamo` runs this checkout, without DYNAMO_* variables."""
     folder.mkdir()
     for name, what in (("dynamo", " -m dynamo"), ("python", "")):
         script = folder / name
@@ -113,11 +119,11 @@ def _shell(folder: Path) -> dict[str, str]:
 
 
 def _check_free(*ports: int) -> None:
-    """The commands name fixed ports, as a reader types them: make sure that they are ours."""
+    """Fail if any of these ports is in use. The manual's commands use fixed ports."""
     for port in ports:
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind(("127.0.0.1", port))
             except OSError:
-                pytest.fail(f"the commands need port {port}, and something listens there")
+                pytest.fail(f"the commands need port {port}, which is already in use")

@@ -1,10 +1,10 @@
-"""What nodes of the first release leave on disks and send, for those of today to understand.
+"""Data files and messages from the first release, which current nodes must still understand.
 
     python -m tests.support.release1    regenerate both files; needs the git history
 
-`release1.tar.xz`    the directory of a ring of four, one of which missed a lot; WRITTEN says what
-                     is in there, and `test_upgrade` opens it
-`release1.json`      a frame with each kind of message that a small ring sends, for `test_versions`
+`release1.tar.xz`    the directory of a four-node ring in which one node missed several writes;
+                     WRITTEN lists its contents, and `test_upgrade` opens it
+`release1.json`      one frame for each message type that a small ring sends, for `test_versions`
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pathlib import Path
 
 PACKED = Path(__file__).with_name("release1.tar.xz")
 FRAMES = Path(__file__).with_name("release1.json")
-FIRST_RELEASE = "dc8aabc"  # whose programs and data every later one takes
-AGES_S = 50 * 365 * 86_400  # beyond whatever runs the test
-# What readers see, by bucket and key: the values, sorted.
+FIRST_RELEASE = "dc8aabc"  # every later release supports its programs and data
+AGES_S = 50 * 365 * 86_400  # a TTL that will not expire while the test is in use
+# The sorted values that a read returns, by bucket and key.
 WRITTEN = {
     "default": {
         "plain": [{"name": "Ada", "born": 1815}],
@@ -142,7 +142,7 @@ def make() -> None:
     with tempfile.TemporaryDirectory() as folder:
         code, data = code_of(FIRST_RELEASE, Path(folder) / "code"), Path(folder) / "ring"
         hand = ["git", "-C", str(PACKED.parent), "show", f"{FIRST_RELEASE}:tests/hand.py"]
-        (code / "hand.py").write_bytes(subprocess.check_output(hand))  # which suits that code
+        (code / "hand.py").write_bytes(subprocess.check_output(hand))  # matches that release
         write(environment(code), data)
         command = [sys.executable, "-c", SEND]
         sent = subprocess.run(
@@ -156,7 +156,7 @@ def make() -> None:
 
 
 def _worth_keeping(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """All but logs and the numbers of processes, which are others where it is unpacked."""
+    """Exclude diagnostic logs and PID files, which are meaningless on another machine."""
     name = Path(entry.name).name
     if name == "pid" or name.startswith("LOG") or (name.endswith(".log") and not name[0].isdigit()):
         return None

@@ -23,11 +23,11 @@ def unpack(archive: tarfile.TarFile, folder: Path) -> None:
 
 
 def code_of(revision: str, folder: Path) -> Path:
-    """The package as it was at a commit, in a folder of its own."""
+    """Extract the package at a git revision into `folder`, or skip the test if that fails."""
     command = ["git", "-C", str(ROOT), "archive", revision, "dynamo"]
     packed = subprocess.run(command, capture_output=True)
     if packed.returncode:
-        pytest.skip(f"there is no {revision} here: {packed.stderr.decode().strip()}")
+        pytest.skip(f"revision {revision} is not available: {packed.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
         unpack(files, folder)
     return folder

@@ -10,7 +10,7 @@ BRIEF = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200
 
 
 class Parted(Hand):
-    """A ring of which some nodes are cut off, removed, and heard again."""
+    """A ring in which the `cut` nodes can be partitioned away, removed and then reconnected."""
 
     def __init__(self, *cut: str, nodes: int = 5, **config) -> None:
         super().__init__(nodes, **BRIEF | config)
@@ -28,7 +28,7 @@ class Parted(Hand):
         self.run(1_500)
 
     def key_of(self, *names: str) -> str:
-        """A key that these own."""
+        """Return a key that has all of these nodes among its replicas."""
         return next(k for k in numbered("k", 999) if {*names} <= {*self.owners(k)})
 
     def write(self, key: str, value: str, via: str = "", **options) -> None:
@@ -37,7 +37,7 @@ class Parted(Hand):
         assert isinstance(answer, m.PutOk)
 
     def end(self, key: str, via: str = "", context: bytes = b"") -> None:
-        """Delete what is there."""
+        """Delete the key's current values, or those that `context` covers."""
         via = via or self.rest[0]
         context = context or self.context(via, key)
         answer = self.delete(via, f"end {self.now}", key=key, mode=m.CAUSAL, context=context)
@@ -45,7 +45,7 @@ class Parted(Hand):
         assert isinstance(answer, m.PutOk)
 
     def collect(self) -> None:
-        """Give the ring the time to erase what is deleted."""
+        """Run long enough for tombstones to be collected, and check that some were."""
         self.run(3_500)
         assert sum(self.nodes[name].stats["rows_collected"] for name in self.rest)
 
@@ -56,7 +56,7 @@ class Parted(Hand):
             node.check_rows()
 
     def listed(self, name: str) -> list[str]:
-        """Keys that a node has set aside."""
+        """Return the keys that a node has quarantined as possibly deleted."""
         rows = self.nodes[name].aside.page("")["rows"]
         return sorted(bytes.fromhex(row["key"])[8:].decode() for row in rows)
 
@@ -69,7 +69,10 @@ OLD, NEW = numbered("old", 16), numbered("new", 24)
 
 
 def away(cut: tuple[str, ...], w: int, **config) -> Parted:
-    """Nodes are cut off, take writes and are removed; meanwhile all old keys are deleted."""
+    """Return a ring whose `cut` nodes accepted writes during a partition and were removed.
+
+    The remaining nodes have since deleted all the OLD keys and collected tombstones.
+    """
     hand = Parted(*cut, **config)
     for key in OLD:
         hand.write(key, "old")

@@ -1,14 +1,14 @@
-"""Load for rings that change: clients that read, modify and write, and remember what came of it.
+"""A read-modify-write load for membership changes, which records the outcome of each call.
 
-A value is what its writer had seen and what it adds: `[id, [ids...]]`. A reader merges siblings by
-the union of what they show, adds an id of its own, and writes over exactly what it read. Hence two
-judgements without a model of the store:
+Each value is `[id, [ids...]]`: the id of the write, and the ids that its writer had seen. A client
+merges siblings by taking the union of their ids, adds a new id, and writes with the context that it
+read. This allows two checks without a model of the store:
 
-    lost     an id whose write was acknowledged, and that no value at rest shows
-    false    two values of one read of which one's writer had seen the other: it covers that one,
-             so they are no siblings (nor are two under one id)
+    lost write       an acknowledged id that is in no value after the load has stopped
+    false siblings   one read returns two values with the same id, or a value together with
+                     another that supersedes it, because its writer had seen the first
 
-Every call is timed against its deadline, whatever came of it.
+Every call is timed against its deadline, whether it succeeds or fails.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from dynamo.client.errors import DynamoError
 from dynamo.embedded.ring import Ring
 
 TIMEOUT_S = 5.0
-SLACK_S = 0.5  # for a busy machine: a deadline is met by the clock of the client, not of the test
+SLACK_S = 0.5  # for busy machines: the client enforces deadlines by its clock, not the test's
 CLIENTS = 40
-CONNECTIONS = 8  # a client object each, shared by clients of the same event loop
+CONNECTIONS = 8  # AsyncClient objects, shared by the load's clients on one event loop
 
 
 class Load:
-    """Clients in a thread of their own, from `__enter__` until `stop` or the end of the block."""
+    """Runs clients in a background thread, from `__enter__` until `stop` or `__exit__`."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class Load:
         pause_s: float = 0.05,
         records: dict[str, Any] | None = None,
     ) -> None:
-        """`records`: what was stored before and has to be read back equal all the while."""
+        """`records` are previously stored values that must read back unchanged during the load."""
         self._url = ring.url
         self._keys = keys
         self._clients = clients
@@ -54,7 +54,7 @@ class Load:
         self.failures: list[DynamoError] = []
         self.late: list[float] = []
         self.slowest_s = 0.0
-        self.wrong: list[str] = []  # what must never be seen
+        self.wrong: list[str] = []  # consistency violations; must stay empty
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -71,7 +71,7 @@ class Load:
     def stop(self) -> None:
         self._over.set()
         self._thread.join(60)
-        assert not self._thread.is_alive(), "a call never ended"
+        assert not self._thread.is_alive(), "a call never returned"
 
     async def _run(self) -> None:
         connections = [
@@ -126,15 +126,17 @@ class Load:
             if took > TIMEOUT_S + SLACK_S:
                 self.late.append(took)
 
-    # --- the verdict ------------------------------------------------------------------------------
+    # --- checks -----------------------------------------------------------------------------------
 
     def check(self, ring: Ring, succeed: float = 0.999) -> None:
-        """Raise unless everything that was promised holds. The load must have been stopped."""
+        """Raise unless all guarantees held. Stop the load before calling this."""
         assert self.wrong == []
-        assert self.late == [], "calls that were not answered within their deadline"
+        assert self.late == [], "calls exceeded their deadline"
         kinds = Counter(f"{type(error).__name__}: {error}"[:200] for error in self.failures)
         allowed = (1 - succeed) * self.calls
-        assert len(self.failures) <= allowed, f"of {self.calls}: {kinds.most_common(5)}"
+        assert len(self.failures) <= allowed, (
+            f"failures in {self.calls} calls: {kinds.most_common(5)}"
+        )
         assert self.calls > 0
         with ring.client(timeout=10) as kv:
             for key, acked in self.acked.items():
@@ -151,12 +153,12 @@ class Load:
 
 
 def shown(values: list[Any]) -> set[str]:
-    """The ids of all writes that these values show."""
+    """Return the ids of all writes that these values include."""
     return {name for mine, past in values for name in (mine, *past)}
 
 
 def false_siblings(key: str, values: list[Any]) -> list[str]:
-    """Sentences about values that stand beside one another and should not."""
+    """Return a message for each false sibling: a duplicate or a superseded value."""
     ids = [mine for mine, _ in values]
     bad = [f"{key} has {name} twice" for name, count in Counter(ids).items() if count > 1]
     return bad + [

@@ -20,7 +20,7 @@ CODER = Coder()
 
 
 def stored(*values: Any) -> list[list[Any]]:
-    """Values as the wire has them, newest first."""
+    """Encode values in their wire format. Pass the newest first."""
     return [[100 - i, CODER.encode("k", value)] for i, value in enumerate(values)]
 
 
@@ -39,7 +39,7 @@ class Core:
 
 
 class Hand(Operations[Any]):
-    """A surface whose operations are answered from a list; `ops` are those it sent."""
+    """A client whose operations get scripted responses. `ops` records the operations sent."""
 
     def __init__(self, merge: Any = None, **options: Any) -> None:
         super().__init__(Core(), Options(**options), Coder(), merge, "default")
@@ -52,7 +52,7 @@ class Hand(Operations[Any]):
         try:
             op = next(flow)
             while True:
-                if op.kind == PAUSE:  # it gives up its turn at the key
+                if op.kind == PAUSE:  # the operation yields its turn on the key
                     op = flow.send(op)
                     continue
                 self.ops.append(op)
@@ -64,7 +64,7 @@ class Hand(Operations[Any]):
                 op.done = True
                 op = flow.send(op)
         except StopIteration as stop:
-            assert pending == [], "answers that nobody asked for"
+            assert pending == [], "some scripted responses were not used"
             return stop.value
 
     def put(self, value: Any, *answers: Message, context: Any = dynamo.AUTO, key: Any = "k") -> Any:
@@ -87,7 +87,7 @@ class Hand(Operations[Any]):
 
     @property
     def last(self) -> tuple[int, bytes, Any]:
-        """Mode, context and value of the last put."""
+        """The mode, context and value of the last put."""
         op = self.ops[-1]
         payload = op.tail[4]
         return op.mode, op.context, CODER.decode("k", payload) if payload else None

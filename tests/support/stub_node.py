@@ -17,9 +17,9 @@ STATUS = m.Status(7, 1000, "status")
 
 
 class StubNode:
-    """Records its inbox, answers STATUS, and sends what a test has put into `outbox`.
+    """Records its inbox, responds to STATUS, and sends what a test has put into `outbox`.
 
-    Its roster is a real one, which the test changes as news from elsewhere would.
+    It has a real roster, which a test can change to simulate gossip from other nodes.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -30,7 +30,7 @@ class StubNode:
         self.steps: list[int] = []
         self.outbox: list[tuple[Any, m.Message]] = []
         self.gone: list[str] = []
-        self.mute_ms = -1  # since when the peer answers no probe
+        self.mute_ms = -1  # when the peer stopped responding to probes
         self.now_ms = 0
         self.cluster = ClusterState(
             settings.config, settings.me, settings.members, MemoryStore(), self.events, self.stats

@@ -13,12 +13,12 @@ def ring_in_hand(nodes: int = 4, **config) -> Hand:
 
 
 def rows(hand: Hand) -> dict[str, int]:
-    """How many rows each node holds."""
+    """Return the number of rows on each running node."""
     return {name: len(list(hand.stores[name].scan(OBJECTS))) for name in hand.nodes}
 
 
 def delete(hand: Hand, key: str = "k", via: str = "") -> bytes:
-    """Delete what is there; the context of that."""
+    """Delete the key's current values, and return the context of the deletion."""
     via = via or hand.owners(key)[0]
     context = hand.context(via, key)
     answer = hand.delete(via, f"end {hand.now}", key=key, mode=m.CAUSAL, context=context)

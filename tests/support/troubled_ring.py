@@ -14,7 +14,7 @@ TWIN = "127.0.0.1:7013"
 
 
 class Troubled(FakeRing):
-    """Three members. `says` adds to their answers; `twin` answers at TWIN, if there is one."""
+    """A ring of three members. `says` extends their status; `twin`, if set, responds at TWIN."""
 
     def __init__(self) -> None:
         super().__init__({"n1": "", "n2": "", "n3": ""})
@@ -22,7 +22,7 @@ class Troubled(FakeRing):
             name: {"version": VERSION, "build": "aa"} for name in self.nodes
         }
         self.twin: dict[str, Any] | None = None
-        self.twin_is_member = False  # whoever is asked for the ring names itself as n3
+        self.twin_is_member = False  # if set, the process at TWIN lists its own address as n3's
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Message]:
         found = super().ring(nodes, timeout)
