@@ -172,7 +172,9 @@ class Ring:
         self.r = said.r or n // 2 + 1
         self.w = said.w or n // 2 + 1
         if not members:
-            raise Malformed("the node has no ring yet; dynamo status shows what it is waiting for")
+            raise Malformed(
+                "the node has no ring yet; `dynamo status` shows what it is waiting for"
+            )
         if not 1 <= len(members) <= _MEMBERS_MAX or n < 1 or not 1 <= partitions <= 1 << 16:
             raise Malformed("a ring without members, replicas or partitions")
         if before is not None and before.partitions != partitions:
