@@ -61,6 +61,16 @@ def test_a_put_that_was_not_applied_does_not_send_reads_to_the_primary() -> None
     assert list(reads.values()) == pytest.approx([200] * 3, rel=0.2)
 
 
+def test_reads_of_written_keys_are_spread_for_a_while_after_an_overload() -> None:
+    engine, get = Engine([PRIMARY], random.Random(1)), (1, 0, m.SLOPPY)
+    requests(engine, 1, m.Put, PUT)
+    engine.submit(2, Op(m.Put, KEYS[0], 900, PUT, tries=1))
+    ((address, (put,)),) = engine.outgoing(2)
+    engine.handle(2, address, [m.Failed(put.req, m.OVERLOADED, "")])
+    assert list(requests(engine, 3, m.Get, get).values()) == pytest.approx([200] * 3, rel=0.2)
+    assert requests(engine, 2 + RECENT_MS, m.Get, get) == {PRIMARY: 600}
+
+
 def test_rejected_reads_go_to_one_node_until_the_overload_ends() -> None:
     engine = Engine([PRIMARY], random.Random(1))
     requests(engine, 1, m.Get, (1, 0, m.SLOPPY))

@@ -247,8 +247,10 @@ class Engine:
                 continue
             node.latency_ms += (now_ms - item.sent_ms - node.latency_ms) / 8
             if type(message) is m.Failed:
-                if item.flags and message.code == m.OVERLOADED:
-                    self._direct.rejected()
+                if message.code == m.OVERLOADED:
+                    self._written.suspend(now_ms)
+                    if item.flags:
+                        self._direct.rejected()
                 self._refused(now_ms, op, node, message)
             elif isinstance(message, ANSWERS[op.kind]):
                 if item.flags:
