@@ -22,17 +22,28 @@ SHOWN_MAX = 20
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.nemesis", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("list", help="say what may go wrong")
-    run = commands.add_parser("run", help="let it go wrong, and judge")
-    run.add_argument("--minutes", type=float, default=1.5, help="of load; rest and verdict on top")
-    run.add_argument("--seed", default=secrets.token_hex(3), help="makes the schedule")
+    commands.add_parser("list", help="list the faults and mixes")
+    run = commands.add_parser("run", help="inject faults under load and check the history")
     run.add_argument(
-        "--mix", nargs="+", default=["all"],
-        help="names of `list`, joined by commas; if there are several, runs take them in turns",
-    )  # fmt: skip
-    run.add_argument("--runs", type=int, help="so many, with seeds S, S.1, ...; one of each mix")
-    run.add_argument("--keep", action="store_true", help="keep the directory of a valid run, too")
-    judge = commands.add_parser("judge", help="judge a run that was kept once more")
+        "--minutes",
+        type=float,
+        default=1.5,
+        help="duration of the load, excluding convergence and checks",
+    )
+    run.add_argument("--seed", default=secrets.token_hex(3), help="seed for the fault schedule")
+    run.add_argument(
+        "--mix",
+        nargs="+",
+        default=["all"],
+        help="comma-separated names from `list`; with several mixes, runs alternate between them",
+    )
+    run.add_argument(
+        "--runs", type=int, help="number of runs, with seeds S, S.1, ... (default: one per mix)"
+    )
+    run.add_argument(
+        "--keep", action="store_true", help="keep the run's directory even if it is valid"
+    )
+    judge = commands.add_parser("judge", help="check the history of a saved run again")
     judge.add_argument("directory", type=Path)
     options = parser.parse_args(argv)
     if options.command == "list":
@@ -42,11 +53,11 @@ def main(argv: list[str] | None = None) -> int:
     if options.command == "judge":
         return _tell(replay(options.directory), "")
     if wrong := mixes.unknown(",".join(options.mix)):
-        parser.error(f"no mix {', '.join(wrong)}: see `python -m tests.nemesis list`")
+        parser.error(f"unknown mix {', '.join(wrong)}: see `python -m tests.nemesis list`")
     try:
         return _run(options)
     except KeyboardInterrupt:
-        print("Interrupted; all processes have ended.", file=sys.stderr)
+        print("Interrupted; all processes have stopped.", file=sys.stderr)
         return INTERRUPTED
 
 
@@ -86,7 +97,7 @@ def _one(plan: Plan, keep: bool) -> Result:
         raise
     finally:
         if kept:
-            print(f"kept: {directory}\nagain: {plan.command}", flush=True)
+            print(f"saved in: {directory}\nto repeat: {plan.command}", flush=True)
         else:
             shutil.rmtree(directory, ignore_errors=True)
 
@@ -104,12 +115,12 @@ def _tell(result: Result, when: str) -> int:
 
 def table(counts: Counter[str]) -> list[str]:
     """Return a table of requests by kind and outcome, followed by fault counts."""
-    lines = [f"{'requests':20}{'ok':>8}{'nothing done':>15}{'unknown':>10}"]
+    lines = [f"{'requests':20}{'ok':>8}{'not applied':>15}{'unknown':>10}"]
     for kind in ("get", "put", "delete", "update"):
         ok, fail, info = (counts[f"{kind} {status}"] for status in ("ok", "fail", "info"))
         lines.append(f"{kind:20}{ok:8,}{fail:15,}{info:10,}")
     others = dict.fromkeys(kind.kind for kind in mixes.KINDS.values())
-    return lines + [f"{name:20}{counts[name]:8,}" for name in (*others, "left out") if counts[name]]
+    return lines + [f"{name:20}{counts[name]:8,}" for name in (*others, "skipped") if counts[name]]
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
         ):
             held[name] = dict(store.rows(OBJECTS))
             for gap in store.gaps:
-                oracle.accuse("I14", gap.start[5:], f"{name} has not met damage by itself")
+                oracle.accuse("I14", gap.start[5:], f"{name} has corruption that it did not detect")
     owned: dict[str, dict[str, Rows]] = {
         str(arc): {name: {} for name in those} for arc, those in enumerate(owners)
     }
@@ -37,7 +37,7 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
     for name, rows in held.items():
         for skey, record in rows.items():
             if not intact(skey, record):
-                oracle.accuse("I14", skey[4:], f"the row on {name} is damaged at rest")
+                oracle.accuse("I14", skey[4:], f"the row on {name} is corrupt on disk")
             elif _shows(record):
                 arc = owned[str(int.from_bytes(skey[:2], "big"))]
                 if name in arc:

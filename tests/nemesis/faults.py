@@ -51,7 +51,7 @@ class Fault:
 
     def begin(self) -> str:
         """Start the fault and return a description. Raises Impossible."""
-        raise AssertionError("each fault has its own")
+        raise AssertionError("subclasses must implement begin()")
 
     def end(self) -> None:
         """Undo the fault. The caller restarts nodes that are down."""
@@ -161,7 +161,7 @@ class Partition(Fault):
         ways = [self.machines.way(a, b) for pair in pairs for a, b in (pair, pair[::-1])]
         ways += [self.machines.from_clients(name)[0] for name in away]
         self.machines.impair(self, ways, there=False, back=False)
-        return f"partition, {shape}: no way between {', '.join(map('-'.join, pairs))}"
+        return f"partition, {shape}: cut the links {', '.join(map('-'.join, pairs))}"
 
     def end(self) -> None:
         self.machines.relieve(self)
@@ -188,13 +188,15 @@ class OneWay(Partition):
         others = [other for other in self.machines.nodes if other != name]
         ends = [(other, name) if deaf else (name, other) for other in others]
         self.machines.impair(self, [self.machines.way(a, b) for a, b in ends], there=False)
-        return f"{name} hears nobody" if deaf else f"nobody hears {name}"
+        return (
+            f"{name} cannot receive from its peers" if deaf else f"{name} cannot send to its peers"
+        )
 
 
 class Slow(Partition):
     """add latency to a node's links, or limit their bandwidth"""
 
-    kind = "links spoilt"
+    kind = "link faults"
 
     def begin(self) -> str:
         delay_ms = self.rng.choice((0, 30, 150, 400))
@@ -207,19 +209,19 @@ class Slow(Partition):
 class Flips(Partition):
     """occasionally flip a bit in the traffic between nodes"""
 
-    kind = "links spoilt"
+    kind = "link faults"
 
     def begin(self) -> str:
         names = self.machines.nodes
         ways = [self.machines.way(a, b) for a in names for b in names if a != b]
         self.machines.impair(self, ways, flips=0.01)
-        return "one in a hundred frames between nodes has a flipped bit"
+        return "flip a bit in 1% of the chunks sent between nodes"
 
 
 class Breaks(Fault):
     """reset connections, or leave them half-open"""
 
-    kind = "links spoilt"
+    kind = "link faults"
     every_s = 1.0
     verbs: ClassVar[tuple[str, ...]] = ("break", "forsake")
 
@@ -338,7 +340,7 @@ class Spots(Wipe):
             blank(self.machines.data(self.name), self.rng) for _ in range(self.rng.randint(1, 3))
         ]
         self.losses.append(Loss(self.name, now_us()))
-        return f"pages of {', '.join(files)} go blank on {self.name}"
+        return f"zero pages of {', '.join(files)} on {self.name}"
 
     def holds(self, name: str) -> bool:
         return not self._runs and name == self.name
@@ -366,8 +368,8 @@ class Bits(Fault):
                 flip(chosen, self.rng)
                 hit.append(f"{name}/{chosen.name}")
         if not hit:
-            raise Impossible("there is no other file")
-        return f"a bit flips in each of {', '.join(hit)}"
+            raise Impossible("every file already has a flipped bit")
+        return f"flip a bit in each of {', '.join(hit)}"
 
 
 class Rewind(Wipe):
@@ -376,14 +378,14 @@ class Rewind(Wipe):
     every_s = 6.0
 
     def begin(self) -> str:
-        words = super().begin() if self.machines.copies else "every disk is copied"
+        words = super().begin() if self.machines.copies else "back up every disk"
         self.machines.copy_disks()
         return words
 
     def choose(self) -> str:
         copied = [name for name in self.machines.up if name in self.machines.copies]
         if not copied:
-            raise Impossible("no node is up of which there is a copy")
+            raise Impossible("no running node has a backup")
         self.name = self.rng.choice(copied)
         return self.name
 
@@ -457,7 +459,7 @@ def await_equal(machines: Machines) -> None:
     if len(machines.up) < len(machines.nodes):
         raise NotYet("a node is down")
     if unread := machines.read_on():
-        raise NotYet(f"{unread[0]} has not read all rows since its disk was damaged")
+        raise NotYet(f"{unread[0]} has not finished a scrub since its disk was corrupted")
     if changes := machines.unfinished():
         raise NotYet(changes[0])
     try:

@@ -178,9 +178,14 @@ class User:
         await self._call("put", key, lambda: view.put(key, text, **more), habit=habit)
 
     async def _call(
-        self, verb: str, key: str, doing: Callable[[], Any], *, due_s: float = TIMEOUT_S,
+        self,
+        verb: str,
+        key: str,
+        doing: Callable[[], Any],
+        *,
+        due_s: float = TIMEOUT_S,
         **about: Any,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         """Make a call and record its outcome. Return None if it failed."""
         with self._notes.call(self._who, verb, key, due_s, **about) as call:
             try:

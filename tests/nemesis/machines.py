@@ -46,8 +46,11 @@ class Proxies:
     def __init__(self) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.nemesis.links"],
-            cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0,
-        )  # fmt: skip
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            process_group=0,
+        )
         self._lock = threading.Lock()  # membership changes run in another thread
 
     def tell(self, verb: str, **about: Any) -> None:
@@ -58,7 +61,7 @@ class Proxies:
             self._process.stdin.write(msgspec.json.encode(Command(verb, **about)) + b"\n")
             self._process.stdin.flush()
             if self._process.stdout.readline() != b"done\n":
-                raise RuntimeError(f"the proxies have ended, at {verb!r} {about}")
+                raise RuntimeError(f"the proxy process exited during {verb!r} {about}")
 
     def close(self) -> None:
         assert self._process.stdin is not None
@@ -167,9 +170,13 @@ class Machines(Ring):
         return [name for name in self.nodes if self._process(name).answers]
 
     def shim(
-        self, name: str, clock_ns: int = 0, sync_errno: int = 0, free_bytes: int = -1,
+        self,
+        name: str,
+        clock_ns: int = 0,
+        sync_errno: int = 0,
+        free_bytes: int = -1,
         sync_ms: int = 0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Set the behaviour of a node's clock and disk. Has no effect without the shim."""
         file = self.path / name / "faults"
         with open(file, "r+b" if file.exists() else "wb") as held:

@@ -24,26 +24,26 @@ AGAIN_S = 0.5
 class Members(Fault):
     """a node joins, leaves, or is lost permanently and replaced"""
 
-    kind = "changes of members"
+    kind = "membership changes"
     every_s = 8.0
 
     def begin(self) -> str:
         machines = self.machines
         if machines.change_under_way.is_alive():
-            raise Impossible("the last change is not done")
+            raise Impossible("the previous change is still in progress")
         number = max(int(name[1:]) for name in machines.nodes)
         if len(machines.nodes) >= NODES_MAX:
             return self._start(self._leave, f"{self.choose()} leaves")
         # Without this check, a long run would shrink to one node once the names run out.
         if number >= NAMES_MAX:
-            raise Impossible("there are no more names")
+            raise Impossible("all node names have been used")
         if self.rng.random() < 0.5:
             return self._start(self._join, "a node joins")
         await_equal(machines)
         machines.kill(self.choose())
         machines.lost.add(self.name)
         self.losses.append(Loss(self.name, now_us()))
-        return self._start(self._replace, f"{self.name} is lost, and replaced")
+        return self._start(self._replace, f"{self.name} is lost and replaced")
 
     def _start(self, work: Callable[[], None], words: str) -> str:
         def guarded() -> None:
@@ -76,7 +76,7 @@ class Members(Fault):
         deadline = time.monotonic() + DONE_S
         while (standing := self.machines.standing(name)) != wanted:
             if time.monotonic() > deadline:
-                raise ChangeFailed(f"{name} is {standing!r}, and not {wanted!r}")
+                raise ChangeFailed(f"{name} is {standing!r}, expected {wanted!r}")
             if standing != "leaving" or wanted == "removed":
                 with suppress(ChangeFailed):
                     self.machines.commit(change, ASK_S)

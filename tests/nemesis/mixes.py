@@ -50,7 +50,7 @@ def unknown(mix: str) -> list[str]:
 def lines() -> list[tuple[str, str]]:
     """Return every mix with its description."""
     told = [(name, str(kind.__doc__).strip()) for name, kind in KINDS.items()]
-    return told + [(name, " + ".join(parts) or "nothing") for name, parts in MIXES.items()]
+    return told + [(name, " + ".join(parts) or "no faults") for name, parts in MIXES.items()]
 
 
 def schedule(seed: str, mix: str, seconds: float, shim: bool = True) -> list[Event]:

@@ -66,7 +66,7 @@ def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
         events = schedule(plan.seed, plan.mix, plan.minutes * 60, shim)
         (directory / "schedule.json").write_bytes(msgspec.json.encode(events))
         if not shim:
-            say("no compiler: clocks and disks do not go wrong")
+            say("no C compiler: skipping the freeze, clock, sync, stall and full faults")
         storm = Storm(plan, directory, say)
         with Machines(NODES, directory / "ring") as machines:
             storm.rage(machines, events)
@@ -148,8 +148,8 @@ class Storm:
             self._waits_s = self._waits_s or self._now_s
             if not isinstance(error, NotYet) or self._now_s > self._waits_s + PATIENCE_S:
                 self._waits_s = 0.0
-                self._tell(f"no {event.kind}: {error}")
-                self._counts["left out"] += 1
+                self._tell(f"skipped {event.kind}: {error}")
+                self._counts["skipped"] += 1
             return None
         except NodeFailed as error:
             if not machines.may_fail(fault.name):
@@ -166,7 +166,7 @@ class Storm:
         for name in down:
             code = machines.process(name).exit_code
             if code not in (0, -9) and not machines.may_fail(name):
-                self._break(f"{name} ended by itself, with exit code {code}")
+                self._break(f"{name} exited unexpectedly with code {code}")
                 machines.let_fail(name)  # report it only once
         try:
             held = [name for name in down for fault in active if fault.holds(name)]
@@ -190,16 +190,23 @@ class Storm:
             processes = []
             for source, kind in zip(CLIENTS, KINDS_OF_CLIENTS, strict=True):
                 load = Load(
-                    name=kind, kind=kind, url=machines.url, seed=self._plan.seed,
+                    name=kind,
+                    kind=kind,
+                    url=machines.url,
+                    seed=self._plan.seed,
                     directory=str(self._directory),
-                )  # fmt: skip
+                )
                 log = stack.enter_context(open(self._directory / f"{kind}.log", "wb"))
                 told = msgspec.json.encode(load).decode()
                 process = subprocess.Popen(
                     [sys.executable, "-m", "tests.nemesis.load", told],
-                    cwd=ROOT, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0,
+                    cwd=ROOT,
+                    stdin=subprocess.PIPE,
+                    stdout=log,
+                    stderr=log,
+                    process_group=0,
                     env=os.environ | {"NEMESIS_SOURCE": str(source)},
-                )  # fmt: skip
+                )
                 processes.append(process)
             try:
                 yield
@@ -218,7 +225,7 @@ class Storm:
             code = process.wait()
         if code != 0:
             said = (self._directory / f"{kind}.log").read_text(errors="replace")[-2_000:]
-            self._break(f"the clients of {kind} ended with exit code {code}\n{said}")
+            self._break(f"the {kind} client process exited with code {code}\n{said}")
 
     # --- after the faults -------------------------------------------------------------------------
 
@@ -240,7 +247,7 @@ class Storm:
         while (unread := machines.read_on()) and time.monotonic() < began_s + REST_S:
             time.sleep(0.2)
         for name in unread:
-            self._break(f"I14 {name} has not read all its rows")
+            self._break(f"I14 {name} did not finish its scrub")
         while (open_ := machines.unfinished()) and time.monotonic() < began_s + REST_S:
             time.sleep(0.5)
         for text in open_:
@@ -249,7 +256,7 @@ class Storm:
             machines.wait_converged(REST_S)
         except dynamo.DynamoError as error:
             self._break(f"I5 {error}")
-        self._tell(f"at rest after {time.monotonic() - began_s:.1f} s")
+        self._tell(f"finished waiting for convergence after {time.monotonic() - began_s:.1f} s")
 
     def read(self, machines: Machines) -> None:
         """Read every key through two nodes, each time from all replicas."""

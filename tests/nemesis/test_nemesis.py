@@ -177,10 +177,24 @@ def test_runs_cycle_through_mixes_and_print_totals(
 
 def run(minutes: float, mix: str, code: int = 0) -> str:
     done = subprocess.run(
-        [sys.executable, "-m", "tests.nemesis", "run", "--minutes", str(minutes), "--seed", "1",
-         "--mix", mix],
-        cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "tests.nemesis",
+            "run",
+            "--minutes",
+            str(minutes),
+            "--seed",
+            "1",
+            "--mix",
+            mix,
+        ],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
     assert done.returncode == code, done.stdout
     return done.stdout
 
@@ -213,9 +227,12 @@ def test_losing_three_disks_is_reported_as_data_loss() -> None:
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     told = os.environ | {"TMPDIR": str(tmp_path)}
     running = subprocess.Popen(
-        [sys.executable, "-m", "tests.nemesis", "run", "--mix", "pause,kill"], cwd=ROOT, env=told,
-        stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+        [sys.executable, "-m", "tests.nemesis", "run", "--mix", "pause,kill"],
+        cwd=ROOT,
+        env=told,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     assert until(lambda: any(tmp_path.glob("nemesis-*/events.log")), 60), "no fault has begun"
     assert mentioning(tmp_path)
     running.send_signal(signal.SIGINT)

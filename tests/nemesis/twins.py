@@ -122,16 +122,23 @@ def seen_of_others(side: str, ring: Machines) -> list[str]:
     with ring.client(codec="utf8", timeout=30, r="all") as kv:
         keys = [entry.key for entry in kv.scan()]
         base = kv.get_many(list(BASE)).found
-    found = [f"{key} is a key of {other}" for key in keys if other in key]
+    found = [f"{key} belongs to the {other} ring" for key in keys if other in key]
     if not any(side in key for key in keys):
-        found.append("no key of its own was found")
+        found.append("none of this ring's own keys were found")
     return found + [f"{key} is {base.get(key)!r}" for key in BASE if base.get(key) != BASE[key]]
 
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.nemesis.twins", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=0.5, help="of load; rest and verdict come")
-    parser.add_argument("--seed", default=secrets.token_hex(3), help="makes both schedules")
+    parser.add_argument(
+        "--minutes",
+        type=float,
+        default=0.5,
+        help="duration of the load, excluding convergence and checks",
+    )
+    parser.add_argument(
+        "--seed", default=secrets.token_hex(3), help="seed for both fault schedules"
+    )
     options = parser.parse_args(argv)
     directory = Path(tempfile.mkdtemp(prefix="twins-"))
     print(f"seed {options.seed}, in {directory}\n", flush=True)
@@ -140,7 +147,7 @@ def main(argv: list[str] | None = None) -> int:
         lines = [f"{side}: {result.verdict.upper()}", *result.why[:20], *table(result.counts)]
         print("", *lines, sep="\n", flush=True)
     if any(result.verdict != "valid" for result in results.values()):
-        print(f"\nkept: {directory}")
+        print(f"\nsaved in: {directory}")
         return INVALID
     shutil.rmtree(directory)
     return VALID

@@ -75,7 +75,7 @@ class Verdict:
             name = name_of(key)
             seen = by_key.get(name, [])
             if not seen:
-                self.oracle.accuse("I13", key, "no node answered a read of it at rest")
+                self.oracle.accuse("I13", key, "no node responded to the final read")
             elif key.startswith(PREFIX):
                 self._merging.settled(key, [(view.node, view.shows) for view in seen])
             else:
@@ -186,7 +186,7 @@ class Verdict:
         uids = []
         for uid in shows:
             if uid.startswith(DAMAGED):
-                self.oracle.accuse("I14", key, f"{uid[1:]} was shown with other bytes")
+                self.oracle.accuse("I14", key, f"{uid[1:]} was returned with corrupt contents")
             uids.append(uid.removeprefix(DAMAGED))
         return uids
 
