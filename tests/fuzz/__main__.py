@@ -19,20 +19,26 @@ UNITS = {"k": 1_000, "M": 1_000_000}
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("list", help="say what can be fed")
-    run = commands.add_parser("run", help="feed it")
-    run.add_argument("targets", nargs="*", metavar="TARGET", help="of `list`; by default all")
-    run.add_argument("--inputs", type=number, default=number("100k"),
-                     help="for each fast target, such as 5M; slow ones get less")  # fmt: skip
-    run.add_argument("--seed", default="1", help="makes the inputs")
-    run.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
+    commands.add_parser("list", help="list the fuzz targets")
+    run = commands.add_parser("run", help="fuzz the targets")
+    run.add_argument(
+        "targets", nargs="*", metavar="TARGET", help="names from `list` (default: all)"
+    )
+    run.add_argument(
+        "--inputs",
+        type=number,
+        default=number("100k"),
+        help="inputs per fast target, such as 5M; slow targets get fewer",
+    )
+    run.add_argument("--seed", default="1", help="seed for the inputs")
+    run.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     options = parser.parse_args(argv)
     if options.command == "list":
         for name, target in TARGETS.items():
             print(f"{name:9} {target.about}")
         return FINE
     if unknown := [name for name in options.targets if name not in TARGETS]:
-        parser.error(f"no target {', '.join(unknown)}: there are {', '.join(TARGETS)}")
+        parser.error(f"unknown target {', '.join(unknown)}: choose from {', '.join(TARGETS)}")
     try:
         return _run(options.targets or list(TARGETS), options)
     except KeyboardInterrupt:
@@ -60,10 +66,10 @@ def _run(names: list[str], options: argparse.Namespace) -> int:
             print(
                 f"[{100 * done // len(waiting):3}%] {waiting[future]}", file=sys.stderr, flush=True
             )
-    print(f"{'target':9}{'inputs':>12}{'let in':>8}{'a second':>10}{'slowest':>10}{'memory':>9}")
+    print(f"{'target':9}{'inputs':>12}{'accepted':>10}{'inputs/s':>10}{'slowest':>10}{'memory':>9}")
     for name, found in figures.items():
         print(
-            f"{name:9}{found.inputs:12,}{found.let_in / found.inputs:8.0%}"
+            f"{name:9}{found.inputs:12,}{found.let_in / found.inputs:10.0%}"
             f"{found.inputs / found.seconds:10,.0f}{found.slowest_ms:7,.0f} ms"
             f"{found.grown_kib / 1024:+6.1f} M"
         )
@@ -72,9 +78,9 @@ def _run(names: list[str], options: argparse.Namespace) -> int:
 
 def _tell(findings: list[tuple[str, list[str]]]) -> int:
     if not findings:
-        print("\nNothing broke.")
+        print("\nNo failures.")
         return FINE
-    print(f"\n{len(findings)} places broke; the inputs are in {FOUND}:")
+    print(f"\nFailures at {len(findings)} locations; the inputs are in {FOUND}:")
     with FOUND.open("a", encoding="utf-8") as file:
         for place, finding in findings:
             print(f"  {place}\n    {finding[2]}")

@@ -97,7 +97,7 @@ def right(name: str) -> int:
 
 
 def _hung(number: int, frame: FrameType | None) -> None:
-    raise Hung(f"no end after {HUNG_S} s")
+    raise Hung(f"still running after {HUNG_S} s")
 
 
 def _memory_kib() -> int:

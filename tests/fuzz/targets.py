@@ -75,7 +75,7 @@ def _batches() -> list[Any]:
     return [[b"t" * 8, "n1", 7, 12_345, sent[at : at + 3]] for at in range(len(sent))]
 
 
-@target("a frame of messages, its checksum right", _batches, close=_framed)
+@target("a message frame with a valid checksum", _batches, close=_framed)
 def frame(data: bytes) -> bool:
     try:
         found = frames.decode_frame(data, b"", ALL)
@@ -88,7 +88,7 @@ def frame(data: bytes) -> bool:
     return True
 
 
-@target("the clock and the values of a key", lambda: [unpack(obj) for obj in traffic.objects()])
+@target("a key's vector clock and values", lambda: [unpack(obj) for obj in traffic.objects()])
 def clock(data: bytes) -> bool:
     try:
         found = dvv.decode(data)
@@ -105,7 +105,7 @@ def _states() -> list[Any]:
     return [unpack(payload[1:]) for payload in payloads if payload[:1] == convergent.CONVERGENT]
 
 
-@target("a value that merges", _states, close=lambda body: convergent.CONVERGENT + body)
+@target("a CRDT state", _states, close=lambda body: convergent.CONVERGENT + body)
 def state(data: bytes) -> bool:
     try:
         found = convergent.decode(data)
@@ -132,7 +132,7 @@ def _is_update(message: m.Message) -> bool:
     return isinstance(message, m.Put) and bool(message.flags & m.UPDATE)
 
 
-@target("changes of a value that merges, applied to one", _updates)
+@target("CRDT operations, applied to a state", _updates)
 def update(data: bytes) -> bool:
     held = _held()
     try:
@@ -149,7 +149,7 @@ def _held() -> list[dvv.Clock]:
     return [[], *map(dvv.decode, traffic.objects()[-3:])]
 
 
-@target("what all nodes know of the ring, one item", rings.items)
+@target("one item of the gossiped cluster state", rings.items)
 def item(data: bytes) -> bool:
     try:
         return rings.take_item(unpack(data))
@@ -165,7 +165,9 @@ def _contexts() -> list[Any]:
     return [unpack(hand.context(hand.names[0], key)[11:]) for key in traffic.KEYS]
 
 
-@target("a context, as its owner reads it", _contexts, close=lambda body: b"\1" + bytes(10) + body)
+@target(
+    "a context, as a replica decodes it", _contexts, close=lambda body: b"\1" + bytes(10) + body
+)
 def context(data: bytes) -> bool:
     try:
         peek(data)
@@ -179,7 +181,7 @@ def _sessions() -> list[Any]:
     return [[[b"\1bk%d" % i, held, {b"a" * 12: 3}] for i, held in enumerate(contexts)]]
 
 
-@target("tokens of sessions and of contexts, and cursors", _sessions)
+@target("session tokens, context tokens and cursors", _sessions)
 def token(data: bytes) -> bool:
     texts = [to_text(TOKEN_VERSION, data), data.decode("latin-1"), to_cursor(8, (3, data), b"")]
     let_in = 0
@@ -201,7 +203,7 @@ def _values() -> list[Any]:
     return [PLAIN.encode("k", value) for value in odd]
 
 
-@target("a value as applications get it", _values)
+@target("a value, as the client decodes it", _values)
 def value(data: bytes) -> bool:
     try:
         found = PLAIN.decode("k", data)
@@ -212,11 +214,12 @@ def value(data: bytes) -> bool:
 
 
 URLS = (
-    b"dynamo://10.0.0.1:7001,[::1]/carts?r=2&timeout=1.5s&key=k.key", b"dynamo://h/%2F",
-)  # fmt: skip
+    b"dynamo://10.0.0.1:7001,[::1]/carts?r=2&timeout=1.5s&key=k.key",
+    b"dynamo://h/%2F",
+)
 
 
-@target("the URL of a ring", lambda: [*URLS], share=4)
+@target("a connection URL", lambda: [*URLS], share=4)
 def url(data: bytes) -> bool:
     try:
         parse_url(data.decode("utf-8", "replace"))
@@ -250,7 +253,7 @@ cluster = { name = "shop", seeds = ["127.0.0.1:7101"], partitions = 64 }
 """
 
 
-@target("the configuration of a node", lambda: [FOUNDER, JOINER], share=50)
+@target("a node's configuration file", lambda: [FOUNDER, JOINER], share=50)
 def config(data: bytes) -> bool:
     path = Path(tempfile.gettempdir(), f"fuzz-{os.getpid()}.toml")
     path.write_bytes(data)
@@ -266,14 +269,20 @@ def config(data: bytes) -> bool:
 LINES = [
     words.replace(" ", "\0").encode()
     for words in (
-        "get cart:7 --json --timeout 2s", "put k [1] --as json --ttl 5m", "status --url dynamo://h",
-        "cluster join n4 --weight 2", "scan a --limit 5 --json", "config init ring --nodes 3",
-        "sim run --seeds 1..5 --profile short", "bucket set b --ttl 1h", "node start -c n1.toml",
+        "get cart:7 --json --timeout 2s",
+        "put k [1] --as json --ttl 5m",
+        "status --url dynamo://h",
+        "cluster join n4 --weight 2",
+        "scan a --limit 5 --json",
+        "config init ring --nodes 3",
+        "sim run --seeds 1..5 --profile short",
+        "bucket set b --ttl 1h",
+        "node start -c n1.toml",
     )
-]  # fmt: skip
+]
 
 
-@target("a command line, up to where the command would begin", lambda: LINES, share=50)
+@target("a command line, parsed but not run", lambda: LINES, share=50)
 def line(data: bytes) -> bool:
     words = data.decode("utf-8", "replace").split("\0")
     group: Any = cli
@@ -296,16 +305,16 @@ def _seeds() -> list[Any]:
     return [random.Random(0).randbytes(8)]
 
 
-@target("requests of clients, to a ring that others use", _seeds, share=25, each=SEQUENCES)
+@target("client requests to a ring that is in use", _seeds, share=25, each=SEQUENCES)
 def clients(data: bytes) -> bool:
     return rings.play(data, SEQUENCES, hostile_peers=False)
 
 
-@target("messages of a node, to the others", _seeds, share=25, each=SEQUENCES)
+@target("messages from a node to its peers", _seeds, share=25, each=SEQUENCES)
 def peers(data: bytes) -> bool:
     return rings.play(data, SEQUENCES, hostile_peers=True)
 
 
-@target("answers of nodes, to a client", _seeds, share=25, each=SEQUENCES)
+@target("responses from nodes to a client", _seeds, share=25, each=SEQUENCES)
 def answers(data: bytes) -> bool:
     return rings.answer(data, SEQUENCES)

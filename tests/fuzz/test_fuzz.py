@@ -16,7 +16,7 @@ INPUTS = 6_000
 @pytest.mark.parametrize("name", TARGETS)
 def test_invalid_input_raises_only_the_expected_errors(name: str) -> None:
     target = TARGETS[name]
-    assert feeding.right(name), "not even what is right is let in"
+    assert feeding.right(name), "the target accepts none of its valid samples"
     found = feeding.feed(name, max(1, INPUTS // (target.share * target.each)), "tests")
     assert not found.findings
 

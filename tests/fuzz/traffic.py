@@ -21,9 +21,12 @@ WHATS = ("status", "ring", "keys", "buckets", "roots", "repair", "gossip", "task
 CHANGES = (
     ("stage", {"verb": "reweight", "node": "n1", "weight": 2}),
     ("stage", {"verb": "leave", "node": "n2"}),
-    ("plan", {}), ("clear", {"node": "n1"}), ("abort", {"task": "T1"}),
-    ("bucket", {"name": "64656661756c74", "set": {"r": 1}}), ("key", {"name": "k", "revoke": True}),
-)  # fmt: skip
+    ("plan", {}),
+    ("clear", {"node": "n1"}),
+    ("abort", {"task": "T1"}),
+    ("bucket", {"name": "64656661756c74", "set": {"r": 1}}),
+    ("key", {"name": "k", "revoke": True}),
+)
 
 
 def busy_ring() -> Hand:
@@ -62,12 +65,11 @@ def requests(hand: Hand) -> list[Sent]:
     found: list[Message] = [
         m.Put(1, 900, full, 1, 0, m.CAUSAL, context, put_id, 0, 0, 0, m.SLOPPY, 0, b"\x01\xa1x"),
         m.Put(2, 900, full, 1, 0, m.AUTO, b"", put_id, 1, 2, 2, m.DURABLE, 50, b"\x01\xa1y"),
-        m.Put(3, 900, hand.full("tags"), 1, 0, m.CAUSAL, b"", put_id, 0, 0, 0, m.UPDATE, 0,
-         update),
+        m.Put(3, 900, hand.full("tags"), 1, 0, m.CAUSAL, b"", put_id, 0, 0, 0, m.UPDATE, 0, update),
         m.Get(4, 900, full, 1, 0, 0, 0, m.SLOPPY | m.EXPLAIN),
         m.Ring(5, 900, 0),
         m.Scan(6, 900, 1, 1, 0, b"", b"", 10),
-    ]  # fmt: skip
+    ]
     found += [m.Status(10 + i, 900, what) for i, what in enumerate(WHATS)]
     found += [
         m.Change(30 + i, 900, verb, msgspec.json.encode(body))
