@@ -70,9 +70,21 @@ def test_deeply_nested_operation_does_not_crash_a_node():
             else (b"\x92\x01\x91\x92\x90" + b"\x91" * levels + b"\x90")
         )
         put = m.Put(
-            hand._req, 1000, hand.full(), 1, 0, m.CAUSAL, b"", b"i" * 16, 0, 0, 0,
-            m.SLOPPY | m.UPDATE, 0, payload,
-        )  # fmt: skip
+            hand._req,
+            1000,
+            hand.full(),
+            1,
+            0,
+            m.CAUSAL,
+            b"",
+            b"i" * 16,
+            0,
+            0,
+            0,
+            m.SLOPPY | m.UPDATE,
+            0,
+            payload,
+        )
         hand._ask(a, put, 2)
     assert isinstance(hand.put(a, "v"), m.PutOk)
 

@@ -64,7 +64,7 @@ def test_fallback_uses_a_new_actor_after_deleting_its_hint(monkeypatch):
 
     one_actor(monkeypatch)
     hand = stand_in_twice()
-    assert len(hand.read(hand.owners()[0])) == 1, "one of two acknowledged writes is gone"
+    assert len(hand.read(hand.owners()[0])) == 1, "the bug loses one of two acknowledged writes"
 
 
 def one_actor(monkeypatch) -> None:
@@ -102,7 +102,9 @@ def test_store_that_lost_a_key_does_not_reuse_its_counter(monkeypatch):
     one_actor(monkeypatch)
     hand = forgotten_key()
     hand.settle()
-    assert all("v3" not in hand.values(n) for n in hand.owners()), "v3 was acknowledged"
+    assert all("v3" not in hand.values(n) for n in hand.owners()), (
+        "the bug loses the acknowledged v3"
+    )
 
 
 def rolled_back() -> tuple[Hand, m.Message]:
@@ -132,7 +134,7 @@ def test_put_is_reissued_when_an_acknowledgement_reveals_amnesia(monkeypatch):
     hand, answer = rolled_back()
     assert isinstance(answer, m.PutOk)
     hand.settle()
-    assert "v4" not in hand.read(hand.owners()[1]), "v4, acknowledged, is gone"
+    assert "v4" not in hand.read(hand.owners()[1]), "the bug loses the acknowledged v4"
 
 
 def test_actor_is_retired_when_a_peers_clock_is_ahead_of_its_own():
@@ -157,13 +159,13 @@ def test_restart_that_may_have_lost_writes_retires_all_actors():
     prefix = hand.nodes[a].replica.identity.prefix(hand.arc())
     hand.kill(a)
     assert hand.start(a).replica.identity.prefix(hand.arc()) == prefix, (
-        "synced: nothing was forgotten"
+        "with synced writes, nothing was lost"
     )
     hand.kill(a)
     hand.stores[a].unclean = True
     node = hand.start(a)
     assert node.replica.identity.prefix(hand.arc()) != prefix
-    assert not node.ready, "X1: what it has lost, it has missed"
+    assert not node.ready, "X1: it must resync the writes that it may have lost"
 
 
 def power_fails_during_a_commit() -> Hand:
@@ -176,7 +178,7 @@ def power_fails_during_a_commit() -> Hand:
     lost = m.Put(99, 900, hand.full(), 1, 0, m.BLIND, b"", value_id("v2"), 0, 0, 0, 1, 0, b"v2")
     hand.now += 1
     ahead = node.prepare(hand.now, [(b"client", lost, hand.now)])
-    assert {type(message) for _, message in ahead} == {m.Replicate}, "and no answer"
+    assert {type(message) for _, message in ahead} == {m.Replicate}, "no response before the commit"
     hand.kill(a)
     store.outrun = True
     hand.flying += [(a, dst, message) for dst, message in ahead if dst == b]
@@ -198,7 +200,9 @@ def test_dot_replicated_before_a_failed_commit_is_not_reused(monkeypatch):
     hand = power_fails_during_a_commit()
     hand.settle()
     found = [hand.values(name) for name in hand.owners()]
-    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], "one dot, two values, for ever"
+    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
+        "the bug leaves one dot with two values"
+    )
 
 
 def sibling_beside_the_answer() -> Hand:
@@ -224,7 +228,7 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
     monkeypatch.setattr(Fanout, "_answer", answer_without_siblings)
     hand = sibling_beside_the_answer()
     monkeypatch.undo()
-    assert hand.read(hand.owners()[1]) == ["4"], "2, acknowledged and unread, is gone"
+    assert hand.read(hand.owners()[1]) == ["4"], "the bug loses the acknowledged, unread value 2"
 
 
 def answer_without_siblings(self, op) -> None:
@@ -275,7 +279,7 @@ def test_retry_found_on_another_replica_is_not_applied_again():
     hand.heal()
     answer = hand.put(b, "x", attempt=1)
     assert isinstance(answer, m.PutOk)
-    assert len(hand.row(b)) == 1, "one dot"
+    assert len(hand.row(b)) == 1, "the put has only one dot"
     assert hand.read(c) == ["x"]
 
 
@@ -286,7 +290,7 @@ def test_retry_of_a_superseded_put_changes_nothing():
     hand.put(a, "y", mode=m.CAUSAL, context=seen)
     answer = hand.put(b, "x", attempt=1)
     assert isinstance(answer, m.PutOk)
-    assert [payload for _, payload in answer.values] == [b"y"], "what became of it"
+    assert [payload for _, payload in answer.values] == [b"y"], "the response has the current value"
     hand.settle()
     assert hand.read(a) == ["y"]
 
@@ -333,7 +337,7 @@ def test_value_is_visible_again_after_the_only_row_superseding_it_is_lost(how, m
 
     monkeypatch.setattr(PutIds, "_has_row", lambda *args: True)
     monkeypatch.setattr(PutIds, "doubt_ids", lambda *args: None)
-    assert lost() == ["other"], "acknowledged, and gone"
+    assert lost() == ["other"], "the bug loses the acknowledged value"
 
 
 def lone_value() -> Hand:
@@ -495,7 +499,7 @@ def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
     monkeypatch.setattr(Identity, "counts", lambda self, arc: True)
     _, answer = wiped_reader()
     assert [payload for _, payload in answer.values] == [b"v1"], (
-        "a stale read of an acknowledged write"
+        "the bug allows a stale read after an acknowledged write"
     )
 
 
@@ -509,7 +513,7 @@ def test_a_request_under_an_older_register_is_refused_with_the_newer_one():
     assert hand.nodes[a].table.registers[arc].ver == 1
     answer = hand.put(a, "v1")
     assert isinstance(answer, m.PutOk)
-    assert hand.nodes[a].table.registers[arc].ver == 2, "taught on contact"
+    assert hand.nodes[a].table.registers[arc].ver == 2, "the refusal updated the register"
     assert hand.read(b) == ["v1"]
     assert any(isinstance(message, m.Refused) for _, _, message in hand.sent)
 
@@ -550,8 +554,8 @@ def test_request_beyond_the_pending_limit_is_rejected_as_overloaded():
         hand.put(a, value, flags=0, ms=1)
     answer = hand.put(a, "3", ms=1)
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.OVERLOADED, 0)
-    assert answer.retry_after_ms > 0, "when to come back"
-    assert hand.values(a) == ["2"], "nothing was done"
+    assert answer.retry_after_ms > 0, "the response says when to retry"
+    assert hand.values(a) == ["2"], "the rejected put wrote nothing"
 
 
 def overtaken_get() -> Hand:
@@ -680,7 +684,7 @@ def test_put_ids_are_kept_while_a_node_is_down(monkeypatch):
     hand.settle()
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
     hand.run(2500)
-    assert not any(node.replica.dead for node in hand.nodes.values()), "and then forgotten"
+    assert not any(node.replica.dead for node in hand.nodes.values()), "the ids then expire"
 
     monkeypatch.setattr(PutIds, "hold_ids", lambda self: None)
     hints_without_ids(monkeypatch)
@@ -721,13 +725,13 @@ def test_first_attempt_arriving_after_its_retry_is_not_applied_again(monkeypatch
     hand = Hand(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
-    assert hand.read(hand.owners()[0]) == ["z"], "its age may be unknown: seed 2033"
+    assert hand.read(hand.owners()[0]) == ["z"], "safe even if its age is unknown (seed 2033)"
 
     monkeypatch.setattr(Writes, "_context", auto_covers)
     hand = Hand(exchange_ms=1_000_000)
     late_first_attempt(hand)
     hand.settle()
-    assert "z" not in hand.read(hand.owners()[0]), "acknowledged, and read by nobody"
+    assert "z" not in hand.read(hand.owners()[0]), "the bug loses the acknowledged, unread z"
 
 
 def auto_covers(self, op, clock):
@@ -854,11 +858,11 @@ def late_attempt_after_hints() -> Hand:
     hand.isolate(b, c)  # b and c can still reach each other
     hand.run(500)
     assert isinstance(hand.put(a, "v1"), m.PutOk)
-    assert isinstance(hand.put(a, "v2"), m.PutOk), "over v1"
+    assert isinstance(hand.put(a, "v2"), m.PutOk), "v2 supersedes v1"
     hand.lose = lambda src, dst, message: a in (src, dst)  # the fallbacks deliver; a is unreachable
     hand.run(500)
     assert hand.values(b) == hand.values(c) == ["v2"]
-    assert isinstance(hand.put(b, "v3"), m.PutOk), "over v2"
+    assert isinstance(hand.put(b, "v3"), m.PutOk), "v3 supersedes v2"
     hand.put(b, "v1", attempt=1, timeout_ms=900, ms=200)
     return hand
 
@@ -870,4 +874,4 @@ def test_hints_carry_superseded_put_ids_so_a_late_retry_is_ignored(monkeypatch):
 
     hints_without_ids(monkeypatch)
     hand = late_attempt_after_hints()
-    assert hand.values(hand.owners()[1]) == ["v1"], "v3 was acknowledged"
+    assert hand.values(hand.owners()[1]) == ["v1"], "the bug loses the acknowledged v3"

@@ -40,7 +40,7 @@ def refused(hand: Hand, via: str, what: str, /, **body: Any) -> tuple[str, str]:
     ok, answer = change(hand, via, what, **body)
     assert ok == 0, answer
     assert sorted(answer) == ["error", "try"]
-    assert hand.nodes[via].cluster.hash == before, "refused is nothing done"
+    assert hand.nodes[via].cluster.hash == before, "a refused request must change nothing"
     return answer["error"], answer["try"]
 
 
@@ -109,7 +109,7 @@ def test_replace_requires_an_unassigned_non_member() -> None:
     stage(hand, "n1", "replace", "n2", by="n6")
     assert "already" in stage_refused(hand, "n1", "replace", "n3", by="n6")[0]
     assert stage_refused(hand, "n1", "join", "n6")[1] == "dynamo cluster clear n2"
-    assert len(stage(hand, "n1", "replace", "n2", by="n6")["staged"]) == 1, "once more is harmless"
+    assert len(stage(hand, "n1", "replace", "n2", by="n6")["staged"]) == 1, "staging is idempotent"
 
 
 @pytest.mark.parametrize("weight", [-1, 1 << 21, "2", 1.5])
@@ -331,7 +331,7 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
     assert cluster.wishes["n6"] == Wish(1, IN, 2, 0)
     changed = [goal for goal in cluster.goals if goal.ver]
     assert {goal.ver for goal in changed} == {number}
-    assert len(changed) == answer["arcs"] < 64, "only arcs that change get a goal"
+    assert len(changed) == answer["arcs"] < 64, "only changed partitions get a goal"
     assert cluster.tasks[number].before == (("n6", OUT, 1),)
     assert cluster.tasks[number].started_wall_ms == 5_000
     assert [item.verb for item in cluster.staged.values()] == [""]
@@ -352,7 +352,7 @@ def test_commit_rejects_a_stale_plan() -> None:
     cluster.change("g/0", Goal(number, tie_of(owners, ()), owners))
     assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
     commit(hand, "n1")
-    assert max(cluster.tasks) >> 16 == 6, "above every number that is known"
+    assert max(cluster.tasks) >> 16 == 6, "the version exceeds all known versions"
 
 
 @pytest.mark.parametrize("what", ["stage", "commit", "abort", "resume"])
@@ -515,12 +515,12 @@ def test_leaving_node_marks_itself_left_once_it_has_no_partitions_or_rows() -> N
     stage(hand, holder, "leave", holder)
     commit(hand, holder)
     hand.run(1_500)
-    assert node.cluster.status(holder) == LEAVING, "it owns arcs"
+    assert node.cluster.status(holder) == LEAVING, "it still owns partitions"
     hand.lose = lambda src, dst, message: isinstance(message, m.Offer)
     arrive(node.cluster)
     assert not node.table.arcs_of(holder)
     hand.run(1_500)
-    assert node.cluster.status(holder) == LEAVING, "it holds a row"
+    assert node.cluster.status(holder) == LEAVING, "it still holds a row"
     hand.heal()
     hand.run(4_000)
     assert node.cluster.status(holder) == LEFT
@@ -608,7 +608,7 @@ def check_wanted(cluster: ClusterState, config: Config) -> None:
     loads = Counter(name for names in wanted for name in names)
     for names in wanted:
         assert len(names) == len({*names}) == min(config.n, len(members))
-        assert all(name in members for name in names), "nobody who is not to stay"
+        assert all(name in members for name in names), "a goal names a node that is not staying"
         assert max(Counter(members[name][0] for name in names).values()) <= quota.zone_cap
     assert all(quota.low[name] <= loads[name] <= quota.high[name] for name in members)
 
@@ -672,10 +672,12 @@ def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(see
             return  # the sides together removed every member: an operator must decide
         mended = [side.changes.mend() for side in sides]
         assert len({*mended}) == 1
-        assert len({side.cluster.hash for side in sides}) == 1, "all would write the same"
+        assert len({side.cluster.hash for side in sides}) == 1, (
+            "all nodes must compute the same plan"
+        )
         check_wanted(sides[0].cluster, config)
         assert (max(sides[0].cluster.tasks, default=0) > tasks) == mended[0]
-        assert not any(side.changes.mend() for side in sides), "a fixpoint"
+        assert not any(side.changes.mend() for side in sides), "replanning again changes nothing"
         for side in sides:
             side.cluster.check()
 
@@ -691,7 +693,7 @@ def test_concurrent_joins_give_the_same_plan_as_a_double_join() -> None:
     one = left.commit([("join", {"node": "n6"})])
     other = right.commit([("join", {"node": "n7"})])
     assert one != other
-    assert {task.split("-")[0] for task in (one, other)} == {"c1"}, "one round, two numbers"
+    assert {task.split("-")[0] for task in (one, other)} == {"c1"}, "distinct tasks share one round"
     both.commit([("join", {"node": "n6"}), ("join", {"node": "n7"})])
     merge([left, right], random.Random(2))
     assert left.changes.mend()
@@ -733,7 +735,7 @@ def rounds(side: Side, count: int, start: int = 0) -> int:
         before = max(side.cluster.tasks)
         side.changes.run((start + turn) * side.changes._config.gossip_ms)
         if max(side.cluster.tasks) != before:
-            assert not found, "once"
+            assert not found, "replanned more than once"
             found = turn
     return found
 
@@ -741,7 +743,7 @@ def rounds(side: Side, count: int, start: int = 0) -> int:
 def test_only_the_lowest_named_live_node_replans_after_a_quiet_period() -> None:
     left, right = crossed()
     merge([left, right], random.Random(1))
-    assert rounds(right, 3 * ROUNDS) == 0, "n1 is up, and lower"
+    assert rounds(right, 3 * ROUNDS) == 0, "n1 is up and has a lower name"
     assert rounds(left, 3 * ROUNDS) == ROUNDS + 1
     left, right = crossed()
     merge([left, right], random.Random(1))
@@ -778,7 +780,7 @@ def test_zone_change_does_not_trigger_automatic_rebalancing() -> None:
     assert not left.changes.mend()
     verbs, _, decision = left.changes._decision()
     assert verbs == []
-    assert decision.goals, "people may plan with nothing staged, for balance alone"
+    assert decision.goals, "an operator can rebalance with nothing staged"
 
 
 def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
@@ -813,7 +815,7 @@ def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> No
     assert len({cluster.hash for cluster in rosters}) == 1
     check_wanted(rosters[0], hand.config)
     hand.run(1_500)
-    assert len(rosters[0].tasks) == 3, "it rests"
+    assert len(rosters[0].tasks) == 3, "no further replanning"
     assert sum(node.stats["ring_replans"] for node in hand.nodes.values()) == 1
 
 
@@ -850,10 +852,10 @@ def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> N
         moved = sum(len({*new} - {*old}) for old, new in zip(before, after, strict=True))
         load = Counter(name for names in before for name in names)
         if verb == "replace":
-            assert moved == load[node], "exactly what the leaver had"
+            assert moved == load[node], "only the replaced node's replicas move"
             assert all(newcomer in b for a, b in zip(before, after, strict=True) if node in a)
         if flat and verb == "join" and len(inside) >= config.n:
-            assert moved <= -(-config.n * 64 // (len(inside) + 1)), "its share, and no more"
+            assert moved <= -(-config.n * 64 // (len(inside) + 1)), "only the joiner's share moves"
         arrive(cluster)
         assert not side.changes.mend()
 

@@ -200,16 +200,28 @@ def test_members_lists_nodes_of_every_status() -> None:
     assert told["staged"] == [{"verb": "leave", "node": "n2"}]
     rows = {row.pop("node"): row for row in told["members"]}
     assert [(name, row["status"]) for name, row in rows.items()] == [
-        ("n1", "in"), ("n2", "in"), ("n3", "in"), ("n4", "in"), ("n5", "out"), ("n6", "removed"),
-    ]  # fmt: skip
+        ("n1", "in"),
+        ("n2", "in"),
+        ("n3", "in"),
+        ("n4", "in"),
+        ("n5", "out"),
+        ("n6", "removed"),
+    ]
     states = [row.pop("state") for row in rows.values()]
     assert states[:4] == ["up", "up", "up", "down"]
     assert states[4] in NOT_HEARD
     assert states[5] == "unknown"
     assert rows["n5"] == {
-        "address": "far:7", "peer": "far:8", "zone": "z2", "weight": 1, "status": "out",
-        "incarnation": 3, "replicas": 0, "primary": 0, "can_rejoin": False,
-    }  # fmt: skip
+        "address": "far:7",
+        "peer": "far:8",
+        "zone": "z2",
+        "weight": 1,
+        "status": "out",
+        "incarnation": 3,
+        "replicas": 0,
+        "primary": 0,
+        "can_rejoin": False,
+    }
     assert sum(row["replicas"] for row in rows.values()) == 24
     assert sum(row["primary"] for row in rows.values()) == 8
     cluster.take("w/n1", Wish(2, REMOVED, 1, 0))
@@ -241,9 +253,13 @@ def test_task_shows_changes_progress_and_blockers() -> None:
     (waits,) = told.pop("waiting")
     assert waits.endswith(f"{arcs(cluster, 'n5')} partitions waiting for it")
     assert told == {
-        "task": task, "state": "running", "started_wall_ms": 9_000, "arcs_done": 0,
-        "changes": ["n2 leaves", "n5 joins with weight 1"], "waiting_here": [],
-    }  # fmt: skip
+        "task": task,
+        "state": "running",
+        "started_wall_ms": 9_000,
+        "arcs_done": 0,
+        "changes": ["n2 leaves", "n5 joins with weight 1"],
+        "waiting_here": [],
+    }
     arrive(cluster)
     (told,) = ask(hand, "n1", "tasks")["tasks"]
     assert told["arcs"] == told["arcs_done"]
@@ -292,7 +308,7 @@ def test_tasks_report_aborted_and_superseded_states() -> None:
     tell(hand, "n1", "stage", verb="replace", node="n1", by="n6")
     last = commit(hand, "n1")
     tasks = ask(hand, "n1", "tasks")["tasks"]
-    assert tasks[0]["task"] == last, "the last one first"
+    assert tasks[0]["task"] == last, "the newest task is listed first"
     assert tasks[0]["changes"] == ["n6 takes over from n1, which leaves"]
     for task in tasks[1:]:
         if task["state"] == "superseded":

@@ -111,7 +111,7 @@ def test_wiped_node_becomes_ready_only_after_it_is_refilled():
     node = hand.start("n2")
     hand.lose = lambda src, dst, message: isinstance(message, m.Roots)
     hand.run(4)
-    assert node.ready, "it is durable that the arcs are synced"
+    assert node.ready, "the synced state of partitions survives a restart"
 
 
 def test_a_fresh_ring_is_ready_once_its_members_have_met():
@@ -137,11 +137,11 @@ def test_corrupt_record_is_quarantined_and_repaired():
     hand.hold = lambda src, dst, message: isinstance(message, (m.RootsAre, m.KeysAre))
     answer = hand.get(a)
     assert [payload for _, payload in answer.values] == [b"v2"]
-    assert sorted(answer.acked) == sorted([b, c]), "the doubted owner does not count"
+    assert sorted(answer.acked) == sorted([b, c]), "the corrupt replica does not count"
     assert hand.nodes[a].stats["records_corrupt"] == 1
     assert not hand.nodes[a].ready
     assert hand.nodes[a].replica.identity.prefix(hand.arc()) != prefix, "D3"
-    assert list(store.scan(QUARANTINE)) == [], "the read has brought a good copy"
+    assert list(store.scan(QUARANTINE)) == [], "read repair restored the record"
     hand.release()
     hand.run(1500)
     assert hand.nodes[a].ready
@@ -188,7 +188,7 @@ def test_in_flight_write_does_not_trigger_a_key_comparison():
     assert not [msg for _, _, msg in hand.sent if isinstance(msg, m.Keys) and msg.rows]
     hand.run(800)
     assert [msg for _, _, msg in hand.sent if isinstance(msg, m.Keys) and msg.rows], (
-        "it stayed: walked"
+        "a persistent difference triggers a key comparison"
     )
     assert roots_agree(hand)
 
@@ -208,7 +208,7 @@ def test_two_wiped_replicas_do_not_mark_each_other_synced():
     assert not hand.nodes[b].ready
     assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
     exchange = hand.nodes[a].exchange
-    assert exchange.missed([hand.arc()]) == {c: 1}, "people are told whom it takes"
+    assert exchange.missed([hand.arc()]) == {c: 1}, "the missing replica is reported"
     hand.start(c)
     hand.run(2500)
     assert exchange.missed(range(hand.config.partitions)) == {}
@@ -325,7 +325,7 @@ def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
     hand.run(300)
     w1 = next(iter(hand.nodes[a].replica.dead))
     told = [msg for _, dst, msg in hand.sent if dst == c and isinstance(msg, m.RootsAre)]
-    assert any(w1 in ids for msg in told for _, ids in msg.dead), "c has heard of it"
+    assert any(w1 in ids for msg in told for _, ids in msg.dead), "c received the put id"
     assert w1 not in hand.nodes[c].replica.dead
     hand.heal()
     hand.settle(1_500)
@@ -378,7 +378,7 @@ def test_sync_traffic_is_proportional_to_the_difference(count):
         assert compared <= 2 * (1_000 + 600 * leaves_of(changed, hand)), pair
         assert objects <= 2 * 300 * count
     pulled = sum(node.stats["exchange_pulled"] for node in hand.nodes.values())
-    assert pulled <= 3 * count, "an object does not travel again and again"
+    assert pulled <= 3 * count, "objects were transferred repeatedly"
 
 
 def test_superseded_put_ids_are_requested_once_per_peer():
@@ -404,12 +404,12 @@ def test_responses_match_recent_requests_in_any_order_and_old_ones_are_ignored()
     for req in range(QUESTIONS_KEPT + 1):
         asked.note("n2", req, [1, 2], sure=req > 3)
     asked.note("n3", 0, [1], sure=True)
-    assert len(asked) == QUESTIONS_KEPT + 1, "each peer has its own"
+    assert len(asked) == QUESTIONS_KEPT + 1, "the limit applies per peer"
     assert asked.answered("n2", 0) is None
     asked.forget(1)
     assert asked.answered("n2", QUESTIONS_KEPT) == ([2], True)
     assert asked.answered("n2", 2) == ([2], False)
-    assert asked.answered("n2", 2) is None, "an answer that comes twice"
+    assert asked.answered("n2", 2) is None, "a duplicate response is ignored"
     assert asked.answered("n3", 0) == ([], True)
     assert asked.answered("n4", 1) is None
 
@@ -435,9 +435,9 @@ def test_empty_replica_is_filled_by_streaming():
     hand.run(2_000)
     assert all(hand.values("n2", key) for key in keys)
     asked = [msg for src, _, msg in hand.sent if src == "n2" and isinstance(msg, m.Keys)]
-    assert not asked[0].rows, "nothing to list"
+    assert not asked[0].rows, "an empty replica has no rows to list"
     answers = [msg for _, dst, msg in hand.sent if dst == "n2" and isinstance(msg, m.KeysAre)]
-    assert sum(len(msg.objs) for msg in answers) == len(keys), "each row once, though two have it"
+    assert sum(len(msg.objs) for msg in answers) == len(keys), "each row comes from only one peer"
 
 
 def test_frequently_changing_leaf_is_skipped_while_others_are_repaired():
@@ -464,8 +464,11 @@ def test_least_recently_synced_partition_is_repaired_first():
     exchange.stir()
     hand.sent.clear()
     hand.run(60)
-    asked = [msg.arc for src, dst, msg in hand.sent if (src, dst) == ("n1", "n2")
-             and isinstance(msg, (m.Keys, m.Parents))]  # fmt: skip
+    asked = [
+        msg.arc
+        for src, dst, msg in hand.sent
+        if (src, dst) == ("n1", "n2") and isinstance(msg, (m.Keys, m.Parents))
+    ]
     assert asked == sorted(ages, key=ages.__getitem__)
 
 
@@ -480,8 +483,11 @@ def test_unsynced_partition_is_repaired_before_differing_ones():
     exchange.stir()
     hand.sent.clear()
     hand.run(20)
-    asked = [msg.arc for src, dst, msg in hand.sent if (src, dst) == ("n1", "n2")
-             and isinstance(msg, (m.Keys, m.Parents))]  # fmt: skip
+    asked = [
+        msg.arc
+        for src, dst, msg in hand.sent
+        if (src, dst) == ("n1", "n2") and isinstance(msg, (m.Keys, m.Parents))
+    ]
     assert asked[0] == last
 
 
@@ -497,9 +503,12 @@ def test_only_unsynced_partitions_are_compared_between_rounds():
     hand.run(4)
     hand.sent.clear()
     hand.run(2_000)
-    asked = [[row[0] for row in message.roots] for src, _, message in hand.sent
-             if src == "n1" and isinstance(message, m.Roots)]  # fmt: skip
-    assert asked == [[3]] * 8, "both peers, every half second"
+    asked = [
+        [row[0] for row in message.roots]
+        for src, _, message in hand.sent
+        if src == "n1" and isinstance(message, m.Roots)
+    ]
+    assert asked == [[3]] * 8, "both peers are asked every half second"
     hand.heal()
     hand.run(1_000)
     assert hand.nodes["n1"].ready
@@ -520,7 +529,7 @@ def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
     asked = [
         msg for src, _, msg in hand.sent if src == "n3" and isinstance(msg, (m.Parents, m.Keys))
     ]
-    assert len(asked) < 40, "twice as many as there are arcs, when each was walked with both"
+    assert len(asked) < 40, "syncing with both peers would take two requests per partition"
     assert roots_agree(hand)
 
 
@@ -538,8 +547,12 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     for _ in range(2_000):
         hand.sent.clear()
         hand.run(1)
-        steps.append(sum(src == "n1" and isinstance(message, (m.Parents, m.Keys))
-                         for src, _, message in hand.sent))  # fmt: skip
+        steps.append(
+            sum(
+                src == "n1" and isinstance(message, (m.Parents, m.Keys))
+                for src, _, message in hand.sent
+            )
+        )
     assert sum(steps) > 8
     assert max(steps) == 1
 
@@ -581,7 +594,7 @@ def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
     assert 900_000 <= sent - start <= 1_200_000
     for _ in range(200):
         pace.feel(10_000, 0)
-    assert pace.slowed == 16, "a ring that is always busy has to come together, too"
+    assert pace.slowed == 16, "the slowdown is capped, so a busy ring still converges"
     pace.paused = True
     assert pace.free_ms(now) > 1 << 60
 

@@ -85,7 +85,7 @@ def test_replica_with_lost_rows_does_not_count_toward_quorum_until_synced():
     hand.run(400)
     hand.stores[b].damage(OBJECTS, *arc_of(hand, key))
     answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
-    assert isinstance(answer, m.Failed), "nothing was said of a key that the others have"
+    assert isinstance(answer, m.Failed), "an existing key must not be reported as absent"
     assert not hand.nodes[b].replica.identity.counts(hand.arc(key))
     hand.heal()
     settled(hand)
@@ -127,7 +127,7 @@ def test_loss_is_reported_again_after_a_crash_before_it_was_recorded():
     hand.kill("n2")
     node = hand.start("n2")
     assert not node.replica.identity.synced(hand.arc(keys[0]))
-    assert gaps(hand, "n2")["healing"]["counted"] is False, "the trees are gone with the process"
+    assert gaps(hand, "n2")["healing"]["counted"] is False, "the trees were lost in the crash"
     settled(hand)
     assert hand.values("n2", keys[0]) == [f"v-{keys[0]}"]
     assert gaps(hand, "n2")["healing"]["arcs"] == []

@@ -106,10 +106,10 @@ def test_frame_age_is_the_delay_relative_to_the_fastest_frame():
     ages = frames.Ages()
     assert ages.age_ms("n1", 1, 500, 10_000) == 0
     assert ages.age_ms("n1", 1, 600, 10_100) == 0
-    assert ages.age_ms("n1", 1, 700, 15_200) == 5_000, "it lay in a buffer"
-    assert ages.age_ms("n1", 1, 800, 10_290) == 0, "a faster one lowers the base"
+    assert ages.age_ms("n1", 1, 700, 15_200) == 5_000, "the frame was delayed in a buffer"
+    assert ages.age_ms("n1", 1, 800, 10_290) == 0, "a faster frame lowers the baseline"
     assert ages.age_ms("n1", 1, 900, 10_400) == 10
-    assert ages.age_ms("n1", 2, 0, 10_400) == 0, "another life of the sender starts anew"
+    assert ages.age_ms("n1", 2, 0, 10_400) == 0, "a sender's restart resets the baseline"
 
 
 def test_clock_drift_does_not_accumulate_in_frame_age():
@@ -141,7 +141,7 @@ def test_burst_of_delayed_frames_is_not_mistaken_for_a_paused_clock():
     burst = [ages.age_ms("n1", 1, at, 40_000) for at in range(10_000, 39_000, 100)]
     assert burst[0] == pytest.approx(30_000, abs=10)
     assert burst[-1] >= 1_000
-    assert ages.age_ms("n1", 1, 41_000, 50_000) >= 8_900, "nor does it raise what comes later"
+    assert ages.age_ms("n1", 1, 41_000, 50_000) >= 8_900, "later frames still count as delayed"
 
 
 def test_number_of_tracked_senders_is_bounded():

@@ -81,10 +81,15 @@ ALL_THERE_IS: dict[str, Message] = {
 @pytest.mark.parametrize(
     ("grant", "may"),
     [
-        (("read", "", ""), "get, wait, range, get other key, get other bucket, scan bucket, "
-         "scan carts, scan all, status of a key, status of no key"),
-        (("read", "shop", ""), "get, wait, range, get other key, scan bucket, "
-         "scan carts, status of a key"),
+        (
+            ("read", "", ""),
+            "get, wait, range, get other key, get other bucket, scan bucket, "
+            "scan carts, scan all, status of a key, status of no key",
+        ),
+        (
+            ("read", "shop", ""),
+            "get, wait, range, get other key, scan bucket, scan carts, status of a key",
+        ),
         (("read", "shop", "cart:"), "get, wait, range, scan carts, status of a key"),
         (("write", "shop", "cart:"), "get, wait, range, put, scan carts, status of a key"),
         (("delete", "shop", "cart:"), "get, wait, range, delete, scan carts, status of a key"),
@@ -92,7 +97,7 @@ ALL_THERE_IS: dict[str, Message] = {
         (("metrics", "", ""), "status"),
         (("admin", "", ""), "status, list of keys, compare now, change, faults, backup"),
     ],
-)  # fmt: skip
+)
 def test_grant_allows_only_its_own_requests(grant: tuple[str, str, str], may: str) -> None:
     rights = Rights("someone", Key(1, ("x" * 40,), (grant,)))
     allowed = [name for name, message in ALL_THERE_IS.items() if not rights.lacks(message)]
@@ -149,7 +154,7 @@ def test_node_key_authenticates_only_its_own_name() -> None:
     assert not access.speaks_for("2" * 40, "n3")
     assert not access.speaks_for("1" * 40, "n2")
     assert not access.speaks_for("?" * 40, "n2")
-    assert not access.speaks_for("a" * 40, "admin"), "a client is no node, whatever its name"
+    assert not access.speaks_for("a" * 40, "admin"), "a client key never authenticates a node"
     assert not access.is_node("a" * 40)
 
 
@@ -161,7 +166,7 @@ def test_unconfirmed_joiner_trusts_unknown_keys_until_it_learns_the_ring() -> No
     assert access.is_node("?" * 40)
     assert access.speaks_for("?" * 40, "n1")
     joiner.take("k/n1", FIRST["n1"])
-    assert not access.speaks_for("1" * 40, "n2"), "a key that is known has one holder, even so"
+    assert not access.speaks_for("1" * 40, "n2"), "a known key is still bound to its node"
     joiner.confirm()
     assert not access.is_node("?" * 40)
     assert not access.speaks_for("?" * 40, "n1")
@@ -191,7 +196,7 @@ def test_key_creation_rotation_and_revocation() -> None:
     change_key(ring, new("shop", "s", ("write", "carts", "")))
     assert access.holder("s" * 40).name == "shop"
     change_key(ring, {"name": "shop", "do": "rotate", "public": "t" * 40})
-    assert access.holder("s" * 40) is access.holder("t" * 40), "both work for a while"
+    assert access.holder("s" * 40) is access.holder("t" * 40), "both keys work during rotation"
     change_key(ring, {"name": "shop", "do": "revoke old"})
     assert access.holder("s" * 40) is None
     assert access.holder("t" * 40).name == "shop"

@@ -42,15 +42,20 @@ def test_change_keeps_other_properties_and_none_resets_to_default():
     change(ring, conflicts="newest", r="all")
     told = change(ring, ttl_ms=5000, w=2)
     assert told == {
-        "bucket": "61", "conflicts": "newest", "type": None, "r": "all", "w": 2, "ttl_ms": 5000,
-    }  # fmt: skip
+        "bucket": "61",
+        "conflicts": "newest",
+        "type": None,
+        "r": "all",
+        "w": 2,
+        "ttl_ms": 5000,
+    }
     assert listed(ring.properties) == [told]
     before = ring.hash
     change(ring, ttl_ms=5000)
-    assert ring.hash == before, "nothing to tell anybody"
+    assert ring.hash == before, "a no-op change leaves nothing to gossip"
     change(ring, conflicts=None, r=None, ttl_ms=None, w=None)
     assert listed(ring.properties) == []
-    assert ring.properties["61"].ver == 3, "what was said before must not come back"
+    assert ring.properties["61"].ver == 3, "the version is kept, so old values cannot return"
 
 
 @pytest.mark.parametrize(
@@ -176,9 +181,21 @@ def test_typed_bucket_rejects_a_malformed_payload(payload):
     for flags, tag in ((m.UPDATE, b""), (0, b"\x05")):
         hand._req += 1
         message = m.Put(
-            hand._req, 1000, hand.full(), 1, 0, m.CAUSAL, b"", bytes(16), 0, 0, 0, flags, 0, tag +
-            payload,
-        )  # fmt: skip
+            hand._req,
+            1000,
+            hand.full(),
+            1,
+            0,
+            m.CAUSAL,
+            b"",
+            bytes(16),
+            0,
+            0,
+            0,
+            flags,
+            0,
+            tag + payload,
+        )
         assert hand._ask(hand.owners()[0], message, 12).code == m.INVALID
 
 
@@ -202,7 +219,7 @@ def test_last_write_wins_put_replaces_values_it_has_not_read():
     for number in range(5):
         answer = hand.put((a, b, c)[number % 3], f"v{number}", again=False)
         assert (type(answer), answer.values) == (m.PutOk, [])
-    assert hand.values(a) == ["v4"], "and nothing stands beside it"
+    assert hand.values(a) == ["v4"], "no siblings remain"
     hand.put(b, "blind", mode=m.BLIND)
     hand.put(b, "old context", mode=m.CAUSAL)
     assert hand.values(a) == ["old context"]
@@ -296,7 +313,7 @@ def test_last_write_wins_hides_older_values_behind_a_counter_or_expired_value():
     expired = (b"3" * 16, 0, 10, 11, b"short")
     clock.append((b"\x03" * 12, 1, [expired]))
     assert newest.shown(clock, 10) == [expired]
-    assert newest.shown(clock, 11) == [], "nothing comes back when the last write expires"
+    assert newest.shown(clock, 11) == [], "older values stay hidden after the last write expires"
 
 
 # --- clients --------------------------------------------------------------------------------------

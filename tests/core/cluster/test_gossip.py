@@ -50,9 +50,15 @@ class Ring(Hand):
         store = self.stores.setdefault(name, MemoryStore())
         rng = random.Random(f"{name} {len(self.sent)}")
         self.nodes[name] = Node(
-            config or self.config, me, self.founders if founders is None else founders, CLUSTER,
-            store, rng, self.now, seeds=[f"10.0.0.1:{self.places[seed]}" for seed in seeds],
-        )  # fmt: skip
+            config or self.config,
+            me,
+            self.founders if founders is None else founders,
+            CLUSTER,
+            store,
+            rng,
+            self.now,
+            seeds=[f"10.0.0.1:{self.places[seed]}" for seed in seeds],
+        )
         self.run(run)
         return self.nodes[name]
 
@@ -220,7 +226,7 @@ def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
     assert len(sizes) > 8
     assert max(sizes) < g.MESSAGE_BYTES + bucket
     told = [x for x in some.spoken("n9", kind=m.Items) if len(x.items) > 1]
-    assert not told, "a newcomer has no news for those who know"
+    assert not told, "a new node does not send the state back"
 
 
 @pytest.mark.thorough
@@ -252,7 +258,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
     told = [name for name in some.nodes if some.cluster(name).belongs("n9")]
     assert len(told) >= 6
     words = [message for name in some.nodes for message in some.spoken(name)]
-    assert len(words) <= 8 * g.NEWS_PEERS, "each passes them on once"
+    assert len(words) <= 8 * g.NEWS_PEERS, "each node forwards the update once"
 
 
 def test_rounds_spread_updates_that_were_not_pushed():
@@ -403,7 +409,7 @@ def test_removed_node_learns_of_its_removal_on_first_contact(disk):
     some.kill("n1")
     some.isolate("n1")
     some.start("n1", run=50)
-    assert some.cluster("n1").closed is not None, "it knows, whomever it reaches"
+    assert some.cluster("n1").closed is not None, "the removal is known without contacting a peer"
 
 
 def test_removed_node_is_notified_at_its_new_address():
@@ -523,9 +529,13 @@ def test_node_with_different_ring_settings_is_rejected_and_logged_once():
     assert not some.cluster("n1").belongs("n9")
     events = [event for event in some.nodes["n2"].events if "settings" in event[0]]
     assert events == [
-        ("another ring: settings differ", "n1", "there n=3, r=2, w=3, partitions=8",
-         "here n=3, r=2, w=2, partitions=8")
-    ]  # fmt: skip
+        (
+            "another ring: settings differ",
+            "n1",
+            "there n=3, r=2, w=3, partitions=8",
+            "here n=3, r=2, w=2, partitions=8",
+        )
+    ]
 
 
 def test_joiner_with_different_ring_settings_logs_the_mismatch():
@@ -534,9 +544,13 @@ def test_joiner_with_different_ring_settings_logs_the_mismatch():
     some.start("n9", founders=(), seeds=["n1"], config=replace(some.config, n=2), run=2_000)
     assert some.cluster("n9").closed[0] == m.NOT_READY
     assert [event for event in some.nodes["n9"].events if "settings" in event[0]] == [
-        ("another ring: settings differ", "n1", "there n=3, r=2, w=2, partitions=8",
-         "here n=2, r=2, w=2, partitions=8")
-    ]  # fmt: skip
+        (
+            "another ring: settings differ",
+            "n1",
+            "there n=3, r=2, w=2, partitions=8",
+            "here n=2, r=2, w=2, partitions=8",
+        )
+    ]
     answers = some.spoken("n1", "n9")
     assert {type(message) for message in answers} == {m.Gossip}
     assert len(answers) <= len(some.spoken("n9", "n1", m.Items))
@@ -569,12 +583,16 @@ def test_invalid_item_is_counted_and_dropped_while_valid_items_spread():
 
 
 PLAIN = st.recursive(
-    st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | st.text(max_size=5)
+    st.none()
+    | st.booleans()
+    | st.integers(-(1 << 63), (1 << 64) - 1)
+    | st.text(max_size=5)
     | st.binary(max_size=5),
-    lambda inner: st.lists(inner, max_size=5)
-    | st.dictionaries(st.text(max_size=3), inner, max_size=2),
+    lambda inner: (
+        st.lists(inner, max_size=5) | st.dictionaries(st.text(max_size=3), inner, max_size=2)
+    ),
     max_leaves=10,
-)  # fmt: skip
+)
 PAIRS = st.lists(
     st.tuples(
         st.sampled_from(["n/n1", "n/n9", "w/n2", "r/1", "g/7", "t/3", "s/n1"]) | PLAIN, PLAIN
@@ -664,7 +682,7 @@ def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
 def measured(nodes: int) -> gossiping.Figures:
     found = gossiping.measure(nodes)
     assert found.rounds <= 12
-    assert 60 <= found.idle_bytes_per_s <= 200, "a question, an answer: 60 to 100 bytes each"
+    assert 60 <= found.idle_bytes_per_s <= 200, "a request and a response of 60 to 100 bytes each"
     assert found.frame_bytes_max <= g.MESSAGE_BYTES + 6_000
     return found
 

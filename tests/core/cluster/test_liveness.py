@@ -87,10 +87,10 @@ def test_send_failure_makes_a_peer_suspect_immediately():
     watch.outbox.clear()
     assert watch.detector.next_due_ms() <= watch.now
     watch.run(1)
-    assert [type(message) for _, message in watch.outbox] == [m.Ping], "and a probe at once"
+    assert [type(message) for _, message in watch.outbox] == [m.Ping], "it is probed immediately"
     watch.detector.lost("stranger")
     assert watch.detector.state("stranger") == DOWN
-    assert watch.detector.state("n1") == UP, "this node itself"
+    assert watch.detector.state("n1") == UP, "the local node is always up"
 
 
 def test_failure_detection_never_changes_partition_ownership():
@@ -175,9 +175,11 @@ class Net:
         node = self.nodes[dst]
         node.heard(src, self.now)
         handler = {
-            m.Ping: node.on_ping, m.Pong: node.on_pong,
-            m.PingFor: node.on_ping_for, m.PongFor: node.on_pong_for,
-        }[type(message)]  # fmt: skip
+            m.Ping: node.on_ping,
+            m.Pong: node.on_pong,
+            m.PingFor: node.on_ping_for,
+            m.PongFor: node.on_pong_for,
+        }[type(message)]
         handler(src, message, self.now)
 
     def _send(self, name: str, node: FailureDetector) -> None:
@@ -204,7 +206,7 @@ def test_indirectly_reachable_peer_stays_suspect_twice_as_long():
     assert net.nodes["n0"].state("n1") == DOWN
     asked = net.sent[m.PingFor]
     net.run(300)
-    assert net.sent[m.PingFor] == asked, "nobody asks after a peer that is DOWN"
+    assert net.sent[m.PingFor] == asked, "no indirect probes for a peer that is DOWN"
     net.cut = []
     net.run(110)
     assert net.nodes["n0"].state("n1") == UP
@@ -216,7 +218,7 @@ def test_unreachable_peer_is_down_after_one_suspicion_timeout():
     net.dead = ["n1"]
     net.run(300 + 110)
     assert [net.nodes[name].state("n1") for name in ("n0", "n2", "n3", "n4")] == [DOWN] * 4
-    assert net.downs() == 4 + 4, "n1 heard nobody either"
+    assert net.downs() == 4 + 4, "n1 also marks its four peers down"
 
 
 def test_each_unanswered_probe_asks_a_few_helpers_once():
@@ -231,7 +233,7 @@ def test_each_unanswered_probe_asks_a_few_helpers_once():
     assert not watch.outbox
     watch.run(2)
     asked = Counter(message.target for _, message in watch.outbox if isinstance(message, m.PingFor))
-    assert asked == {"n2": 3, "n8": 3}, "neither was heard yet"
+    assert asked == {"n2": 3, "n8": 3}, "neither peer has responded yet"
     helpers = [dst for dst, message in watch.outbox if message.target == "n2"]
     assert len(set(helpers)) == 3
     assert set(helpers) <= {"n3", "n4", "n5", "n6", "n7"}, "only peers that are UP"
@@ -261,13 +263,13 @@ def test_relayed_probes_are_bounded_and_validated():
     pings = [message.seq for dst, message in helper._outbox if dst == "n3"]
     helper._outbox.clear()
     helper.on_pong("n3", m.Pong(pings[0], 0), 5)
-    assert helper._outbox == [], "forgotten"
+    assert helper._outbox == [], "the oldest relay was evicted"
     helper.on_pong("n2", m.Pong(pings[-1], 0), 5)
-    assert helper._outbox == [], "another's answer"
+    assert helper._outbox == [], "a response from the wrong node is ignored"
     helper.on_pong("n3", m.Pong(pings[-1], 0), 5)
     assert helper._outbox == [("n2", m.PongFor(RELAYS_MAX + 4, "n3"))]
     helper.on_pong("n3", m.Pong(pings[-2], 0), CONFIG.suspicion_ms)
-    assert len(helper._outbox) == 1, "too late to matter"
+    assert len(helper._outbox) == 1, "a late response is not relayed"
     helper.on_ping_for("stranger", m.PingFor(1, "n3"), 5)
     helper.on_ping_for("n2", m.PingFor(1, "stranger"), 5)
     assert len(helper._outbox) == 1
@@ -304,8 +306,10 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     assert detector.doubts == 0
     detector.follow(["n1", "n3"], watch.now)
     assert detector.states() == {"n3": SUSPECT}
-    assert (detector.state("n2"), detector.usable("n2")) == (DOWN, False), "forgotten"
-    assert (detector.state("n1"), detector.usable("n1")) == (UP, True), "this node itself"
+    assert (detector.state("n2"), detector.usable("n2")) == (DOWN, False), (
+        "the departed peer is forgotten"
+    )
+    assert (detector.state("n1"), detector.usable("n1")) == (UP, True), "the local node is up"
     assert detector.doubts == 1
     assert detector.came_up == []
     watch.outbox.clear()
@@ -313,14 +317,14 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     assert [dst for dst, message in watch.outbox if isinstance(message, m.Ping)] == ["n3"]
     detector.heard("n3", watch.now)
     detector.heard("n2", watch.now)
-    assert detector.state("n2") == DOWN, "whatever it says"
+    assert detector.state("n2") == DOWN, "messages from a departed peer are ignored"
     assert detector.doubts == 0
     detector.follow(["n2", "n3"], watch.now)
-    assert detector.states() == {"n3": UP, "n2": SUSPECT}, "it begins anew"
+    assert detector.states() == {"n3": UP, "n2": SUSPECT}, "a returning peer starts as suspect"
     watch.outbox.clear()
     watch.run(1000)
     probed = Counter(dst for dst, message in watch.outbox if isinstance(message, m.Ping))
-    assert probed == {"n2": 10, "n3": 10}, "one timer each"
+    assert probed == {"n2": 10, "n3": 10}, "one probe timer per peer"
 
 
 def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
@@ -359,7 +363,7 @@ def test_probes_of_a_thousand_peers_are_rate_limited_and_fair():
     assert per_step[0] == PROBES_MAX
     assert max(per_step[1:]) <= 3
     assert sum(per_step) / 100 < 1.1 * PROBES_MAX
-    assert min(probed.values()) >= 3, "everybody has a turn"
+    assert min(probed.values()) >= 3, "every peer is probed"
     assert max(probed.values()) <= 4
     assert turns < 2.2 * sum(per_step)
     assert detector.doubts == 0
@@ -383,5 +387,5 @@ def test_suspicion_timeout_in_a_large_ring_runs_from_the_failed_probe():
         detector._events.clear()
     first = at["probe"][0]
     assert at["suspect"] == [first + 40]
-    assert at["down"] == [first + 200], "from a probe before, as in a small ring"
-    assert at["probe"][1] == first + 100, "a suspect does not wait for its turn"
+    assert at["down"] == [first + 200], "timed from the previous probe, as in a small ring"
+    assert at["probe"][1] == first + 100, "a suspect is probed out of turn"

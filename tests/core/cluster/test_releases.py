@@ -77,7 +77,7 @@ def test_crdt_ttl_is_rejected_until_all_nodes_are_upgraded() -> None:
             "runs an older version: upgrade first"
         )
     assert isinstance(hand.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS), m.Failed)
-    assert hand.merged("n1") is None, "nothing was done"
+    assert hand.merged("n1") is None, "nothing was written"
     assert isinstance(hand.update("n1", COUNTER, [[], INCREMENT, 1], put_id="endless"), m.PutOk)
     assert isinstance(hand.put("n1", "ends", key="plain", ttl_ms=HOUR_MS), m.PutOk)
     hand.upgrade("n3")

@@ -64,7 +64,7 @@ def test_all_nodes_agree_on_ring_time_despite_skew():
 
 def test_local_clock_jump_does_not_move_ring_time_while_peers_are_known():
     clocks = RingTime()
-    assert clocks.at(10, NOW_MS + HOUR_MS) == NOW_MS + HOUR_MS, "nobody to ask"
+    assert clocks.at(10, NOW_MS + HOUR_MS) == NOW_MS + HOUR_MS, "without peers, use the local clock"
     assert clocks.ahead_ms(10, NOW_MS) is None
     for peer in ("n2", "n3"):
         clocks.told(peer, NOW_MS, 10)
@@ -84,10 +84,12 @@ def test_timely_probe_responses_are_preferred_as_clock_samples():
     node.on_pong("n2", m.Pong(1, 0), 5)
     node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), CONFIG.suspicion_ms + 1)
     node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), -30_000)
-    assert node.clocks.ahead_ms(5, NOW_MS) is None, "one of before tells none; late; misdated"
+    assert node.clocks.ahead_ms(5, NOW_MS) is None, "ignore old-format, late and misdated responses"
     late_ms = CONFIG.probe_timeout_ms + 1
     node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), late_ms)
-    assert node.ring_time(late_ms, NOW_MS + 1) == NOW_MS - HOUR_MS, "better than none"
+    assert node.ring_time(late_ms, NOW_MS + 1) == NOW_MS - HOUR_MS, (
+        "a slow sample is better than none"
+    )
     node.on_pong("n2", m.Pong(1, NOW_MS - HOUR_MS), 5)
     assert node.ring_time(6, NOW_MS + 1) == NOW_MS + 1 - HOUR_MS
     node.on_pong("n2", m.Pong(1, NOW_MS), late_ms)

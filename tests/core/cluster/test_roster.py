@@ -57,8 +57,12 @@ statuses = st.integers(it.OUT, it.REMOVED)
 texts = st.text("abc", max_size=3)
 ITEM = {
     "n": st.builds(
-        Record, st.integers(0, 5), st.sampled_from(["a", "b"]), st.integers(1, 3),
-        st.integers(1, 3), texts,
+        Record,
+        st.integers(0, 5),
+        st.sampled_from(["a", "b"]),
+        st.integers(1, 3),
+        st.integers(1, 3),
+        texts,
     ),
     "w": st.builds(Wish, counters, statuses, st.integers(1, 3), st.integers(0, 3)),
     "s": st.builds(Staged, counters, texts, st.lists(texts, max_size=2).map(tuple)),
@@ -67,15 +71,22 @@ ITEM = {
     ),
     "r": registers(),
     "k": st.builds(
-        it.Key, counters, st.lists(st.sampled_from(["a" * 40, "b" * 40]), max_size=2).map(tuple),
+        it.Key,
+        counters,
+        st.lists(st.sampled_from(["a" * 40, "b" * 40]), max_size=2).map(tuple),
         st.sampled_from([(), (("read", "", ""),), (("write", "shop", "x"), ("admin", "", ""))]),
     ),
     "p": st.builds(
-        it.Properties, counters, st.integers(0, 1), st.integers(0, 5), st.integers(-2, 3),
-        st.integers(-2, 3), st.integers(0, 2),
+        it.Properties,
+        counters,
+        st.integers(0, 1),
+        st.integers(0, 5),
+        st.integers(-2, 3),
+        st.integers(-2, 3),
+        st.integers(0, 2),
     ),
     "g": st.builds(lambda ver, names: Goal(ver, tie_of(names, ()), names), counters, owners),
-}  # fmt: skip
+}
 
 
 @st.composite
@@ -259,12 +270,17 @@ def test_invalid_item_is_rejected_without_effect(key, item):
 
 
 plain = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9)
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats()
+    | st.text(max_size=9)
     | st.binary(max_size=9),
-    lambda inner: st.lists(inner, max_size=6)
-    | st.dictionaries(st.text(max_size=3), inner, max_size=2),
+    lambda inner: (
+        st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=3), inner, max_size=2)
+    ),
     max_leaves=12,
-)  # fmt: skip
+)
 keys = st.builds("{}/{}".format, st.sampled_from("nwstrgpx"), st.sampled_from([*NAMES, *"0179"]))
 
 
@@ -309,7 +325,7 @@ def test_number_of_node_records_is_bounded():
     learnt, _ = some.take_all([(f"n/x{i}", (1, "h", 1, 2, "")) for i in range(it.NODES_MAX + 50)])
     assert learnt == it.NODES_MAX - 3
     assert len(some.records) == it.NODES_MAX
-    assert some.take("n/n2", (3, "h", 1, 2, "")), "those that are known may still change"
+    assert some.take("n/n2", (3, "h", 1, 2, "")), "existing records can still be updated"
 
 
 # --- G4 -------------------------------------------------------------------------------------------
@@ -369,7 +385,9 @@ def test_single_initial_member_serves_immediately_and_after_a_restart():
     store = MemoryStore()
     assert cluster(founders=[ME], store=store).closed is None
     store.commit()
-    assert cluster(founders=FOUNDERS, store=store).closed is None, "it was a ring before"
+    assert cluster(founders=FOUNDERS, store=store).closed is None, (
+        "the ring is already bootstrapped"
+    )
 
 
 def test_joiner_reports_why_it_is_not_serving():
@@ -417,7 +435,7 @@ def test_partial_cluster_state_prevents_bootstrap(known):
 def test_initial_members_agree_except_for_their_own_records():
     one, two = everything(cluster()), everything(cluster(me=FOUNDERS[1]))
     assert {key for key in one if one[key] != two[key]} == {"n/n1", "n/n2"}
-    assert list(cluster().news) == ["n/n1"], "nobody needs to be told of the rest"
+    assert list(cluster().news) == ["n/n1"], "only the node's own record is new to its peers"
 
 
 # --- derived state --------------------------------------------------------------------------------
@@ -428,7 +446,7 @@ def test_merged_items_update_the_table_and_change_trackers():
     changes, people = some.table.changes, some.people
     some.take_all([("n/n4", (1, "h", 1, 2, "z")), ("w/n4", (1, it.IN, 3, 0))])
     assert some.table.members["n4"] == Member("n4", "h", 1, 2, "z", 3)
-    assert some.people == people + 1, "once for all that came together"
+    assert some.people == people + 1, "items merged together count as one change"
     assert some.table.changes > changes
     assert some.peers() == ["n2", "n3", "n4"]
     some.moved.clear()

@@ -145,7 +145,7 @@ def test_write_only_replica_coordinates_puts_and_forwards_gets():
     hand.at(COPYING)
     hand.sent.clear()
     assert isinstance(hand.put(hand.d, "x", again=False), m.Conflict), (
-        "its own silence is no evidence"
+        "a missing local row does not prove that the key is absent"
     )
     assert hand.asked(m.AskId)
     assert ok(hand.put(hand.d, "x"))
@@ -171,7 +171,7 @@ def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writ
     hand.ask(name, hand.replicate(hand.phases[phase]))
     (answer,) = hand.ask(name, m.Fetch(7, 500, hand.full(), *hand.phases[phase][:2], b""))
     assert (type(answer), answer.req, answer.status, answer.counts) == (m.Fetched, 7, m.OBJECT, 0)
-    assert answer.obj, "and yet whoever asks may merge it"
+    assert answer.obj, "the coordinator can still merge the object"
 
 
 def test_retry_looks_up_its_put_id_on_read_replicas():
@@ -217,7 +217,7 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
             assert answers == [m.Refused(7, hand.arc(), *fields)]
     assert bool(hand.values(hand.b)) == (here == there)
     assert bool(hand.hints(hand.b)) == (here == there)
-    assert hand.register(hand.b) == hand.phases[there], "a request teaches its receiver nothing"
+    assert hand.register(hand.b) == hand.phases[there], "a request does not update the register"
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
@@ -253,8 +253,8 @@ def test_request_updates_the_stale_register_on_either_side():
     hand.at(COPYING, hand.b)
     assert ok(hand.put(hand.a, "v", w=m.ALL))
     assert [hand.register(name) for name in (hand.a, hand.b, hand.c, hand.d)] == [hand.r1] * 4
-    assert hand.nodes[hand.a].stats["registers_learnt"] == 1, "from b"
-    assert hand.nodes[hand.a].stats["registers_taught"] == 2, "to c and to d"
+    assert hand.nodes[hand.a].stats["registers_learnt"] == 1, "learned from b"
+    assert hand.nodes[hand.a].stats["registers_taught"] == 2, "sent to c and d"
     assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
 
 
@@ -306,7 +306,7 @@ def test_invalid_register_in_a_refusal_is_rejected():
     assert node.stats["malformed"] == len(bad)
     assert hand.register(hand.a) == hand.r0
     hand.ask(hand.a, m.Refused(7, arc, *hand.r1[:3], cur, coming), hand.b)
-    assert hand.register(hand.a) == hand.r1, "nobody need have asked for it"
+    assert hand.register(hand.a) == hand.r1, "an unsolicited valid register is adopted"
 
 
 def test_adopted_register_is_synced_to_disk_before_responding():
@@ -314,8 +314,7 @@ def test_adopted_register_is_synced_to_disk_before_responding():
     store, synced = hand.stores[hand.a], []
     real = store.commit
     store.commit = lambda sync=False: (synced.append(sync), real(sync=sync))[1]
-    hand.ask(hand.a, m.Refused(7, hand.arc(), *hand.r1[:3], list(hand.r1.cur),
-                      list(hand.r1.next)))  # fmt: skip
+    hand.ask(hand.a, m.Refused(7, hand.arc(), *hand.r1[:3], list(hand.r1.cur), list(hand.r1.next)))
     hand.ask(hand.a, m.Ping(1))
     assert synced == [True, False]
 
@@ -348,14 +347,14 @@ def test_coordinator_two_phases_behind_cannot_reach_a_quorum(monkeypatch):
     assert (type(answer), answer.code) == (m.Failed, m.TIMED_OUT)
     assert (answer.received, answer.maybe_applied) == (1, 1)
     stale = hand.get(hand.a, r=2, flags=0, ms=400, timeout_ms=300)
-    assert isinstance(stale, m.Failed), "nor does a read"
+    assert isinstance(stale, m.Failed), "a read also fails"
 
     monkeypatch.setattr(Routing, "stale", lambda *_: False)
     hand, answer = two_phases_behind()
-    assert ok(answer), "without the fence it is acknowledged"
+    assert ok(answer), "without the fence, the put is acknowledged"
     hand.forget_row(hand.b)
     hand.lose = lambda src, dst, message: hand.a in (src, dst)
-    assert hand.read(hand.d, r=1) == [], "and one of the readers knows nothing of it"
+    assert hand.read(hand.d, r=1) == [], "a read then misses the acknowledged write"
 
 
 def held_up_put(w: int = 2, phase: int = COPYING) -> Still:
@@ -376,7 +375,7 @@ def test_retargeted_put_keeps_acknowledgements_and_needs_both_replica_lists():
     hand.flying, hand.held = hand.held, []
     hand.run(8)
     assert set(hand.asked(m.Replicate, since=seen)) == {hand.c, hand.d}
-    assert hand.answer() is None, "c has it too, and d has not said so"
+    assert hand.answer() is None, "c has the write, but d has not acknowledged it"
     hand.release()
     hand.run(3)
     assert ok(hand.answer())
@@ -419,7 +418,7 @@ def left_by_the_coordinator() -> tuple[Still, m.Message | None]:
 def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
     """C4: it may drop its data at any time, and reads no longer go to it."""
     hand, answer = left_by_the_coordinator()
-    assert answer is None, "b alone has it"
+    assert answer is None, "only b has the write"
     hand.heal()
     hand.run(200)
     assert hand.nodes[hand.a].operations.pending == {} or hand.answer() is None
@@ -439,7 +438,7 @@ def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
 
     monkeypatch.setattr(Fanout, "retarget", keep)
     hand, answer = left_by_the_coordinator()
-    assert ok(answer), "with a counted"
+    assert ok(answer), "counting node a wrongly meets the quorum"
     assert hand.a in answer.acked
 
 
@@ -497,7 +496,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
     assert op.homes == {hand.a: hand.d, hand.d: hand.d}
     assert op.acked == [hand.d]
     op.count(hand.c, "")
-    assert not op.met, "W disks in all; of a, b, d two owners, and one disk"
+    assert not op.met, "W disks in total, but the two replicas in (a, b, d) share one"
     hand.run(2)
     assert hand.values(hand.d) == ["v"]
 
@@ -561,7 +560,7 @@ def test_retry_becomes_a_hint_when_its_coordinator_loses_the_partition():
     hand.release()
     hand.run(8)
     assert ok(hand.answer())
-    assert hand.values(hand.a) == [], "not a row"
+    assert hand.values(hand.a) == [], "it is not stored as a row"
     assert hand.nodes[hand.a].stats["hints_delivered"] == 3
     assert {hand.b, hand.c, hand.d} <= set(hand.holders())
 
@@ -586,12 +585,12 @@ def test_w_1_needs_one_of_each_list():
     hand = Still()
     hand.at(COPYING)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
-    assert ok(hand.put(hand.a, "v", w=1, ms=2)), "a is in both"
+    assert ok(hand.put(hand.a, "v", w=1, ms=2)), "a is in both lists"
     hand = Still()
     hand.at(COPYING)
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.put(hand.c, "v", w=1, ms=3)
-    assert hand.answer() is None, "c is only in the old one"
+    assert hand.answer() is None, "c is only in the old list"
     hand.release()
     hand.run(4)
     assert ok(hand.answer())
@@ -605,7 +604,7 @@ def test_pw_must_be_met_by_real_replicas_in_each_list():
     answer = hand.put(hand.a, "v", pw=3)
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.UNAVAILABLE, 0)
     assert (answer.required, answer.received) == (3, 2)
-    assert ok(hand.put(hand.a, "v", pw=2, w=3)), "a and b are in both; a stand-in is W's third"
+    assert ok(hand.put(hand.a, "v", pw=2, w=3)), "a and b are in both lists; a fallback completes W"
 
 
 def test_fallbacks_store_hints_for_replicas_of_either_list():
@@ -636,7 +635,7 @@ def test_only_fallback_covers_a_replica_that_is_in_both_lists():
     hand.kill(hand.rest[0])
     hand.run(600)
     refused = hand.put(hand.c, "w", mode=m.BLIND)
-    assert (refused.code, refused.maybe_applied) == (m.UNAVAILABLE, 0), "nothing was begun"
+    assert (refused.code, refused.maybe_applied) == (m.UNAVAILABLE, 0), "no write was attempted"
 
 
 def test_put_with_all_replicas_down_is_hinted_for_both_lists():
@@ -650,9 +649,9 @@ def test_put_with_all_replicas_down_is_hinted_for_both_lists():
     assert hand.nodes[hand.rest[0]].hints.row(hand.skey()).homes == sorted(
         [hand.a, hand.b, hand.c, hand.d]
     )
-    assert hand.get(hand.rest[0], r=1).values, "and read from there"
+    assert hand.get(hand.rest[0], r=1).values, "a sloppy read finds the hint"
     strict = hand.get(hand.rest[0], r=1, flags=0)
-    assert (type(strict), strict.code) == (m.Failed, m.UNAVAILABLE), "by whom a hint will do"
+    assert (type(strict), strict.code) == (m.Failed, m.UNAVAILABLE), "a strict read ignores hints"
 
 
 @pytest.mark.parametrize("grows", [True, False])
@@ -765,7 +764,7 @@ def test_write_acknowledged_in_one_phase_is_visible_in_the_next():
         hand.at(after, hand.b, hand.c, hand.d)
         assert "v1" in hand.read(hand.b, flags=0), (before, after)
         assert ok(hand.put(hand.b, "v2", flags=0))
-        assert hand.read(hand.a, flags=0) == ["v2"], "the one that was behind"
+        assert hand.read(hand.a, flags=0) == ["v2"], "the stale node reads the new value"
         assert hand.register(hand.a) == hand.phases[after]
 
 
@@ -817,7 +816,7 @@ def test_reforwarded_put_gets_one_dot_and_ignores_a_duplicate_refusal():
     assert ok(hand.answer())
     assert [put.attempt for _, _, put in hand.passed_on()] == [0, 1]
     clock = hand.row(hand.a)
-    assert len(clock) == 1, "one dot, however often it was passed on"
+    assert len(clock) == 1, "one dot, however often the put is forwarded"
     assert clock[0][1] == 1
 
 
@@ -843,7 +842,7 @@ def test_forwarded_put_is_maybe_applied_after_a_duplicate_refusal():
     hand.run(3)
     answer = hand.answer()
     assert (type(answer), answer.code) == (m.Failed, m.TIMED_OUT)
-    assert answer.maybe_applied == 1, "it may be there, and is"
+    assert answer.maybe_applied == 1, "the put may have been applied, and in fact was"
     assert hand.holders()
 
 

@@ -206,7 +206,7 @@ def stale_reads(variant: str, levels: tuple[int, int, int], runs: int) -> int:
         model.run()
         stale += model.stale
         finished += model.move.phase == DONE
-    assert variant or finished > runs // 3, "moves come to their end"
+    assert variant or finished > runs // 3, "too few moves finished"
     return stale
 
 

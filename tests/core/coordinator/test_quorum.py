@@ -105,7 +105,7 @@ def test_slow_replica_is_hedged_and_repaired_after_its_late_response():
     assert hand.nodes[a].stats["hedged"] == 1
     hand.release()
     hand.run(5)
-    assert hand.values(b) == ["v2"], "a straggler is repaired"
+    assert hand.values(b) == ["v2"], "the slow replica is repaired"
 
 
 def test_repair_first_read_waits_for_read_repair():
@@ -136,7 +136,7 @@ def test_with_two_replicas_down_sloppy_put_succeeds_and_strict_put_fails():
     assert (strict.code, strict.received, strict.maybe_applied) == (m.UNAVAILABLE, 1, 0)
     strict = hand.put(a, "v3", pw=2)
     assert (strict.code, strict.maybe_applied) == (m.UNAVAILABLE, 0)
-    assert hand.read(a) == ["v1"], "a refusal did nothing"
+    assert hand.read(a) == ["v1"], "the refused puts wrote nothing"
 
 
 def test_sloppy_read_counts_a_hint_on_a_fallback_node():
@@ -201,7 +201,7 @@ def test_unresponsive_replica_gets_a_fallback_after_the_replica_timeout():
     held = [name for name in hand.names if hand.hints(name)]
     assert len(held) == 1
     assert held[0] not in (a, b, c)
-    assert not hand.nodes[a].operations.pending, "the operation is over once everybody is covered"
+    assert not hand.nodes[a].operations.pending, "the operation ends once all replicas are covered"
 
 
 def test_oversized_value_or_key_is_rejected_with_size_and_limit():
@@ -341,7 +341,7 @@ def test_unsynced_replica_is_read_last_for_one_second():
         assert hand.read(a) == ["v1"]
         return [dst for _, dst, message in hand.sent if isinstance(message, m.Fetch)]
 
-    assert asked() == [b, c], "one after the other, as the first does not count"
+    assert asked() == [b, c], "c is asked because b does not count"
     assert asked() == [c]
     hand.run(1_000)
     assert asked() == [b, c]
@@ -357,7 +357,7 @@ def test_hedge_timer_does_not_cut_read_repair_short():
     hand.put(a, "2", mode=m.BLIND)
     hand.heal()
     hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
-    assert hand.get(a, ms=40) is None, "several values, and b had only one: repaired first"
+    assert hand.get(a, ms=40) is None, "b lacks a sibling, so the response waits for read repair"
     hand.release()
     hand.run(3)
     assert [payload for _, payload in hand.answer().values] == [b"2", b"1"]
@@ -405,9 +405,9 @@ def test_read_fails_fast_when_too_few_replicas_are_reachable():
     hand.isolate(a, spare)
     hand.run(600)  # until the two sides see each other as DOWN
     answer = hand.get(a, ms=20)
-    assert answer is not None, "nobody is left who could answer, and the client still waits"
+    assert answer is not None, "the client is still waiting, although no other replica can respond"
     assert (type(answer), answer.code, answer.received) == (m.Failed, m.UNAVAILABLE, 1)
-    assert hand.read(b) == ["v1"], "the side with two owners reads"
+    assert hand.read(b) == ["v1"], "the side with two replicas can read"
 
 
 def test_hint_does_not_count_toward_pr():
@@ -444,7 +444,7 @@ def test_direct_read_returns_the_local_row_and_the_required_quorum():
     assert not [message for _, _, message in hand.sent if isinstance(message, m.Fetch)]
     assert hand.get(a, r=m.ALL, flags=flags).part & 0xFF == 3
     passed_on = hand.get(spare, flags=flags)
-    assert (passed_on.part, len(passed_on.acked)) == (0, 2), "no owner: one coordinates"
+    assert (passed_on.part, len(passed_on.acked)) == (0, 2), "a non-replica forwards the read"
 
 
 def test_unsynced_replica_coordinates_a_direct_read():

@@ -226,7 +226,7 @@ def test_retried_set_add_does_not_restore_a_removed_element():
     out = hand.update(c, SET, [[], REMOVE, b"tea", dots], put_id="p2", context=context)
     assert isinstance(out, m.PutOk)
     assert isinstance(add(hand, b, b"tea", put_id="p1", attempt=1), m.PutOk)
-    assert hand.merged(b) == set(), "it was taken out, and comes back"
+    assert hand.merged(b) == set(), "the retry restored a removed element"
 
 
 def test_write_of_a_different_type_is_rejected():
@@ -322,9 +322,15 @@ def test_crdt_value_is_kept_when_its_put_id_is_marked_superseded():
 
 
 NONE = [
-    b"", b"\xc1", b"\x01", b"\x92\x09\x90", b"\x92\x01\x91\x07", b"\x92\xc3\x90",
-    b"\x92\x91\x01\x90", b"\x91" * 100_000,
-]  # fmt: skip
+    b"",
+    b"\xc1",
+    b"\x01",
+    b"\x92\x09\x90",
+    b"\x92\x01\x91\x07",
+    b"\x92\xc3\x90",
+    b"\x92\x91\x01\x90",
+    b"\x91" * 100_000,
+]
 
 
 @pytest.mark.parametrize("flags", [m.SLOPPY, m.SLOPPY | m.UPDATE])
@@ -336,8 +342,21 @@ def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
     if not flags & m.UPDATE:
         payload = convergent.CONVERGENT + payload
     message = m.Put(
-        99, 1000, hand.full(), 1, 0, m.CAUSAL, b"", bytes(16), 0, 0, 0, flags, 0, payload,
-    )  # fmt: skip
+        99,
+        1000,
+        hand.full(),
+        1,
+        0,
+        m.CAUSAL,
+        b"",
+        bytes(16),
+        0,
+        0,
+        0,
+        flags,
+        0,
+        payload,
+    )
     answer = hand._ask(a, message, 12)
     assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
     assert hand.row(a) == []
@@ -346,9 +365,7 @@ def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
 def test_update_that_would_exceed_the_value_limit_is_rejected():
     hand = at_work(value_bytes_max=300)
     a = hand.owners()[0]
-    answers = [
-        hand.update(a, SET, [[], ADD, b"%060d" % i], put_id=f"p{i}") for i in range(5)
-    ]  # fmt: skip
+    answers = [hand.update(a, SET, [[], ADD, b"%060d" % i], put_id=f"p{i}") for i in range(5)]
     assert [type(answer) for answer in answers] == [m.PutOk] * 4 + [m.Failed]
     assert answers[4].code == m.TOO_LARGE
     assert len(hand.merged(a)) == 4
@@ -368,7 +385,7 @@ def test_put_ids_expire_in_bounded_batches():
         left.append(len(node.replica.dead))
         share = max(FORGOTTEN_MIN, left[-2] * FORGET_EVERY_MS // term_ms)
         assert left[-2] - left[-1] <= share
-    assert len(left) < 4 * term_ms // FORGET_EVERY_MS, "and not for ever"
+    assert len(left) < 4 * term_ms // FORGET_EVERY_MS, "put ids must eventually expire"
 
 
 def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
@@ -377,9 +394,21 @@ def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
     hand.run(1000)
     a = hand.owners()[0]
     message = m.Put(
-        1, 3000, hand.full(), 1, 0, m.CAUSAL, b"", b"late".ljust(16), 0, 0, 0, m.UPDATE, 0,
+        1,
+        3000,
+        hand.full(),
+        1,
+        0,
+        m.CAUSAL,
+        b"",
+        b"late".ljust(16),
+        0,
+        0,
+        0,
+        m.UPDATE,
+        0,
         msgspec.msgpack.encode([COUNTER, [BY_ONE]]),
-    )  # fmt: skip
+    )
     hand.nodes[a].step(hand.now, [(b"client", message, hand.now - 300)], 1_000_000 + hand.now)
     assert hand.merged(a) == 1
     again = msgspec.structs.replace(message, attempt=1)

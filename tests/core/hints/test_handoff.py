@@ -65,7 +65,7 @@ def test_refused_hints_trigger_anti_entropy_only_when_the_target_returns():
         sent = hand.sent[before:]
         return [(src, dst) for src, dst, message in sent if isinstance(message, (m.State, m.Roots))]
 
-    assert rounds() == [], "it would have nobody to bring them to"
+    assert rounds() == [], "no anti-entropy while the target is down"
     hand.start(home)
     hand.run(1_000)
     assert hand.values(home, "k7") == ["v7"]
@@ -126,7 +126,7 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
 
     monkeypatch.setattr(HintDelivery, "_deliver", erase_on_send)
     hand, spare = lost_acknowledgement()
-    assert hand.hints(spare) == 0, "gone, and nobody has it"
+    assert hand.hints(spare) == 0, "the injected bug deletes the undelivered hint"
 
 
 def test_hint_updated_during_delivery_is_sent_again():
@@ -172,7 +172,7 @@ def test_coordinator_keeps_a_hint_marker_when_there_is_no_fallback():
     answer = hand.put(a, "v1")
     assert (type(answer), answer.acked, answer.stand_ins) == (m.PutOk, [a, b], [])
     assert hand.nodes[a].hints.counts() == {c: 1}
-    assert hand.put(a, "v2", w=3).code == m.UNAVAILABLE, "one disk counts once"
+    assert hand.put(a, "v2", w=3).code == m.UNAVAILABLE, "each disk counts only once toward W"
     hand.start(c)
     hand.lose = lambda src, dst, message: isinstance(message, (m.Keys, m.Roots))
     hand.run(200)
@@ -198,7 +198,9 @@ def test_hint_limit_does_not_apply_to_hints_needed_for_w():
     hand.kill(b)
     hand.run(500)
     hand.lose = lambda src, dst, message: dst == b
-    assert isinstance(hand.put(a, "w2", key=other), m.PutOk), "needed for W: kept past the cap"
+    assert isinstance(hand.put(a, "w2", key=other), m.PutOk), (
+        "a hint needed for W may exceed the limit"
+    )
 
 
 def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():
@@ -228,8 +230,8 @@ def test_the_window_counts_from_the_oldest_undelivered_hint():
     assert hints.take(skeys[0], home, obj, False, 1000)
     assert hints.take(skeys[1], home, obj, False, 1100)
     assert not hints.take(skeys[2], home, obj, False, 1101)
-    assert hints.take(skeys[0], home, obj, False, 9999), "merging adds no row"
-    assert hints.take(skeys[2], home, obj, True, 9999), "needed: kept at any age"
+    assert hints.take(skeys[0], home, obj, False, 9999), "merging into an existing hint adds no row"
+    assert hints.take(skeys[2], home, obj, True, 9999), "a hint needed for W is kept at any age"
 
 
 def test_corrupt_hint_is_dropped_and_the_others_are_delivered():
@@ -247,7 +249,9 @@ def test_corrupt_hint_is_dropped_and_the_others_are_delivered():
     hand.settle()
     assert hand.hints(spare) == 0
     assert hand.nodes[spare].stats["hints_corrupt"] == 1
-    assert [hand.values(home, key) for key in keys] == [["v1"]] * len(keys), "by exchange"
+    assert [hand.values(home, key) for key in keys] == [["v1"]] * len(keys), (
+        "repaired by anti-entropy"
+    )
 
 
 def test_corrupt_hint_does_not_occupy_the_only_delivery_slot():
@@ -281,9 +285,9 @@ def test_delivery_to_a_full_disk_backs_off_and_resumes():
     sent = hand.sent[before:]
     refusals = [entry for entry in sent if isinstance(entry[2], m.ReplicateOk) and entry[0] == home]
     assert {entry[2].status for entry in refusals} == {m.NO_SPACE}
-    assert 4 <= len(refusals) <= 6, "one in 400 ms"
+    assert 4 <= len(refusals) <= 6, "one attempt every 400 ms"
     assert hand.nodes[spare].stats["hints_put_off"] == len(refusals)
-    assert hand.hints(spare) == 1, "it is owed still"
+    assert hand.hints(spare) == 1, "the hint is still pending"
     hand.stores[home].disk_full = False
     hand.run(450)
     assert hand.values(home) == ["large " * 100]
@@ -297,8 +301,12 @@ def test_delivery_window_shrinks_under_client_load(monkeypatch, slowed, at_once)
     keys = [str(i) for i in range(300)]
     keys = [k for k in keys if home in hand.owners(k) and spare not in hand.owners(k)][:40]
     for key in keys:
-        hand.put(hand.owners(key)[0] if hand.owners(key)[0] != home else hand.owners(key)[1],
-                 "v", key=key, ms=3)  # fmt: skip
+        hand.put(
+            hand.owners(key)[0] if hand.owners(key)[0] != home else hand.owners(key)[1],
+            "v",
+            key=key,
+            ms=3,
+        )
     hand.run(10)
     assert hand.nodes[spare].hints.counts()[home] >= 40
     hand.start(home)
@@ -323,7 +331,7 @@ def test_write_coordinated_by_a_fallback_is_handed_off_to_every_replica(owners_b
     answer = hand.put(spare, "v1", w=1)
     assert (type(answer), answer.acked) == (m.PutOk, [spare])
     assert answer.stand_ins == [[spare, owners[0]]]
-    assert hand.read(spare, r=1) == ["v1"], "its own hint counts"
+    assert hand.read(spare, r=1) == ["v1"], "the fallback reads its own hint"
     assert hand.put(spare, "v2", w=2).code == m.UNAVAILABLE
     for name in owners[:owners_back]:
         hand.start(name)
@@ -396,7 +404,7 @@ def test_rerouted_hint_is_not_sent_to_its_former_target(astray):
     give(hand, (a, b, other))
     hand.lose = lambda src, dst, message: dst == other and isinstance(message, m.Replicate)
     hand.run(20)
-    assert hand.nodes[spare].hints.counts() == {other: 1}, "a and b acknowledged it by now"
+    assert hand.nodes[spare].hints.counts() == {other: 1}, "a and b have acknowledged it"
     hand.sent.clear()
     hand.start(home)
     hand.run(150)
@@ -411,7 +419,7 @@ def test_hint_for_a_removed_node_waits_for_its_replacement(astray):
     a, b, _ = hand.owners()
     remove(hand, home)
     hand.run(50)
-    assert hand.nodes[spare].hints.counts() == {home: 1}, "the register still names it"
+    assert hand.nodes[spare].hints.counts() == {home: 1}, "the register still lists the node"
     give(hand, (a, b, other))
     hand.run(2_100)
     assert hand.hints(spare) == 0
@@ -475,7 +483,7 @@ def test_hint_marker_for_a_corrupt_row_is_left_to_anti_entropy():
     copies = [msg for src, _, msg in hand.sent if src == a and isinstance(msg, m.Replicate)]
     assert all(msg.obj for msg in copies)
     assert hand.nodes[a].stats["hints_corrupt"] == 1
-    assert hand.values(c) == ["v1"], "from the other owner"
+    assert hand.values(c) == ["v1"], "repaired from the other replica"
 
 
 def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
@@ -491,8 +499,11 @@ def test_hint_marker_omits_superseded_ids_that_the_replica_has_forgotten():
     hand.sent.clear()
     hand.start(c)
     hand.run(100)
-    told = [msg.dead for src, dst, msg in hand.sent
-            if (src, dst) == (a, c) and isinstance(msg, m.Replicate)]  # fmt: skip
+    told = [
+        msg.dead
+        for src, dst, msg in hand.sent
+        if (src, dst) == (a, c) and isinstance(msg, m.Replicate)
+    ]
     assert told == [[]]
 
 
@@ -528,7 +539,7 @@ def test_hint_added_to_a_marker_includes_the_local_row():
     hand.put(b, "v2", w=1, mode=m.BLIND)
     hints, skey = hand.nodes[a].hints, hand.skey()
     assert hints.counts() == {c: 1}
-    assert hints.peek(skey) == b"", "a mark"
+    assert hints.peek(skey) == b"", "the hint is only a marker"
     assert hints.take(skey, c, hand.nodes[b].replica.obj(skey), True, 0)
     assert sorted(v[4] for v in dvv.values_of(dvv.decode(hints.peek(skey)))) == [b"v1", b"v2"]
 
@@ -562,7 +573,7 @@ def test_hint_is_kept_while_all_replicas_are_removed(astray):
         hand.nodes.pop(name, None)
     hand.run(20)
     assert hand.nodes[spare].hints.counts() == {home: 1}
-    assert hand.nodes[spare].hint_delivery.next_due_ms() is None, "and no step is spent on it"
+    assert hand.nodes[spare].hint_delivery.next_due_ms() is None, "no delivery is scheduled"
     give(hand, (other,))
     hand.run(20)
     assert hand.values(other) == ["v1"]

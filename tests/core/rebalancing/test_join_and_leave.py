@@ -47,7 +47,7 @@ def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
     hand.run(4_000)
     cur = hand.register(c).cur
     holders = [name for name in cur if hand.values(name) == ["acked"]]
-    assert len(holders) > len(cur) - quorum(len(cur)), "every read meets one of them"
+    assert len(holders) > len(cur) - quorum(len(cur)), "every read quorum includes a holder"
     hand.heal()
     hand.until_done(c, d, e)
     assert [hand.values(name) for name in (c, d, e)] == [["acked"]] * 3

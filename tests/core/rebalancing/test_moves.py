@@ -36,10 +36,10 @@ def test_move_switches_within_twelve_message_delays_without_timers():
     goal = (hand.a, hand.spare[0], hand.c)
     hand.go(*goal, via=hand.spare[0])
     took = hand.until(lambda: hand.register(hand.spare[0]).phase == SWITCHED)
-    assert took <= 1 + 8 + 4, "four are for rows that differ"
-    assert hand.until_done(*goal) <= 6, "two more, and news of it for all others"
+    assert took <= 1 + 8 + 4, "four of the delays are for syncing rows"
+    assert hand.until_done(*goal) <= 6, "two more delays, plus gossip to the other nodes"
     hand.check_data()
-    assert not hand.values(hand.b), "the loser has dropped it"
+    assert not hand.values(hand.b), "the former replica has dropped the row"
     assert not hand.nodes[hand.b].replica.identity.synced(hand.arc())
 
 
@@ -86,7 +86,7 @@ def test_replicas_are_replaced_one_at_a_time():
     for register in seen:
         assert len({*register.next} - {*register.cur}) <= 1
     assert len({register.ver for register in seen}) == 4
-    assert hand.now - paxos.ABSTAIN_MS < 400, "each step begins as the one before ends"
+    assert hand.now - paxos.ABSTAIN_MS < 400, "each step begins as the previous one ends"
     hand.check_data()
 
 
@@ -240,7 +240,7 @@ def test_another_replica_finishes_phase_2_when_the_driver_dies():
     hand.kill(new)
     assert hand.register(hand.b).phase == SWITCHED
     hand.run(hand.config.suspicion_ms - 50)
-    assert hand.register(hand.b).phase == SWITCHED, "patience"
+    assert hand.register(hand.b).phase == SWITCHED, "no takeover before the suspicion timeout"
     hand.until_done(new, hand.b, hand.c)
     hand.start(new)
     hand.check_data()
@@ -302,12 +302,16 @@ def test_aborted_change_restores_the_original_replicas(stage):
     # Keep the copy from finishing.
     hand.lose = lambda src, dst, msg: early and isinstance(msg, m.Keys)
     hand.go(*before, via=hand.b)
-    hand.until(lambda: all(sorted(hand.register(n).cur) == sorted(before)
-                           and not hand.register(n).next for n in hand.names))  # fmt: skip
+    hand.until(
+        lambda: all(
+            sorted(hand.register(n).cur) == sorted(before) and not hand.register(n).next
+            for n in hand.names
+        )
+    )
     phases = {hand.register(name).phase for name in hand.names}
     assert phases == ({STABLE} if early else {DONE})
     hand.check_data()
-    assert not hand.values(new), "and what was copied is dropped"
+    assert not hand.values(new), "the copied rows are dropped"
 
 
 def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
@@ -402,9 +406,14 @@ def at_work() -> Ring:
 def increment(hand: Hand, via: str, name: str, attempt: int = 0) -> m.Message | None:
     """Increment "hits". A retry has only a little of the original timeout left."""
     return hand.update(
-        via, COUNTER, [[], INCREMENT, 1], put_id=name, key="hits", attempt=attempt,
+        via,
+        COUNTER,
+        [[], INCREMENT, 1],
+        put_id=name,
+        key="hits",
+        attempt=attempt,
         timeout_ms=100 if attempt else 1000,
-    )  # fmt: skip
+    )
 
 
 def copying(hand: Ring, name: str, *owners: str) -> None:
@@ -467,7 +476,7 @@ def test_drivers_with_conflicting_goals_back_off():
     hand.go(new, hand.b, hand.c, via=new)
     hand.run(3_000)
     begun = sum(node.stats["moves_begun"] for node in hand.nodes.values())
-    assert 2 < begun < 30, "and not hundreds"
+    assert 2 < begun < 30, "backoff limits the number of moves"
     hand.heal()
     hand.until_done(new, hand.b, hand.c)
     hand.check_data()
@@ -483,7 +492,7 @@ def test_completed_moves_to_conflicting_goals_back_off():
     hand.go(other, hand.b, hand.c, via=other)
     hand.run(3_000)
     begun = sum(node.stats["moves_begun"] for node in hand.nodes.values())
-    assert 2 < begun < 30, "and not hundreds"
+    assert 2 < begun < 30, "backoff limits the number of moves"
     hand.heal()
     hand.until_done(other, hand.b, hand.c)
     hand.check_data()
@@ -520,7 +529,7 @@ def test_higher_goal_wins_after_a_network_partition_heals():
     hand.go(hand.a, hand.b, x, via=x)
     hand.go(hand.a, y, hand.c, via=y)
     hand.run(4000)
-    assert hand.register(x).cur == (hand.a, hand.b, x), "a fence was on its side"
+    assert hand.register(x).cur == (hand.a, hand.b, x), "x's side had a fence quorum"
     assert hand.register(y).phase == STABLE
     hand.settle(3000)
     hand.until(lambda: {*hand.register(z).cur} == {hand.a, y, hand.c})
@@ -548,21 +557,24 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
 
     hand = Ring()
     new, there = play(hand)
-    assert there.phase == COPYING, "c knows that it cannot know"
+    assert there.phase == COPYING, "c cannot decide without promises from other nodes"
     hand.run(200)
     assert max(hand.register(name)[:3] for name in hand.names)[1] != STABLE
-    hand.until(lambda: {*hand.register(new).cur} == {hand.a, hand.b, hand.c}
-               and not hand.register(new).next)  # fmt: skip
+    hand.until(
+        lambda: (
+            {*hand.register(new).cur} == {hand.a, hand.b, hand.c} and not hand.register(new).next
+        )
+    )
     hand.check_data()
 
     # Repeat with proposers that need no promises from other nodes.
     monkeypatch.setattr(paxos, "move_quorum", lambda config, cur, forced: 1)
     hand = Ring()
     new, there = play(hand)
-    assert there.phase == STABLE, "an owner list of the past, above everything"
+    assert there.phase == STABLE, "an outdated replica list gets the highest version"
     hand.until(lambda: hand.register(new)[:3] == there[:3])
     assert not hand.nodes[hand.a].replica.identity.synced(hand.arc()), (
-        "it might have dropped its rows"
+        "it may have dropped its rows"
     )
 
 
@@ -585,7 +597,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.start(hand.a)
     hand.run(paxos.ABSTAIN_MS + 200)
     mine = hand.nodes[hand.a].elector.ballots
-    assert mine.abstains(hand.arc()), "it has compared with nobody"
+    assert mine.abstains(hand.arc()), "it has not synced with any peer"
     assert mine.promise(hand.arc(), 99 << 16, *hand.register(hand.a)[:2])[0] == paxos.UNSYNCED
     hand.heal()
     hand.until(lambda: not mine.abstains(hand.arc()))
@@ -699,7 +711,7 @@ def test_goal_naming_a_non_member_proceeds_once_it_joins():
     hand.run(200)
     hand.go(new, hand.b, hand.c)
     hand.run(1_000)
-    assert hand.owners() == (hand.a, hand.b, hand.c), "nobody drives it"
+    assert hand.owners() == (hand.a, hand.b, hand.c), "no node drives the move"
     hand.nodes[hand.a].cluster.change(f"w/{new}", Wish(6, IN, 1, 0))
     hand.until_done(new, hand.b, hand.c)
 
@@ -758,9 +770,9 @@ def test_transfer_rate_limit_applies_to_moves_but_not_to_repair():
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     took = hand.until_done(new, hand.b, hand.c)
-    assert 1_400 < took < 3_000, "40 kB at 20 kB/s, less a quarter of a second in advance"
+    assert 1_400 < took < 3_000, "40 kB at 20 kB/s, less an initial 0.25 s burst"
     copied = hand.nodes[new].stats["exchange_pulled"]
-    assert copied < 60, "a copy travels once"
+    assert copied < 60, "each row is transferred once"
     hand.kill(hand.c)
     hand.wipe(hand.c)
     hand.start(hand.c)

@@ -94,9 +94,21 @@ class Storm(Ring):
             value = f"w{self._req}"
             self.asked[self._req] = (key, value)
             message = m.Put(
-                self._req, 500, self.full(key), 1, 0, m.BLIND, b"", value.encode().ljust(16), 0, 0,
-                0, 0, 0, value.encode(),
-            )  # fmt: skip
+                self._req,
+                500,
+                self.full(key),
+                1,
+                0,
+                m.BLIND,
+                b"",
+                value.encode().ljust(16),
+                0,
+                0,
+                0,
+                0,
+                0,
+                value.encode(),
+            )
         else:
             self.asked[self._req] = (key, set(self.acked[key]))
             message = m.Get(self._req, 500, self.full(key), 1, 0, 0, 0, 0)

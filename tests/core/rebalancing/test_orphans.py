@@ -98,9 +98,10 @@ class Ring(Hand):
         """Return the nodes that hold all of these keys."""
         skeys = [self.skey(key) for key in keys]
         return [
-            name for name in self.names
+            name
+            for name in self.names
             if name in self.nodes and all(skey in self.rows(name) for skey in skeys)
-        ]  # fmt: skip
+        ]
 
     def why(self, name: str) -> str:
         return self.nodes[name].row_handover.view()[0]["why"]
@@ -146,7 +147,7 @@ def test_remaining_replicas_keep_their_rows(hand):
     hand.run(60)
     assert hand.holders(keys) == ["n2", "n3", "n4"]
     assert hand.nodes["n4"].stats["orphans_taken"] == 10
-    assert hand.nodes["n2"].stats["orphans_taken"] == 0, "digests were enough"
+    assert hand.nodes["n2"].stats["orphans_taken"] == 0, "digests were sufficient"
 
 
 def test_no_rows_are_offered_while_the_partition_is_moving(hand):
@@ -157,7 +158,7 @@ def test_no_rows_are_offered_while_the_partition_is_moving(hand):
     assert hand.holders(keys) == list(OLD)
     assert hand.count(m.Offer) == 0
     assert hand.why("n1") == "the partition is being moved"
-    assert hand.nodes["n2"].row_handover.view() == [], "a writer of the arc is no stranger to it"
+    assert hand.nodes["n2"].row_handover.view() == [], "a write replica's rows are not orphans"
 
 
 @pytest.mark.thorough
@@ -187,7 +188,7 @@ def test_rows_are_kept_while_a_replica_is_down(hand):
     hand.run(400)
     hand.give(*NEW)
     hand.run(60)
-    assert hand.holders(keys) == [*OLD, "n4", "n5"], "whoever can be reached has it at once"
+    assert hand.holders(keys) == [*OLD, "n4", "n5"], "reachable replicas get the rows at once"
     assert hand.why("n1") == "n6 is down"
     assert hand.nodes["n1"].row_handover.view()[0]["to"] == "", "nothing was sent to n6"
     hand.run(FRESH_MS)
@@ -323,7 +324,7 @@ def test_ownership_change_restarts_the_handover_with_the_new_replicas(monkeypatc
     hand.run(100)
     assert hand.holders(keys) == ["n2", "n4", "n5"]
     assert hand.nodes["n1"].replica.keys == 0
-    assert hand.nodes["n6"].replica.keys == 0, "n6 was left with some, and gave them away"
+    assert hand.nodes["n6"].replica.keys == 0, "n6 handed over the rows that it had received"
 
 
 def test_holder_learns_a_newer_register_from_a_refusal(hand):
@@ -496,8 +497,9 @@ def test_removed_replica_blocks_the_drop_until_replaced(hand):
 def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
     """O5: replicas refuse the rows, and the node purges them once it learns of the removal."""
     hand.fill(3)
-    hand.nodes["n1"].hints.take(hand.skey("h"), "n6", hand.nodes["n1"].replica.obj(
-        hand.skey("v1")), True, 0)  # fmt: skip
+    hand.nodes["n1"].hints.take(
+        hand.skey("h"), "n6", hand.nodes["n1"].replica.obj(hand.skey("v1")), True, 0
+    )
     hand.give("n4", "n5", "n6")
     hand.wish("n1", REMOVED, DISCARD, only=("n2", "n3", *NEW))
     lost = (m.Replicate, *TELLING)
@@ -510,7 +512,7 @@ def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
     hand.run(2)
     assert hand.rows("n1") == {}
     assert hand.hints("n1") == 0
-    assert hand.nodes["n1"].stats["rows_discarded"] == 4, "and the hint"
+    assert hand.nodes["n1"].stats["rows_discarded"] == 4, "the count includes the hint"
     hand.nodes["n1"].check_rows()
 
 
@@ -645,10 +647,10 @@ def test_offers_of_large_objects_are_bounded_in_bytes(monkeypatch):
     sizes = [
         sum(len(obj) for _, obj in msg.objs) for _, _, msg in hand.sent if isinstance(msg, m.Offer)
     ]
-    assert sum(sizes) > 3 * 8 * len(big), "each of the three owners needed all of it"
+    assert sum(sizes) > 3 * 8 * len(big), "each of the three replicas needed every object"
     assert max(sizes) <= 1 << 20
     pages = [len(msg.rows) for _, _, msg in hand.sent if isinstance(msg, m.Offer)]
-    assert max(pages) <= 4, "a page is a bounded number of bytes read, too"
+    assert max(pages) <= 4, "the bytes read per page are also bounded"
     assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 8, 8, 8]
 
 

@@ -130,7 +130,7 @@ def test_tree_takes_at_most_forty_kilobytes():
     assert size <= 40_000
     sparse = Tree()
     sparse.change(b"\0\0\0\0", 1, 1)
-    assert sum(group is not None for group in sparse.groups) == 1, "leaves come with their rows"
+    assert sum(group is not None for group in sparse.groups) == 1, "leaves are allocated on demand"
     assert len(tree.pack()) <= 40_000
     assert len(sparse.pack()) < 2 * GROUP_BYTES
 
@@ -153,9 +153,14 @@ def packed(node: Node) -> dict[int, bytes]:
 def again(hand: Hand) -> Node:
     """Start a new node on the same store."""
     return Node(
-        hand.config, hand.members[0], hand.members, CLUSTER, hand.stores["n1"], random.Random(9),
+        hand.config,
+        hand.members[0],
+        hand.members,
+        CLUSTER,
+        hand.stores["n1"],
+        random.Random(9),
         hand.now,
-    )  # fmt: skip
+    )
 
 
 def count_scans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
@@ -183,7 +188,7 @@ def test_trees_saved_at_clean_shutdown_are_loaded_only_once(monkeypatch):
     hand.stores["n1"].crash()
     scanned.clear()
     assert packed(again(hand)) == before
-    assert OBJECTS in scanned, "nobody wrote them down at the end of the second life"
+    assert OBJECTS in scanned, "the second run crashed without saving its trees"
 
 
 def test_tree_saved_by_an_earlier_boot_is_ignored():

@@ -46,7 +46,7 @@ def test_move_quorums_overlap_every_read_and_write_quorum(n, r, w, fence, need):
     assert fence + w > n
     assert paxos.need(config, cur, nobody, "g") == need
     assert need + w > n
-    assert paxos.need(config, cur, nobody, "a") == need - 1, "an owner is evidence itself"
+    assert paxos.need(config, cur, nobody, "a") == need - 1, "a replica counts itself"
 
 
 def test_force_removed_replicas_are_excluded_from_quorums():
@@ -65,15 +65,15 @@ def test_a_goal_is_reached_one_replica_at_a_time():
         while after := paxos.step(found[-1], goal, gone.__contains__):
             found.append(after)
         for one, other in pairwise(found):
-            assert len({*other} - {*one}) <= 1, "one gains"
-            assert len({*one} - {*other}) <= 1, "one loses"
+            assert len({*other} - {*one}) <= 1, "at most one node gains the partition"
+            assert len({*one} - {*other}) <= 1, "at most one node loses the partition"
         return ["".join(owners) for owners in found]
 
     assert way("abc", "abc") == ["abc"]
-    assert way("abc", "cab") == ["abc"], "the same owners in another order are no work"
+    assert way("abc", "cab") == ["abc"], "reordering the replicas needs no move"
     assert way("abc", "adc") == ["abc", "adc"]
     assert way("abc", "dea") == ["abc", "adc", "dea"], "the last step takes the goal's order"
-    assert way("abc", "ade", gone="c") == ["abc", "abd", "ade"], "who is gone is replaced first"
+    assert way("abc", "ade", gone="c") == ["abc", "abd", "ade"], "a removed node is replaced first"
     assert way("ab", "abc") == ["ab", "abc"]
     assert way("abc", "ad") == ["abc", "adc", "ad"]
     assert way("a", "bcd") == ["a", "b", "bc", "bcd"]
@@ -101,7 +101,9 @@ def test_ballot_is_promised_once_and_blocks_lower_votes():
     assert paxos.on_vote(held, moving, moving.ver, moving.ver, 0) == (NO, held)
     code, held = paxos.on_vote(held, moving, moving.ver, moving.ver + 1, 0)
     assert (code, held) == (YES, Held(moving.ver + 1, moving.ver, moving.ver + 1, 0))
-    assert paxos.on_vote(held, moving, moving.ver, moving.ver + 1, 1)[0] == NO, "one per ballot"
+    assert paxos.on_vote(held, moving, moving.ver, moving.ver + 1, 1)[0] == NO, (
+        "one vote per ballot"
+    )
 
 
 def test_switched_register_cannot_be_superseded_or_cancelled():
@@ -171,7 +173,7 @@ class Model:
                     raise Broken("V1: two versions of one stable register have switched")
             for epoch, winner in self.switched.items():
                 if any(self.epoch[r.ver] == epoch and r.ver > winner for r in self.exists):
-                    raise Broken("V1: a higher version beside the one that has switched")
+                    raise Broken("V1: a higher version competes with the one that has switched")
         self.adopt(name, register)
 
     # A process is one node's proposal or drive of a move. It may die at random.
@@ -223,8 +225,9 @@ class Model:
         if kind == "register":
             self.adopt(receiver, fields[0])
             held = self.registers[receiver]
-            self.bag.append((process["me"], process, ("known", receiver, held,
-                                                      self.held[receiver].promised)))  # fmt: skip
+            self.bag.append(
+                (process["me"], process, ("known", receiver, held, self.held[receiver].promised))
+            )
         elif kind == "promise":
             code, held = paxos.on_promise(self.held[receiver], self.registers[receiver], *fields)
             self.held[receiver] = held
@@ -300,11 +303,11 @@ def search(seeds: range, without: str = "", steps: int = 700, n: int = 3) -> tup
 def test_no_schedule_switches_two_versions_of_one_register(n, count):
     """V1, over random schedules with thousands of moves."""
     played, switched = search(range(count), n=n)
-    assert played == count, f"V1 is broken by seed {played}"
-    assert switched > count // 3, "the search does nothing"
+    assert played == count, f"seed {played} violates V1"
+    assert switched > count // 3, "too few schedules completed a switch"
 
 
 @pytest.mark.parametrize("rule", ["V2", "V3", "V4", "V5", "V6"])
 def test_omitting_any_rule_lets_the_search_find_a_violation(rule):
     played, _ = search(range(3000), without=rule)
-    assert played < 3000, f"nothing needs {rule}"
+    assert played < 3000, f"no violation was found without {rule}"

@@ -27,13 +27,20 @@ class Twins(Hand):
         super().__init__(nodes, gossip_ms=20, **config)
 
     def start(self, handle: str) -> Node:
-        members = [Member(name, "10.0.0.1", self.places[name] - 1000, self.places[name])
-                   for name in self.names]  # fmt: skip
+        members = [
+            Member(name, "10.0.0.1", self.places[name] - 1000, self.places[name])
+            for name in self.names
+        ]
         name, port = self.names_of[handle], self.places[handle]
         self.nodes[handle] = Node(
-            self.config, Member(name, "10.0.0.1", port - 1000, port), members, CLUSTER,
-            self.stores[handle], random.Random(f"{handle} {len(self.sent)}"), self.now,
-        )  # fmt: skip
+            self.config,
+            Member(name, "10.0.0.1", port - 1000, port),
+            members,
+            CLUSTER,
+            self.stores[handle],
+            random.Random(f"{handle} {len(self.sent)}"),
+            self.now,
+        )
         return self.nodes[handle]
 
     def clone(self, name: str, handle: str) -> None:
@@ -72,8 +79,11 @@ class Twins(Hand):
 
     def serving(self, name: str) -> list[str]:
         """Return the processes that are serving as this node."""
-        return [x for x, node in self.nodes.items()
-                if self.names_of[x] == name and node.cluster.closed is None]  # fmt: skip
+        return [
+            x
+            for x, node in self.nodes.items()
+            if self.names_of[x] == name and node.cluster.closed is None
+        ]
 
 
 def test_clone_started_next_to_its_original_yields_without_effect():
@@ -130,7 +140,7 @@ def test_clone_replaces_a_down_node_and_the_returning_original_yields():
     ring.kill("n3")
     ring.start("n3")
     ring.run(400)
-    assert ring.serving("n3") == ["n3"], "the other one is gone, and it was started again"
+    assert ring.serving("n3") == ["n3"], "the original serves again once the clone is gone"
     ring.settle()
     assert ring.read("n3") == ["v"]
 
@@ -139,7 +149,7 @@ def test_original_wins_after_both_served_during_a_network_partition():
     ring = Twins()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
-    assert sorted(ring.serving("n3")) == ["copy", "n3"], "nobody can tell"
+    assert sorted(ring.serving("n3")) == ["copy", "n3"], "neither can detect the other"
     assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
     ring.run(400)
     # Deliver the claims first, or the clone's writes would reach the ring before it yields.
@@ -220,7 +230,7 @@ def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
     for name in ("n4", "n5"):
         ring.start(name)
     ring.run(1_500)
-    assert ring.serving("n4") == ["n4"], "they are on their own"
+    assert ring.serving("n4") == ["n4"], "they are isolated from the ring"
     ring.lose = ring.of_ghosts
     ring.run(1_500)
     members = ring.nodes["n1"].cluster
@@ -269,7 +279,7 @@ def test_claim_relayed_by_a_removed_node_is_ignored():
     assert ring.serving("n3") == ["n3"]
     ring.flying.append(("n2", "n3", asks))
     ring.run(5)
-    assert ring.serving("n3") == [], "members pass on what they have heard"
+    assert ring.serving("n3") == [], "a claim relayed by a member is accepted"
 
 
 @pytest.mark.parametrize(("number", "incarnation"), [(1 << 47, 2), (2, 1 << 47)])

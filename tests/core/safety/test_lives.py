@@ -61,7 +61,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     assert node.cluster.closed is None, "it serves after a round trip"
     assert node.stats["rolled_back"] == 1
     assert node.replica.identity.incarnation != before
-    assert not node.ready, "X1: it is no evidence before it has compared"
+    assert not node.ready, "X1: it must not count toward reads until it has synced"
     assert written_after(hand, a) == ["v2", "v3"]
     assert node.ready
     assert hand.nodes[a].rollback.remembered.number >= 2 + starts
@@ -107,7 +107,7 @@ def test_wiped_node_continues_its_previous_boot_counter():
     assert node.replica.identity.boot == 1
     hand.run(60)
     assert node.replica.identity.boot > before
-    assert node.stats["rolled_back"] == 0, "a new store has nothing to give up"
+    assert node.stats["rolled_back"] == 0, "an empty store is not a rollback"
 
 
 def test_isolated_node_serves_after_a_timeout_and_detects_rollback_later():
@@ -134,7 +134,7 @@ def test_isolated_rolled_back_node_does_not_reuse_dots():
     hand.run(min(WAIT_MS, hand.config.suspicion_ms) + 5)
     hand.put(a, "v3", mode=m.BLIND, w=1)
     clock = dvv.decode(hand.record(a)[CHECK_BYTES:])
-    assert [n for _, n, _ in clock] == [1, 1], "v0 and v3, each under an actor of its own"
+    assert [n for _, n, _ in clock] == [1, 1], "v0 and v3 have different actors"
     hand.settle()
     assert hand.read(a) == ["v2", "v3"]
 

@@ -114,7 +114,9 @@ def test_key_corrupt_on_all_replicas_fails_reads_until_rewritten():
     for name in hand.owners(key):
         assert list(hand.nodes[name].replica.missing) == [hand.skey(key)]
         hand.kill(name)
-        assert list(hand.start(name).replica.missing) == [hand.skey(key)], "it is still known later"
+        assert list(hand.start(name).replica.missing) == [hand.skey(key)], (
+            "the loss is remembered after a restart"
+        )
     hand.run(20)
     assert isinstance(hand.put(hand.owners(key)[0], "anew", key=key, mode=m.BLIND), m.PutOk)
     hand.settle()

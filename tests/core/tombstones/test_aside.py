@@ -232,7 +232,7 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     hand.run(200)
     (row,) = hand.nodes["n1"].aside.page("")["rows"]
     assert row["key"] == hand.full("other").hex()
-    assert not keep(store, skey, seal_record(skey, obj)), "one key, one row"
+    assert not keep(store, skey, seal_record(skey, obj)), "only one row is kept per key"
 
 
 def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(

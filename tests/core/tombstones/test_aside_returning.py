@@ -20,8 +20,10 @@ pytestmark = pytest.mark.thorough
 
 def check_home(hand: Parted) -> None:
     via = hand.rest[-1]
-    assert [key for key in OLD if hand.read(via, key)] == [], "deleted is deleted"
-    assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], "acknowledged"
+    assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
+    assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], (
+        "acknowledged writes were lost"
+    )
 
 
 # --- writes are recovered -------------------------------------------------------------------------
@@ -34,7 +36,7 @@ def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], 
     check_home(hand)
     for name in cut:
         assert hand.listed(name) == []
-        assert list(hand.stores[name].scan(OBJECTS)) == [], "the owners have it all"
+        assert list(hand.stores[name].scan(OBJECTS)) == [], "all rows were handed over"
 
 
 def test_losing_the_deletion_log_does_not_resurrect_keys():
@@ -44,10 +46,10 @@ def test_losing_the_deletion_log_does_not_resurrect_keys():
         hand.stores[name].compact()
     hand.reunite()
     via = hand.rest[-1]
-    assert [key for key in OLD if hand.read(via, key)] == [], "deleted is deleted"
+    assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
     home = [key for key in NEW if hand.read(via, key) == ["new"]]
-    assert {*home, *hand.listed("n5")} >= {*NEW}, "nothing is lost"
-    assert hand.listed("n5"), "nobody can tell any more"
+    assert {*home, *hand.listed("n5")} >= {*NEW}, "acknowledged writes were lost"
+    assert hand.listed("n5"), "keys that may have been deleted are quarantined"
 
 
 def test_writes_are_recovered_after_both_sides_restart():
@@ -111,7 +113,7 @@ def test_delete_with_a_context_from_the_isolated_node_is_preserved():
     hand.collect()
     hand.reunite()
     assert hand.read("n1") == []
-    assert hand.listed("n5") == [], "nothing is left to be decided"
+    assert hand.listed("n5") == [], "nothing is quarantined"
 
 
 @pytest.mark.parametrize("erased", [True, False])
@@ -292,10 +294,10 @@ class Model:
         aside = {key for name in hand.cut for key in hand.listed(name)}
         assert not self.deleted & shown.keys()
         again = [value for value in self.replaced & shown.keys() if shown[value] not in aside]
-        assert not again, "and what has replaced it is not with people"
+        assert not again, "a superseded value returned, and its key is not quarantined"
         over = {*shown, *self.deleted, *self.replaced, *self.doubtful}
         lost = [v for v, key in self.acked.items() if v not in over and key not in aside]
-        assert not lost, "in the ring, or with people"
+        assert not lost, "acknowledged values are neither in the ring nor quarantined"
 
 
 @pytest.mark.parametrize("seed", range(12))

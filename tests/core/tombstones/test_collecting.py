@@ -47,7 +47,7 @@ def test_deleted_key_is_collected_and_can_be_written_again():
     hand.put(hand.owners()[0], "v")
     delete(hand)
     hand.run(2 * QUIET_MS)
-    assert sum(rows(hand).values()) == 3, "not before everybody was asked twice"
+    assert sum(rows(hand).values()) == 3, "collection first needs two rounds with all nodes"
     assert is_collected(hand)
     assert not any(list(store.scan(FADING)) for store in hand.stores.values())
     assert hand.read(hand.owners()[1]) == []
@@ -81,7 +81,7 @@ def test_old_contexts_after_collection_do_not_retire_actors():
         hand.put(hand.owners()[0], f"v{hand.now}")
         old = delete(hand)
         hand.run(6 * QUIET_MS)
-        assert not any(hand.row(name) for name in hand.names), "collected"
+        assert not any(hand.row(name) for name in hand.names), "the tombstones were collected"
         hand.put(hand.owners()[1], f"w{hand.now}", mode=m.CAUSAL, context=old)
         hand.put(hand.owners()[0], f"x{hand.now}", mode=m.BLIND)
         delete(hand)
@@ -95,7 +95,7 @@ def test_expired_value_is_hidden_and_then_collected():
     assert hand.read(hand.owners()[1]) == ["v"]
     hand.run(300)
     assert hand.read(hand.owners()[1]) == []
-    assert sum(rows(hand).values()) == 3, "hidden, and there"
+    assert sum(rows(hand).values()) == 3, "the value is hidden but still stored"
     assert is_collected(hand)
 
 
@@ -155,12 +155,12 @@ def test_pending_hint_blocks_collection():
     hand.run(700)
     delete(hand)
     holder = outsider(hand)
-    assert hand.hints(holder) == 1, "the tombstone itself, for the owner that is away"
+    assert hand.hints(holder) == 1, "the tombstone is hinted for the unreachable replica"
     # The replica is reachable again, but the hint cannot be delivered.
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.run(20 * QUIET_MS)
     assert kept_by(hand)[holder] == f"{holder} has pending hints for the partition"
-    assert hand.row(first), "and so the tombstone stays"
+    assert hand.row(first), "the pending hint keeps the tombstone"
     hand.settle()
     assert is_collected(hand)
 
@@ -177,7 +177,7 @@ def test_late_tombstone_does_not_delete_a_recreated_key():
     late = [
         entry for entry in hand.sent if isinstance(entry[2], m.Replicate) and entry[2].home == away
     ]
-    assert late, "a tombstone went to a stand-in"
+    assert late, "a tombstone was sent to a fallback node"
     hand.settle()
     assert is_collected(hand)
     hand.put(first, "new")
@@ -215,7 +215,7 @@ def test_tombstone_written_during_a_collection_round_is_kept():
     delete(hand)
     hand.release()
     hand.run(5)
-    assert all(hand.row(name) for name in (first, *others)), "acknowledged a moment ago"
+    assert all(hand.row(name) for name in (first, *others)), "a recent tombstone is kept"
     assert is_collected(hand)
 
 
@@ -228,7 +228,7 @@ def test_replica_that_misses_the_purge_is_collected_in_a_later_round():
         dst == third and isinstance(message, m.Bury) and message.mark > 0
     )
     hand.run(6 * QUIET_MS)
-    assert hand.row(third), "it has not heard that it may"
+    assert hand.row(third), "it missed the purge message"
     hand.heal()
     assert is_collected(hand, 10 * QUIET_MS)
 
@@ -262,7 +262,7 @@ def test_restored_disk_does_not_resurrect_a_collected_key(told: bool):
     assert [hand.read(name) for name in hand.owners()] == [[], [], []]
     assert hand.read(second, "k2") == ["kept"]
     aside = hand.stores[second].get(ASIDE, hand.skey())
-    assert aside is not None, "people may still look at it"
+    assert aside is not None, "an operator can still inspect the row"
     assert b"v" in aside[CHECK_BYTES:]
 
 

@@ -32,7 +32,7 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
     delete(hand, via=a)
     hand.run(2_500)
     assert [rows(hand)[name] for name in (a, b, d)] == [0, 0, 0], (
-        "collected: all that are left agreed"
+        "the remaining nodes agreed to collect the tombstone"
     )
     hand.settle(2_000)
     assert [hand.read(name) for name in (a, b, d)] == [[], [], []]
@@ -62,6 +62,6 @@ def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
     hand.run(1_000)
     delete(hand, via=a)
     hand.run(4_000)
-    assert [rows(hand)[name] for name in (a, b, d)] == [0, 0, 0], "collected"
+    assert [rows(hand)[name] for name in (a, b, d)] == [0, 0, 0], "the tombstone was collected"
     hand.settle(2_000)
     assert [hand.read(name) for name in (a, b, d)] == [[], [], []]
