@@ -29,9 +29,14 @@ from dynamo.sim.promises.oracle import FAIL, OK, Oracle
 from dynamo.sim.runs import verdict
 
 CONFIG = Config(
-    partitions=4, probe_ms=50, probe_timeout_ms=20, suspicion_ms=100, exchange_ms=200,
-    replica_timeout_ms=20, background_timeout_ms=300,
-)  # fmt: skip
+    partitions=4,
+    probe_ms=50,
+    probe_timeout_ms=20,
+    suspicion_ms=100,
+    exchange_ms=200,
+    replica_timeout_ms=20,
+    background_timeout_ms=300,
+)
 KEY = ring.full_key(b"sim", b"k")
 SKEY = ring.storage_key(KEY, CONFIG.partitions)
 A, B = b"A" * 12, b"B" * 12
@@ -116,8 +121,10 @@ def test_put_overwritten_within_one_commit_keeps_its_own_dot(bench: Bench) -> No
     bench.store((A, 6, []), (B, 7, [value("b1")]))
     dots = next(judge for judge in bench.world.judges if isinstance(judge, disk_judges.Dots))
     assert [list(dots.of(put_id(uid))) for uid in ("a1", "a2", "b1")] == [
-        [(A, 5)], [(A, 6)], [(B, 7)],
-    ]  # fmt: skip
+        [(A, 5)],
+        [(A, 6)],
+        [(B, 7)],
+    ]
 
 
 @pytest.mark.parametrize(("replaced", "numbers"), [([(A, 2, [])], []), ([], ["I12"])])
@@ -401,10 +408,10 @@ def test_sloppy_put_must_succeed_with_one_replica_and_a_fallback(bench: Bench) -
     for name in bench.owners[:2]:
         bench.world.kill(name)
     asker.later()
-    assert asker.fails(m.Put, PUT) == ["I13"], "one owner and a stand-in"
-    assert asker.fails(m.Put, (0, 0, 0, 0, b"")) == [], "a strict one may"
-    assert asker.fails(m.Put, (0, 2, m.SLOPPY, 0, b"")) == [], "and one that asks for owners"
-    assert asker.fails() == [], "one owner answers, and two are asked for"
+    assert asker.fails(m.Put, PUT) == ["I13"], "one replica and a fallback are enough"
+    assert asker.fails(m.Put, (0, 0, 0, 0, b"")) == [], "a strict put may fail"
+    assert asker.fails(m.Put, (0, 2, m.SLOPPY, 0, b"")) == [], "a put with pw=2 may fail"
+    assert asker.fails() == [], "a read needs two replicas, and only one is up"
     assert asker.fails(tail=(1, 0, m.SLOPPY)) == ["I13"]
 
 

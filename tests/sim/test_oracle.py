@@ -508,7 +508,7 @@ def test_strict_read_of_a_strictly_overwritten_value_is_reported():
     tale.put("b1", tale.put("a1"))
     tale.strict("b1")
     tale.strict_read("a1")
-    assert tale.numbers() == ["I6", "I6"], "one is missing, and one is there"
+    assert tale.numbers() == ["I6", "I6"], "b1 is missing, and a1 is present"
 
 
 def test_a_sloppy_delete_may_be_missed_by_a_strict_read():
@@ -573,7 +573,7 @@ def test_low_w_set_element_may_be_lost_with_a_disk():
     assert tale.numbers() == ["I8"], "no disk was lost"
     tale.oracle.note_loss(tale.now_ms)
     tale.oracle.set_read(K, [], tale.now_ms + 1, tale.now_ms)
-    assert tale.numbers() == ["I8"], "and no more now"
+    assert tale.numbers() == ["I8"], "no new violation after a disk loss"
 
 
 def test_change_applied_by_two_attempts_is_reported():

@@ -193,7 +193,7 @@ def test_writes_do_not_make_nodes_appear_to_disagree_on_the_ring() -> None:
         assert put(world, "a", f"k{number}")
         world.run(8_000)
     views: Any = {pod: node.inspection.answers["members"]() for pod, node in world.nodes.items()}
-    assert views["a"]["hash"] != views["c"]["hash"], "a has raised its boot number"
+    assert views["a"]["hash"] != views["c"]["hash"], "node a has raised its boot number"
     assert views["a"]["stable_hash"] == views["c"]["stable_hash"]
 
 
@@ -211,7 +211,7 @@ def test_a_name_can_be_reused_repeatedly_but_only_with_an_empty_disk() -> None:
         world.wipe("d")
         node = world.start("d")
         world.run(3_000)
-        assert world.nodes["a"].cluster.status("d") == LEFT, "only an operator reuses a name"
+        assert world.nodes["a"].cluster.status("d") == LEFT, "reusing a name takes an operator"
         assert "dynamo cluster join d" in reason(world, "d")
         node.events.clear()
         world.run(5_000)

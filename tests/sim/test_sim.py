@@ -115,7 +115,7 @@ def test_seeds_cover_every_fault_and_most_rare_states(
 ) -> None:
     """Coverage is measured over all seeds of the run together."""
     if len(outcomes) < FIXED:
-        pytest.skip("only the seeds of a whole run go everywhere")
+        pytest.skip("coverage is checked only when all seeds are run")
     marks: dict[str, int] = {}
     for outcome in outcomes.values():
         for what, count in outcome.marks.items():
@@ -156,10 +156,15 @@ def test_every_operation_succeeds_without_faults(number: int) -> None:
     )
     report = run(
         replace(
-            drawn, kinds=(), weather=Weather(), forced=(), broken=(), habits=habits,
+            drawn,
+            kinds=(),
+            weather=Weather(),
+            forced=(),
+            broken=(),
+            habits=habits,
             config=replace(drawn.config, **usual),
         )
-    )  # fmt: skip
+    )
     assert not report.violations, "\n" + report.story()
     assert report.ops["info"] == 0
     assert report.ops["fail"] == 0
@@ -252,9 +257,14 @@ def test_client_request_is_never_duplicated() -> None:
 
 KEY = ring.full_key(b"sim", b"k")
 CONFIG = Config(
-    partitions=4, probe_ms=50, probe_timeout_ms=20, suspicion_ms=100, exchange_ms=200,
-    replica_timeout_ms=20, background_timeout_ms=300,
-)  # fmt: skip
+    partitions=4,
+    probe_ms=50,
+    probe_timeout_ms=20,
+    suspicion_ms=100,
+    exchange_ms=200,
+    replica_timeout_ms=20,
+    background_timeout_ms=300,
+)
 
 
 class Ring:

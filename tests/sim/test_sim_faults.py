@@ -43,9 +43,14 @@ from dynamo.storage.contract import StoreFailed
 pytestmark = pytest.mark.thorough
 
 CONFIG = Config(
-    partitions=4, probe_ms=50, probe_timeout_ms=20, suspicion_ms=100, exchange_ms=200,
-    replica_timeout_ms=20, background_timeout_ms=300,
-)  # fmt: skip
+    partitions=4,
+    probe_ms=50,
+    probe_timeout_ms=20,
+    suspicion_ms=100,
+    exchange_ms=200,
+    replica_timeout_ms=20,
+    background_timeout_ms=300,
+)
 KEY = ring.full_key(b"sim", b"k")
 SKEY = ring.storage_key(KEY, CONFIG.partitions)
 
@@ -111,11 +116,22 @@ def of_one_kind(kind: str, seed: int) -> Report:
     durability = "interval" if kind == "power" else "fsync"
     return run(
         replace(
-            drawn, kinds=(kind,), every_ms=150, longest_ms=600, nodes=5, load_ms=2_000,
-            config=replace(drawn.config, n=3, r=0, w=0), durability=durability, interval_ms=200,
-            weather=Weather(), forced=(), broken=(), drift=(), core_ms=0,
+            drawn,
+            kinds=(kind,),
+            every_ms=150,
+            longest_ms=600,
+            nodes=5,
+            load_ms=2_000,
+            config=replace(drawn.config, n=3, r=0, w=0),
+            durability=durability,
+            interval_ms=200,
+            weather=Weather(),
+            forced=(),
+            broken=(),
+            drift=(),
+            core_ms=0,
         )
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -125,7 +141,7 @@ def test_each_fault_kind_is_injected_and_violates_no_invariant(kind: str) -> Non
         assert not report.violations, "\n" + report.story()
         if report.marks.get(f"fault {kind}"):
             return
-    pytest.fail(f"{kind} was never played")
+    pytest.fail(f"{kind} was never injected")
 
 
 def test_schedule_contains_exactly_the_known_fault_kinds() -> None:
@@ -139,8 +155,9 @@ def test_scenario_can_list_its_faults_explicitly() -> None:
     assert faults_of(drawn) == given
     marks = run(drawn).marks
     assert {what: n for what, n in marks.items() if what.startswith("fault ")} == {
-        "fault kill": 1, "fault split": 1,
-    }  # fmt: skip
+        "fault kill": 1,
+        "fault split": 1,
+    }
 
 
 # --- Links --------------------------------------------------------------------------------------
@@ -235,7 +252,7 @@ def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
         cluster.put()
     assert cluster.world.network.counts["corrupted"] > 20
     dropped = cluster.world.marks["malformed frame dropped"]
-    assert abs(dropped - cluster.world.network.counts["corrupted"]) <= 20, "some are under way"
+    assert abs(dropped - cluster.world.network.counts["corrupted"]) <= 20, "some are in flight"
     cluster.world.heal()
     cluster.run(1_000)
     assert cluster.world.unsettled() == ("", "")
@@ -460,7 +477,9 @@ def test_failed_fsync_crashes_the_node_and_may_lose_its_batch(kept: bool) -> Non
     op = cluster.put("n1")
     assert op.answer is None
     assert cluster.world.marks["died of its disk"] == 1
-    assert [cluster.holds(name) for name in ("n1", "n2", "n3")] == [kept, True, True], "sent ahead"
+    assert [cluster.holds(name) for name in ("n1", "n2", "n3")] == [kept, True, True], (
+        "the write was replicated before the fsync"
+    )
 
 
 def test_failed_store_keeps_failing_until_restart() -> None:
@@ -468,7 +487,7 @@ def test_failed_store_keeps_failing_until_restart() -> None:
     disk.put(OBJECTS, b"k", b"v")
     disk.commit()
     disk.fail_reads()
-    assert disk.get(OBJECTS, b"k") == b"v", "who looks on from outside is no node"
+    assert disk.get(OBJECTS, b"k") == b"v", "reads from outside the node still work"
     disk.stepping = True
     for _ in range(2):
         with pytest.raises(StoreFailed):
@@ -528,7 +547,7 @@ def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
     cluster.world.start("n1")
     cluster.run(1_500)
     cluster.world.wipe("n3")
-    assert limits.may_lose("n2"), "n1 holds all of it again"
+    assert limits.may_lose("n2"), "n1 has caught up"
 
 
 def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:
@@ -598,11 +617,17 @@ def with_forced(name: str) -> dict[str, int]:
         drawn = short(seed)
         report = run(
             replace(
-                drawn, nodes=5, config=replace(drawn.config, n=3, r=0, w=0),
-                forced=((name, point.chance),), singly=False, load_ms=2_000,
-                kinds=("kill", "full", "split", "pause"), every_ms=200, longest_ms=500,
+                drawn,
+                nodes=5,
+                config=replace(drawn.config, n=3, r=0, w=0),
+                forced=((name, point.chance),),
+                singly=False,
+                load_ms=2_000,
+                kinds=("kill", "full", "split", "pause"),
+                every_ms=200,
+                longest_ms=500,
             )
-        )  # fmt: skip
+        )
         assert not report.violations, "\n" + report.story()
         for what, count in report.marks.items():
             marks[what] = marks.get(what, 0) + count
@@ -646,9 +671,17 @@ def with_broken(*broken: tuple[str, str], nodes: int = 5) -> Draw:
     habit = drawn.habits[0]
     assert habit is not None
     return replace(
-        drawn, nodes=nodes, broken=broken, core_ms=500, kinds=(), weather=Weather(), load_ms=2_000,
-        config=CONFIG, forced=(), habits=(replace(habit, pinned=""),),
-    )  # fmt: skip
+        drawn,
+        nodes=nodes,
+        broken=broken,
+        core_ms=500,
+        kinds=(),
+        weather=Weather(),
+        load_ms=2_000,
+        config=CONFIG,
+        forced=(),
+        habits=(replace(habit, pinned=""),),
+    )
 
 
 @pytest.mark.parametrize("how", ["dead", "paused", "deaf", "mute", "flapping"])
@@ -679,7 +712,7 @@ def test_permanent_failures_leave_every_partition_enough_replicas() -> None:
     cluster.world.start("n2")
     endure = Endure(drawn, cluster.world)
     endure.begin()
-    assert endure.core == ["n1", "n3"] or not endure.how, "n2 counts in no read yet"
+    assert endure.core == ["n1", "n3"] or not endure.how, "n2 does not count toward reads yet"
 
 
 # --- Profiles -------------------------------------------------------------------------------------
@@ -698,8 +731,12 @@ def test_default_profile_runs_long_enough_and_covers_all_faults_and_extremes() -
     assert {one.nodes for one in drawn} == {3, 4, 5, 6, 7}
     assert {kind for one in drawn for kind in one.kinds} == set(KINDS)
     assert {how for one in drawn for _, how in one.broken} == {
-        "dead", "paused", "deaf", "mute", "flapping",
-    }  # fmt: skip
+        "dead",
+        "paused",
+        "deaf",
+        "mute",
+        "flapping",
+    }
     for name, values in EXTREMES.items():
         assert {getattr(one.config, name) for one in drawn} >= set(values), name
 

@@ -202,7 +202,7 @@ def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -
     again = performed(Job(1, plant=MISTAKE, draw=best))
     assert shrinker.number in again.numbers
     assert len(again.story.splitlines()) < 60
-    assert not performed(Job(1, draw=best)).failure, "without the mistake nothing is broken"
+    assert not performed(Job(1, draw=best)).failure, "it passes without the injected bug"
 
 
 # --- Campaign totals and verdict ------------------------------------------------------------------
@@ -210,9 +210,15 @@ def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -
 
 def an_outcome(seed: int = 1, **changes: Any) -> Outcome:
     first = Outcome(
-        seed, nodes=5, ops={"ok": 90, "info": 10}, marks={"fault kill": 2, "siblings seen": 1},
-        steps=10, events=50_000, simulated_ms=20_000, cpu_s=0.25,
-    )  # fmt: skip
+        seed,
+        nodes=5,
+        ops={"ok": 90, "info": 10},
+        marks={"fault kill": 2, "siblings seen": 1},
+        steps=10,
+        events=50_000,
+        simulated_ms=20_000,
+        cpu_s=0.25,
+    )
     return replace(first, **changes)
 
 
@@ -243,7 +249,7 @@ def test_large_campaign_fails_if_it_reaches_too_few_rare_states() -> None:
     enough = a_tally(SOMETIMES_FROM, *names)
     assert enough.too_narrow
     assert not enough.clean
-    assert a_tally(SOMETIMES_FROM, *names, demanding=False).clean, "calm profiles reach little"
+    assert a_tally(SOMETIMES_FROM, *names, demanding=False).clean, "calm profiles are exempt"
     assert a_tally(SOMETIMES_FROM, *names[:2], marks=dict.fromkeys(names, 1)).clean
 
 
@@ -355,7 +361,7 @@ def wait_for(what: Callable[[], Any], limit_s: float = 20.0) -> Any:
         if found := what():
             return found
         time.sleep(0.02)
-    pytest.fail("it did not happen in time")
+    pytest.fail("timed out waiting for the condition")
 
 
 @pytest.fixture
@@ -363,8 +369,11 @@ def campaign() -> Iterator[subprocess.Popen[str]]:
     """A campaign started from the command line, with both workers running."""
     process = subprocess.Popen(
         [sys.executable, "-m", "dynamo", "sim", "run", "--minutes", "5", "--jobs", "2"],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0,
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    )
     with process:
         wait_for(lambda: len(children(process.pid)) == 2)
         yield process
@@ -460,9 +469,21 @@ def test_shrunk_file_reproduces_the_failure(
 ) -> None:
     file = tmp_path / "small.json"
     code, out, _ = called(
-        capsys, "shrink", "2", "--profile", "short", "--plant", MISTAKE, "--out", str(file),
-        "--within", "6s", "--sentence", "Nothing is ever superseded.", "--json",
-    )  # fmt: skip
+        capsys,
+        "shrink",
+        "2",
+        "--profile",
+        "short",
+        "--plant",
+        MISTAKE,
+        "--out",
+        str(file),
+        "--within",
+        "6s",
+        "--sentence",
+        "Nothing is ever superseded.",
+        "--json",
+    )
     told = json.loads(out)
     assert code == 0
     assert told["events"] < told["events_before"]
@@ -506,7 +527,7 @@ def test_hunt_reports_the_lowest_failing_seed_in_any_completion_order() -> None:
     assert [job and job.seed for job in jobs] == [0, 1, 2]
     hunt.add(an_outcome(2, failure=BROKEN, plant=MISTAKE, violations=[("I4", "k", "late")]))
     hunt.add(an_outcome(0, plant=MISTAKE))
-    assert hunt.more() is None, "it is caught: no further seed is started"
+    assert hunt.more() is None, "no further seed starts once the bug is caught"
     hunt.add(an_outcome(1, failure=BROKEN, plant=MISTAKE, violations=[("I3", "k", "early")]))
     assert hunt.plain()["entries"][0]["seeds"] == 2
     assert hunt.plain()["entries"][0]["by"] == "I3"

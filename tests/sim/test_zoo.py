@@ -80,7 +80,7 @@ def sightings(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]
 def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(
     name: str, sightings: dict[str, Future[str]]
 ) -> None:
-    assert sightings[name].result(), f"not as it should be seen, in none of {TRIED_MAX} seeds"
+    assert sightings[name].result(), f"not caught as expected in {TRIED_MAX} seeds"
 
 
 def test_partition_moves_complete_in_the_contested_scenario() -> None:
