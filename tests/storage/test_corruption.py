@@ -109,9 +109,22 @@ class Ring(Hand):
             for at, (key, (mode, context)) in enumerate(left.items()):
                 self._req += 1
                 sent[self._req] = key
-                put = m.Put(self._req, 900, self.full(key), 1, 0, mode, context,
-                    values[key][:16].encode(), attempt, 0, 0, m.SLOPPY, 0, values[key].encode(),
-                )  # fmt: skip
+                put = m.Put(
+                    self._req,
+                    900,
+                    self.full(key),
+                    1,
+                    0,
+                    mode,
+                    context,
+                    values[key][:16].encode(),
+                    attempt,
+                    0,
+                    0,
+                    m.SLOPPY,
+                    0,
+                    values[key].encode(),
+                )
                 self.flying.append(("client", self.names[(at + attempt) % 3], put))
                 if at % 20 == 19:
                     self.run(4)
@@ -122,7 +135,7 @@ class Ring(Hand):
                     left.pop(sent[req], None)
                 elif isinstance(answer, m.Conflict) and sent[req] in left:
                     left[sent[req]] = (m.CAUSAL, answer.context)
-        assert not left, "W = 2 of three can be had"
+        assert not left, "writes failed although two of three replicas are available"
 
 
 class Base:
@@ -149,7 +162,7 @@ class Base:
         self.truth = {key: ring.read("n2", key=key)[0] for key in self.truth}
         self.others = {name: ring.stores[name].snapshot() for name in ("n2", "n3")}
         ring.stores["n1"].close()
-        assert sum(tables) > 4 * CACHE_BYTES, "most of it is read from the files"
+        assert sum(tables) > 4 * CACHE_BYTES, "the data must be much larger than the cache"
 
 
 def copy_of_one_moment(path: Path, copy: Path) -> None:
@@ -228,7 +241,7 @@ class Trial(Ring):
         self.truth = dict(base.truth)
         self.wrong: list[str] = []
         self.hopeless: list[str] = []  # keys corrupt on all three replicas
-        self.outcome = "never noticed"
+        self.outcome = "undetected"
         self.what = ""
         shutil.copytree(base.path, self.path)
         for name, rows in base.others.items():
@@ -252,10 +265,13 @@ class Trial(Ring):
             self._damage()
         self.run(10)
         self._read_all()
-        self.write(changed := {
-            key: f"late{self.truth[key]}" for key in self.rng.sample(sorted(self.truth), REWRITTEN)
-            if key not in self.hopeless
-        })  # fmt: skip
+        self.write(
+            changed := {
+                key: f"late{self.truth[key]}"
+                for key in self.rng.sample(sorted(self.truth), REWRITTEN)
+                if key not in self.hopeless
+            }
+        )
         self.truth |= changed
         for _ in range(4):
             for node in self.nodes.values():
@@ -330,7 +346,7 @@ class Trial(Ring):
     def _restart(self, why: str) -> None:
         """Restart n1, as a supervisor would. One restart must be enough."""
         if self.outcome == "restarted":
-            self.wrong.append(f"n1 fails again: {why}")
+            self.wrong.append(f"n1 failed again: {why}")
         self.outcome = "restarted"
         self.stores["n1"].close(clean=False)
         rocks._stopped.clear()
@@ -357,18 +373,18 @@ class Trial(Ring):
 
     def _judge(self) -> None:
         node = self.nodes["n1"]
-        if self.outcome == "never noticed":
+        if self.outcome == "undetected":
             if node.stats["records_corrupt"] or node.stats["ranges_lost"]:
                 self.outcome = "healed"
             elif (self.path / repairing.DAMAGED).exists():
-                self.outcome = "set right"
+                self.outcome = "corrected"
         for name in self.names:
             for key, value in self.truth.items():
                 if key in self.hopeless:
                     if self.skey(key) not in self.nodes[name].replica.missing:
-                        self.wrong.append(f"{name} does not name {key}, of which all copies rot")
+                        self.wrong.append(f"{name} does not report {key}, corrupt on all replicas")
                 elif self.values(name, key) != [value]:
-                    self.wrong.append(f"{name} holds {_names(self.values(name, key))} of {key}")
+                    self.wrong.append(f"{name} holds {_names(self.values(name, key))} for {key}")
 
 
 def _names(values: list[str]) -> list[str]:
@@ -412,7 +428,7 @@ def test_corrupt_data_is_never_returned_or_replicated(
     for trial in trials(len(HOWS) * len(WHENS), tmp_path):
         assert trial.wrong == [], f"{trial.path.name}, {trial.when}: {trial.what}"
         seen[trial.outcome] += 1
-    assert len(seen) > 1, "some of it must be noticed"
+    assert len(seen) > 1, "some corruption must be detected"
 
 
 # --- a store that is killed during repair --------------------------------------------------------
@@ -669,12 +685,14 @@ def measure(count: int) -> int:
             wrong += bool(trial.wrong)
             for words in trial.wrong[:3]:
                 print(f"{trial.path.name}, {trial.when}, {trial.what}: {words}", flush=True)
-    outcomes = ("never noticed", "set right", "healed", "restarted")
+    outcomes = ("undetected", "corrected", "healed", "restarted")
     print(f"{'':36}" + "".join(f"{outcome:>15}" for outcome in outcomes))
     for (how, when), found in table.items():
         print(f"{how + ', ' + when:36}" + "".join(f"{found[outcome]:15,}" for outcome in outcomes))
-    print(f"{count:,} trials in {time.monotonic() - began:.0f} s; {wrong} broke a promise; "
-          f"{lost:,} keys rotten on all nodes, all named")  # fmt: skip
+    print(
+        f"{count:,} trials in {time.monotonic() - began:.0f} s; {wrong} violated I14; "
+        f"{lost:,} keys corrupt on all nodes, all reported"
+    )
     return wrong
 
 

@@ -103,16 +103,18 @@ def test_unreadable_block_loses_only_its_rows_and_is_reported(rows: Rows, tmp_pa
     path = rows.copy(tmp_path / "n1")
     blot(tables(path)[-1], 100_000)
     store, losses = open_it(path)
-    assert losses == [], "nobody has read it"
+    assert losses == [], "the block has not been read yet"
     missing = judge(rows, store, losses)
     assert 0 < missing < 60
     assert {space for space, _, _ in losses} == {OBJECTS}
     assert not store.unclean
     use(store)
     store.close()
-    assert [file.suffix for file in (path / "damaged").iterdir()] == [".bad"], "kept for people"
+    assert [file.suffix for file in (path / "damaged").iterdir()] == [".bad"], (
+        "the file is kept for an operator"
+    )
     store, losses = open_it(path)
-    assert losses == [], "a commit has followed"
+    assert losses == [], "the loss is not reported again after a commit"
     assert store.get(OBJECTS, b"newer") == b"2"
     store.close()
 

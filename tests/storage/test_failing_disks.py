@@ -55,7 +55,7 @@ class Disk:
         self.holder = subprocess.Popen(alone, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self.holder.stdout is not None
         if not self.holder.stdout.readline():
-            pytest.skip("mounting takes root, and a kernel that lets it")
+            pytest.skip("mounting needs root and kernel support")
         self.data = Path(f"/proc/{self.holder.pid}/root{self.place}/n1")
 
     def run(self, *command: str | Path) -> bool:
@@ -67,7 +67,7 @@ class Disk:
             file.truncate(size)
         subprocess.run(["mkfs.ext4", "-q", "-F", self.image], check=True)
         if not self.mount():
-            pytest.skip("no loop devices here")
+            pytest.skip("loop devices are unavailable")
 
     def mount(self) -> bool:
         return self.run("mount", "-o", "loop", self.image, self.place)
@@ -81,7 +81,9 @@ class Disk:
         try:
             device = os.fstat(file).st_dev
             assert os.major(device) == LOOP_MAJOR
-            assert device not in (os.stat("/").st_dev, self.image.stat().st_dev), "not ours"
+            assert device not in (os.stat("/").st_dev, self.image.stat().st_dev), (
+                "not the test's own device"
+            )
             fcntl.ioctl(file, SHUTDOWN, struct.pack("I", WITHOUT_LOG))
         finally:
             os.close(file)
@@ -214,7 +216,7 @@ def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
         monkeypatch.setattr(failures, "_mounted", lambda path, now=now: now)
         found.append(failures.may_lack({"run": "1", "mount": before}, Path()))
     assert found == [False, True, False, False, False]
-    assert not failures.may_lack({}, Path()), "a store of an earlier version"
+    assert not failures.may_lack({}, Path()), "a store from an earlier release"
 
 
 def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Hand:
@@ -259,7 +261,9 @@ def test_dot_is_not_reused_after_a_disk_failure(
     hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
     found = [hand.values(name) for name in hand.owners()]
     hand.stores[hand.owners()[0]].close()
-    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], "one dot, two values, for ever"
+    assert found == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
+        "the bug leaves one dot with two values"
+    )
 
 
 # --- A disk that fills up -------------------------------------------------------------------------
@@ -298,7 +302,7 @@ def fill_up(disk: Disk, leave: int) -> Path:
 def await_compaction(store: Any) -> None:
     until = time.monotonic() + 20
     while store._db.property_int_value("rocksdb.num-files-at-level0"):
-        assert time.monotonic() < until, "it never went on"
+        assert time.monotonic() < until, "compaction did not resume"
         store._db.compact_range(None, None)
         time.sleep(0.1)
 

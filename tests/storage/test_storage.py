@@ -655,7 +655,7 @@ def a_broken_run(path: Path) -> None:
     store = open_store(path, "fsync", "ring", "n1")
     fill(store, b"a")
     assert store.write()
-    assert not store.write(), "nothing is left to hand over"
+    assert not store.write(), "nothing is left to write"
     store.close(clean=False)
 
 
@@ -664,7 +664,7 @@ def test_unsynced_write_is_suspect_only_after_a_reboot(
 ) -> None:
     a_broken_run(tmp_path / "n1")
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert (store.outrun, len(rows(store, OBJECTS))) == (False, 1), "only the process has ended"
+    assert (store.outrun, len(rows(store, OBJECTS))) == (False, 1), "only the process crashed"
     store.close(clean=False)
 
     monkeypatch.setattr(runs, "system", lambda: "another start of the machine")
@@ -688,7 +688,7 @@ def test_unsynced_write_is_suspect_after_a_disk_failure(tmp_path: Path) -> None:
     assert store.outrun
     store.close(clean=False)
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert store.outrun, "the row has taken it over from the file"
+    assert store.outrun, "the flag has moved from the file to the run record"
     store.close()
 
 
@@ -854,7 +854,7 @@ def test_restored_copy_of_a_directory_opens_unclean(tmp_path: Path) -> None:
     store.commit()
     store.close()
     store = open_store(path, "fsync", "ring", "n1")
-    assert not store.unclean, "what it is by now, its peers know"
+    assert not store.unclean, "the flag clears once the node has handled it"
     store.close()
 
 
@@ -928,11 +928,11 @@ def test_copy_is_detected_with_any_copy_method_even_at_the_original_path(
     path, copy = tmp_path / "n1", tmp_path / "copy"
     run(path)
     how(path, copy)
-    assert not run(path, b"b"), "the original is none"
+    assert not run(path, b"b"), "the original is not a copy"
     shutil.rmtree(path)
     how(copy, path)
     assert run(path)
-    assert not run(path), "it has been acted upon"
+    assert not run(path), "the copy is reported only once"
 
 
 def noted(path: Path) -> dict[str, Any]:
@@ -948,7 +948,7 @@ def test_run_record_of_an_earlier_release_is_checked_by_inode_and_ctime(tmp_path
     run(path)
     found = noted(path)
     file = (path / "place").stat()
-    assert found["place"] == [file.st_ino, file.st_ctime_ns], "which earlier versions go by"
+    assert found["place"] == [file.st_ino, file.st_ctime_ns], "earlier releases check this field"
     database = open_database(path, False)[0]
     del found["born"]
     database[rocks._RUN] = json.dumps(found).encode()
@@ -970,7 +970,7 @@ def test_copy_detection_uses_inodes_without_birth_times(
     assert not run(path)
     monkeypatch.undo()
     own_again(path)
-    assert not run(path), "nor does a time that was not told before tell of a copy"
+    assert not run(path), "a newly available birth time does not indicate a copy"
     path.rename(tmp_path / "original")
     shutil.copytree(tmp_path / "original", path)
     monkeypatch.setattr(birth, "_statx", lambda: None)

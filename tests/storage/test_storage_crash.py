@@ -72,7 +72,7 @@ def read_until(process: subprocess.Popen[str], last: str) -> list[str]:
     printed: list[str] = []
     while not printed or printed[-1] != last:
         line = process.stdout.readline()
-        assert line, f"the writer ended early: {printed[-3:]}"
+        assert line, f"the writer exited early: {printed[-3:]}"
         printed.append(line.strip())
     return printed
 
@@ -84,7 +84,7 @@ def check_rows(store: Any, confirmed: list[int]) -> set[int]:
         number = int(key.split(b"-")[0])
         assert value == b"%d" % number * 50
         found[number] = found.get(number, 0) + 1
-    assert set(found.values()) <= {BATCH_ROWS}, "half a batch"
+    assert set(found.values()) <= {BATCH_ROWS}, "a batch was partially applied"
     assert set(found) == {int(key) for key, _ in store.scan(HINTS)}
     assert set(confirmed) <= set(found), "a confirmed batch is missing"
     return set(found)
@@ -195,7 +195,7 @@ def test_corrupt_log_is_replayed_without_its_corrupt_batches(tmp_path: Path, sha
     log.write_bytes(content)
     store = open_store(path, "fsync", "ring", "n1")
     assert 0 < len(check_rows(store, [])) < 6
-    assert store.unclean, "it lacks something, and has to be compared"
+    assert store.unclean, "rows are missing, so the store needs anti-entropy"
     assert (path / "damaged" / log.name).read_bytes() == bytes(content)
     store.close()
 
@@ -214,6 +214,6 @@ def test_log_is_replayed_up_to_a_hole_after_a_reboot(tmp_path: Path, share: floa
     held = check_rows(store, [])
     assert held == set(range(len(held)))
     assert len(held) < 6
-    assert store.unclean, "it lacks something, and has to be compared"
+    assert store.unclean, "rows are missing, so the store needs anti-entropy"
     assert (path / "damaged" / log.name).read_bytes() == bytes(content)
     store.close()
