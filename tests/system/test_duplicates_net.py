@@ -65,8 +65,10 @@ def started(file: Path, impatient: bool = False) -> Iterator[tuple[str, subproce
     with open(file.with_name("copy.log"), "a") as log:
         process = subprocess.Popen(
             [sys.executable, *program, "node", "start", "-c", str(file)],
-            stdout=subprocess.PIPE, stderr=log, text=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            stderr=log,
+            text=True,
+        )
     assert process.stdout is not None
     try:
         yield json.loads(process.stdout.readline())["client"], process
@@ -113,7 +115,7 @@ def test_clone_exits_when_its_original_dies_and_replaces_it_after_a_restart(tmp_
         with started(file, impatient=True) as (copy, process):
             await_line(file.with_name("copy.log"), "n3 runs twice")
             ring.kill("n3")
-            assert process.wait(30) == 1, "whoever looks after it starts it again"
+            assert process.wait(30) == 1, "it exits so that its supervisor restarts it"
         with started(file) as (copy, _), dynamo.connect(f"dynamo://{copy}", via=copy) as third:
             assert third.get("k1", timeout=30) == "real"
             third.put("k2", "new", w="all", timeout=30)

@@ -114,7 +114,7 @@ class Load:
         found = list(siblings) or [ABSENT]
         if any(value not in allowed for value in found):
             what = "came back" if allowed == [ABSENT] else "lost"
-            self.wrong.append(f"{what}, {when}: {key} is {found}, and must be {allowed}")
+            self.wrong.append(f"{what}, {when}: {key} is {found}, expected {allowed}")
 
     def check(self) -> None:
         """Check every key on all of its replicas."""
@@ -193,7 +193,7 @@ def rounds(count: int, kind: str, folder: Path) -> str:
     assert load.wrong == []
     assert load.writes > 50 * count
     if kind.endswith("untold"):
-        assert noticed == count, "others must tell it that its disk is an old one"
+        assert noticed == count, "peers must detect each rolled-back disk"
     return (
         f"{kind}: {count} rounds; {load.writes:,} writes and {load.deletes:,} deletes "
         f"acknowledged, {load.unknown:,} unknown; nothing lost, nothing came back, all owners "

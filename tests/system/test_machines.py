@@ -67,8 +67,11 @@ class Machines:
         with open(home / "node.log", "ab") as log:
             self.nodes[name] = subprocess.Popen(
                 [*self._dynamo(number), "node", "start", "-c", f"{name}.toml"],
-                cwd=home, stdout=log, stderr=log, env=environment(),
-            )  # fmt: skip
+                cwd=home,
+                stdout=log,
+                stderr=log,
+                env=environment(),
+            )
 
     def kill(self, name: str) -> None:
         node = self.nodes.pop(name)
@@ -88,9 +91,14 @@ class Machines:
         seeds = ",".join(f"{NET}.{number}:7001" for number in at)
         more = {"DYNAMO_URL": f"dynamo://{seeds}?timeout=5s", "DYNAMO_KEY": key}
         done = subprocess.run(
-            [*self._dynamo(0), *argv], cwd=self.directory, env=environment() | more,
-            capture_output=True, text=True, timeout=120, check=False,
-        )  # fmt: skip
+            [*self._dynamo(0), *argv],
+            cwd=self.directory,
+            env=environment() | more,
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
+        )
         assert done.returncode == code, f"{argv}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
@@ -114,12 +122,12 @@ def ip(*argv: str) -> None:
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
     if os.geteuid() != 0 or shutil.which("ip") is None:
-        pytest.skip("network namespaces need root, and ip of iproute2")
+        pytest.skip("network namespaces need root and iproute2")
     try:
         ip("netns", "add", f"dy{os.getpid()}-probe")
         ip("netns", "del", f"dy{os.getpid()}-probe")
     except subprocess.CalledProcessError as error:
-        pytest.skip(f"no network namespaces here: {error.stderr.decode().strip()}")
+        pytest.skip(f"network namespaces are unavailable: {error.stderr.decode().strip()}")
     found = Machines(tmp_path, 4)
     yield found
     found.close()

@@ -88,7 +88,7 @@ def check_whole(ring: Ring, names: list[str] | None = None) -> None:
     assert len(tables) == len(ring.nodes)
     assert all(table == tables[0] for table in tables)
     for ver, phase, cur, coming in tables[0][0]:
-        assert (phase in (0, 3), coming) == (True, []), f"version {ver} is under way"
+        assert (phase in (0, 3), coming) == (True, []), f"version {ver} is still moving"
         assert len(cur) == len(set(cur)) == 3
         assert set(cur) <= set(ring.nodes)
     ring.wait_converged(REST_S)
@@ -203,7 +203,9 @@ def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
             grown = owners(ring)
             brought = check_figures(ring, before, grown, rows, had)
             assert plan["moves"] == moved(before, grown)
-            assert 0.8 * brought < plan["bytes"] < 1.25 * brought, "what people were told"
+            assert 0.8 * brought < plan["bytes"] < 1.25 * brought, (
+                "the plan's size estimate is wrong"
+            )
             had, kept = copied(ring), left_over(ring, ring.nodes)
             ring.leave("n1", "n2", newcomers[1], newcomers[2], timeout=CHANGE_S)
             check_figures(ring, grown, owners(ring), rows, had, kept)
@@ -315,7 +317,7 @@ def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
         with ring.client(via="n5") as there, pytest.raises(dynamo.QuorumUnavailable):
             there.get(keys[0], timeout=1)
         if disk == "with its disk":
-            assert soon(lambda: not ask(ring, "roots", ["n5"])["n5"]["roots"]), "it keeps rows"
+            assert soon(lambda: not ask(ring, "roots", ["n5"])["n5"]["roots"]), "n5 still has rows"
             ring.wait_converged(REST_S)
             found = {key: kv.read(key, r="all").siblings for key in told}
             assert {key: told[key] in values for key, values in found.items()} == dict.fromkeys(
