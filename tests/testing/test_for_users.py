@@ -139,9 +139,12 @@ def test_seed_gives_the_same_run_in_any_process_and_under_any_hash_seed() -> Non
     assert everything(4, "storm") != here
     script = RUN.format(root=str(ROOT), seed=3, faults="storm")
     other = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=60,
+        [sys.executable, "-c", script],
+        capture_output=True,
+        text=True,
+        timeout=60,
         env=os.environ | {"PYTHONHASHSEED": "77"},
-    )  # fmt: skip
+    )
     assert other.stdout.strip() == here, other.stderr
 
 

@@ -79,9 +79,13 @@ def siblings_stay_until_somebody_has_seen_them(kv: dynamo.Client) -> Any:
         _ = entry.value
     resolved = conflict.resolve(["tea", "milk", "jam"])
     return (
-        sorted(second.siblings), sorted(entry.siblings), sorted(conflict.siblings),
-        resolved.siblings, kv["cart"], len(entry.stamps),
-    )  # fmt: skip
+        sorted(second.siblings),
+        sorted(entry.siblings),
+        sorted(conflict.siblings),
+        resolved.siblings,
+        kv["cart"],
+        len(entry.stamps),
+    )
 
 
 def puts_leave_or_merge_what_nobody_has_read(kv: dynamo.Client) -> Any:
@@ -141,9 +145,14 @@ def many_keys_have_an_outcome_each(kv: dynamo.Client) -> Any:
     with pytest.raises(dynamo.BatchError) as caught:
         kv.put_many({"": 1}, raise_on_error=True)
     return (
-        sorted(put.found), {key: type(error) for key, error in put.failed.items()}, got.found,
-        got.missing, list(caught.value.failed), sorted(e.key for e in kv.scan()), never,
-    )  # fmt: skip
+        sorted(put.found),
+        {key: type(error) for key, error in put.failed.items()},
+        got.found,
+        got.missing,
+        list(caught.value.failed),
+        sorted(e.key for e in kv.scan()),
+        never,
+    )
 
 
 def it_feels_like_a_dict_as_far_as_that_is_honest(kv: dynamo.Client) -> Any:
@@ -359,8 +368,11 @@ def test_overtake_injects_a_concurrent_write(fake: FakeClient) -> None:
     fake.overtake("stock", 3)
     assert fake.modify("stock", lambda n: n - 1) == 2
     assert [(c.op, c.value, c.mode) for c in fake.calls] == [
-        ("put", 5, "auto"), ("get", None, ""), ("put", 4, "auto"), ("put", 2, "auto")
-    ]  # fmt: skip
+        ("put", 5, "auto"),
+        ("get", None, ""),
+        ("put", 4, "auto"),
+        ("put", 2, "auto"),
+    ]
 
 
 def test_slow_calls_take_virtual_time_and_run_into_their_timeout(fake: FakeClient) -> None:
@@ -528,12 +540,24 @@ def of_a_user(tmp_path: Path, text: str, *options: str) -> str:
     environment = {name: text for name, text in os.environ.items() if name != "DYNAMO_SEED"}
     done = subprocess.run(
         [
-            sys.executable, "-m", "pytest", "-q", "--strict-markers", "-p", "no:cacheprovider",
-            "-p", "dynamo.testing.plugin", *options,
+            sys.executable,
+            "-m",
+            "pytest",
+            "-q",
+            "--strict-markers",
+            "-p",
+            "no:cacheprovider",
+            "-p",
+            "dynamo.testing.plugin",
+            *options,
         ],
-        cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
         env=environment | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-    )  # fmt: skip
+    )
     return done.stdout + done.stderr
 
 
