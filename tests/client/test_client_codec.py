@@ -505,7 +505,7 @@ def test_encode_and_decode_are_all_that_a_codec_needs() -> None:
     assert data[0] == CUSTOM_TAG_MAX
     assert coder.decode("k", data) == range(3)
     assert coder.is_custom
-    with pytest.raises(CodecError, match="pickle") as caught:
+    with pytest.raises(CodecError, match="lambda") as caught:
         coder.encode("k", lambda: None)
     assert caught.value.codec == "Pickled"
     with pytest.raises(CodecError, match="'k' cannot be decoded"):
