@@ -197,12 +197,14 @@ class Ring(Stage, Clock):
 
     def _line(self, name: str, options: Options) -> Line:
         # Node names are taken too. Clients with the same name are numbered.
-        taken = self._names.get(name, 0) + 1
-        self._names[name] = taken
-        if taken > 1 or name == "kv" or name in self.world.hosts:
-            name = f"{name}-{taken}"
-        rng = random.Random(f"{self.seed}/client/{name}")
-        return Line(name, self, rng, options.via, options.max_in_flight, options.max_queued_bytes)
+        unique, number = name, self._names.get(name, 0)
+        while unique in self._names or unique == "kv" or unique in self.world.hosts:
+            number += 1
+            unique = f"{name}-{number}"
+        self._names[unique] = 1
+        self._names[name] = max(number, 1)
+        rng = random.Random(f"{self.seed}/client/{unique}")
+        return Line(unique, self, rng, options.via, options.max_in_flight, options.max_queued_bytes)
 
     @property
     def url(self) -> str:

@@ -559,3 +559,17 @@ def test_the_first_task_that_fails_cancels_the_others() -> None:
     with pytest.raises(ZeroDivisionError), dynamo.sim.Ring(seed=5) as ring:
         ring.run_async(fails, goes_on)
     assert ended == ["goes_on"]
+
+
+def test_functions_with_the_same_name_can_run_repeatedly() -> None:
+    def count(kv: Any) -> None:
+        kv.counter("hits").increment()
+
+    async def count_async(kv: Any) -> None:
+        await kv.counter("hits").increment()
+
+    with dynamo.sim.Ring(nodes=3) as ring:
+        for _ in range(3):
+            ring.run(count, count, count)
+            ring.run_async(count_async, count_async)
+        assert ring.client().counter("hits").value == 15
