@@ -134,10 +134,12 @@ def test_racing_saves_of_a_large_session_add_siblings_only_as_a_last_resort(
 ) -> None:
     monkeypatch.setattr(sessions, "SAVE_ATTEMPTS", attempts)
     kv, large = ring.client(), {"draft": "x" * LARGE_BYTES}
-    key = Request(kv).save(**large)
-    ring.run(*(lambda kv, name=name: Request(kv, key).save(**{name: 1}) for name in "abcdef"))
-    assert Request(kv, key) == large | dict.fromkeys("abcdef", 1)
-    assert (len(kv.bucket("sessions")[key][WRAPPER]) == 1) == (attempts == 10)
+    siblings = []
+    for key in [Request(kv).save(**large) for _ in range(8)]:
+        ring.run(*(lambda kv, key=key, x=x: Request(kv, key).save(**{x: 1}) for x in "abcdef"))
+        assert Request(kv, key) == large | dict.fromkeys("abcdef", 1)
+        siblings.append(len(kv.bucket("sessions")[key][WRAPPER]))
+    assert (max(siblings) > 1) == (attempts == 2)
 
 
 def test_rotations_during_an_outage_are_verified_afterwards(ring: Ring) -> None:
