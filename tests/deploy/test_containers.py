@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.pods import DEPLOY, OPERATOR, Pods, compose, pod_spec, running, statefulset
+from tests.support.pods import (
+    OPERATOR,
+    Pods,
+    compose,
+    health_check,
+    pod_spec,
+    running,
+    statefulset,
+)
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(900)]
 
@@ -125,8 +132,7 @@ def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_p
         pods.wait(lambda: pods.healthy() == expected)
         await_writes(pods)
         verify_load(pods)
-        (check,) = re.findall(r"^ +CMD (.*)", (DEPLOY / "Dockerfile").read_text(), re.M)
-        assert not pods.execute("dynamo-0", sys.executable, *json.loads(check)[1:]).returncode
+        assert not pods.execute("dynamo-0", *health_check()).returncode
 
         assert "node.key_file" in pods.dynamo("keys rotate nodes")
         pods.dynamo("backup /var/lib/dynamo/saved")

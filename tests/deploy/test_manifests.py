@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pods import DEPLOY, compose, image_environment
+from tests.support.pods import DEPLOY, compose, health_check, image_environment
 
 
 @pytest.mark.thorough
@@ -70,13 +69,11 @@ def test_the_health_check_of_the_image_ignores_proxy_settings(status: int) -> No
             self.send_response(status if self.path == "/healthz" else 404)
             self.end_headers()
 
-    text = (DEPLOY / "Dockerfile").read_text().replace("\\\n", "")
-    (command,) = re.findall(r"^HEALTHCHECK .* CMD (.*)", text, re.M)
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.timeout, address = 30, f"127.0.0.1:{server.server_port}"
-        command = command.replace(image_environment()["DYNAMO_NODE_METRICS"], address)
-        assert address in command
-        argv = [sys.executable, *json.loads(command)[1:]]
+        default = image_environment()["DYNAMO_NODE_METRICS"]
+        argv = [word.replace(default, address) for word in health_check()]
+        assert address in argv[-1]
         # A proxied request would have the whole URL as its path.
         with subprocess.Popen(argv, env={"http_proxy": f"http://{address}"}) as check:
             server.handle_request()

@@ -42,6 +42,14 @@ class Manifest(NamedTuple):
     services: list[str]  # names that resolve to all nodes
 
 
+def health_check() -> list[str]:
+    """Return the image's health check command, with this interpreter."""
+    text = (DEPLOY / "Dockerfile").read_text().replace("\\\n", "")
+    (command,) = re.findall(r"^HEALTHCHECK .* CMD (.*)", text, re.M)
+    _, *arguments = json.loads(command)
+    return [sys.executable, *arguments]
+
+
 def image_environment() -> dict[str, str]:
     return dict(re.findall(r"^ENV (DYNAMO_\w+)=(.*)", (DEPLOY / "Dockerfile").read_text(), re.M))
 
