@@ -12,7 +12,6 @@ import pytest
 from dynamo.client.errors import BadContext, QuorumTimeout
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
-from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS, QUARANTINE, RING
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
@@ -27,16 +26,8 @@ from dynamo.sim.promises.judge import Changes, Judge
 from dynamo.sim.promises.lasting import Lasting
 from dynamo.sim.promises.oracle import FAIL, OK, Oracle
 from dynamo.sim.runs import verdict
+from tests.support.sim_config import CONFIG
 
-CONFIG = Config(
-    partitions=4,
-    probe_ms=50,
-    probe_timeout_ms=20,
-    suspicion_ms=100,
-    exchange_ms=200,
-    replica_timeout_ms=20,
-    background_timeout_ms=300,
-)
 KEY = ring.full_key(b"sim", b"k")
 SKEY = ring.storage_key(KEY, CONFIG.partitions)
 A, B = b"A" * 12, b"B" * 12

@@ -50,6 +50,7 @@ from dynamo.sim.runs.simulation import Draw, Report
 from dynamo.sim.zoo.entry import Plant
 from tests.conftest import part
 from tests.support import ROOT
+from tests.support.sim_config import CONFIG
 
 
 def run(what: int | Draw) -> Report:
@@ -256,15 +257,6 @@ def test_client_request_is_never_duplicated() -> None:
 # --- The world ------------------------------------------------------------------------------------
 
 KEY = ring.full_key(b"sim", b"k")
-CONFIG = Config(
-    partitions=4,
-    probe_ms=50,
-    probe_timeout_ms=20,
-    suspicion_ms=100,
-    exchange_ms=200,
-    replica_timeout_ms=20,
-    background_timeout_ms=300,
-)
 
 
 class Ring:

@@ -39,18 +39,10 @@ from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
 from dynamo.sim.runs.wording import fault_in_words
 from dynamo.storage.contract import StoreFailed
+from tests.support.sim_config import CONFIG
 
 pytestmark = pytest.mark.thorough
 
-CONFIG = Config(
-    partitions=4,
-    probe_ms=50,
-    probe_timeout_ms=20,
-    suspicion_ms=100,
-    exchange_ms=200,
-    replica_timeout_ms=20,
-    background_timeout_ms=300,
-)
 KEY = ring.full_key(b"sim", b"k")
 SKEY = ring.storage_key(KEY, CONFIG.partitions)
 

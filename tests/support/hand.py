@@ -245,6 +245,12 @@ class Hand:
         )
         return self._ask(via, message, ms)
 
+    def put_payload(self, via: str, payload: bytes, flags: int) -> m.Message | None:
+        """Send a PUT whose payload may be malformed, and return the response or None."""
+        self._req += 1
+        tail = bytes(16), 0, 0, 0, flags, 0, payload
+        return self._ask(via, m.Put(self._req, 1000, self.full(), 1, 0, m.CAUSAL, b"", *tail), 12)
+
     def delete(self, via: str, put_id: str, **options) -> m.Message | None:
         return self.put(via, put_id, flags=m.SLOPPY | m.DELETE, **options)
 

@@ -179,24 +179,7 @@ def test_typed_bucket_rejects_other_types_without_writing():
 def test_typed_bucket_rejects_a_malformed_payload(payload):
     hand = with_properties(type="counter")
     for flags, tag in ((m.UPDATE, b""), (0, b"\x05")):
-        hand._req += 1
-        message = m.Put(
-            hand._req,
-            1000,
-            hand.full(),
-            1,
-            0,
-            m.CAUSAL,
-            b"",
-            bytes(16),
-            0,
-            0,
-            0,
-            flags,
-            0,
-            tag + payload,
-        )
-        assert hand._ask(hand.owners()[0], message, 12).code == m.INVALID
+        assert hand.put_payload(hand.owners()[0], tag + payload, flags).code == m.INVALID
 
 
 # --- last write wins ------------------------------------------------------------------------------

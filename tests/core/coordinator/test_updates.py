@@ -341,23 +341,7 @@ def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
     a = hand.owners()[0]
     if not flags & m.UPDATE:
         payload = convergent.CONVERGENT + payload
-    message = m.Put(
-        99,
-        1000,
-        hand.full(),
-        1,
-        0,
-        m.CAUSAL,
-        b"",
-        bytes(16),
-        0,
-        0,
-        0,
-        flags,
-        0,
-        payload,
-    )
-    answer = hand._ask(a, message, 12)
+    answer = hand.put_payload(a, payload, flags)
     assert (answer.code, answer.maybe_applied) == (m.INVALID, 0)
     assert hand.row(a) == []
 
