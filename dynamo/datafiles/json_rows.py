@@ -155,7 +155,7 @@ class Document:
             elif wrapper := SCAN_OUTPUT.match(self._text, self._at):
                 self._advance(wrapper.end())
                 yield from self._sequence(self._record, "array", "]")
-                # Parse the rest of the wrapper, which holds only statistics.
+                # Parse the rest of the wrapper, which holds statistics and the next cursor.
                 self._text, self._at = '{"Items":0' + self._text[self._at :], 0
                 rest = self._record().value or {}
                 self.has_more_pages = bool(rest.get("NextToken") or rest.get("LastEvaluatedKey"))
