@@ -172,3 +172,9 @@ def batch(
 def later(begin: Callable[[], Flow[Any]]) -> Flow[Any]:
     """Create a flow lazily, so that a value that cannot be encoded fails only its own key."""
     return (yield from begin())
+
+
+def failing(error: Exception) -> Flow[Any]:
+    """A flow that raises `error` when it starts. Unlike `later`, it costs other keys nothing."""
+    yield from ()
+    raise error

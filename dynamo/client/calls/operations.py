@@ -18,7 +18,16 @@ from typing import Any, TypeVar
 from dynamo.client import merge as merges
 from dynamo.client.calls import writing
 from dynamo.client.calls.answers import Identical, answered, left_ms
-from dynamo.client.calls.batch import BATCH_BYTES, MISSING, BatchFlow, Flow, Progress, batch, later
+from dynamo.client.calls.batch import (
+    BATCH_BYTES,
+    MISSING,
+    BatchFlow,
+    Flow,
+    Progress,
+    batch,
+    failing,
+    later,
+)
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import Found, Position, Walk
@@ -411,12 +420,15 @@ class Operations(View[T]):
         tail = cache(partial(self._put_tail, w, pw, sloppy, durable, ttl))
 
         def put(key: Key, value: Any) -> Flow[Written]:
-            full = self._full(key)
-            payload = payloads.pop(key, None) or self._coder.encode(key, value)
-            until = self._until(timeout)
-            return writing.put(self, key, full, value, payload, context, tail(), until)
+            try:
+                full = self._full(key)
+                payload = payloads.pop(key, None) or self._coder.encode(key, value)
+                until = self._until(timeout)
+                return writing.put(self, key, full, value, payload, context, tail(), until)
+            except Exception as error:  # fails only this key
+                return failing(error)
 
-        flows = ((key, later(partial(put, key, value))) for key, value in items.items())
+        flows = ((key, put(key, value)) for key, value in items.items())
         return batch(flows, raise_on_error, self._options, progress)
 
     def _delete_many(
