@@ -211,6 +211,22 @@ class TestCommand:
             assert [entry.value for entry in group.range()] == values
         assert kv["a"] == kv.group("ab")[0] == "later"
 
+    @pytest.mark.parametrize("save", ["export", "backup"])
+    def test_skipped_buckets_are_named(self, kv, capsys, save):
+        others = {f"{kv.name}-{number}" for number in range(12)}
+        for name in others:
+            kv.bucket(name)["k"] = 1
+        run_json(capsys, save, "saved")
+        for options in (["--dry-run"], ["--yes"], ["--yes"]):
+            out, err = run_text(capsys, "rollback", "saved", *options)
+            assert all(name in err for name in others)
+        assert f"All saved keys of bucket {kv.name} match" in out
+        skipped = set(run_json(capsys, "rollback", "saved")["skipped_buckets"])
+        assert skipped >= others
+        assert kv.name not in skipped
+        assert run_json(capsys, "rollback", "f", "--yes")["skipped_buckets"] == []
+        assert "All selected keys" in run_text(capsys, "rollback", "f", "--key", "a")[0]
+
     def test_incomplete_or_invalid_source_changes_nothing(self, kv, capsys):
         text, before = Path("f").read_text(), state(kv)
         files = {"cut": text[:-9], "twice": text * 2, "empty": "", "f.partial": text}

@@ -33,6 +33,7 @@ from dynamo.core.base.sort_keys import SortKey
 from dynamo.datafiles.rows import RECORD_SIZE_MAX
 
 KEYS_LISTED = 1_000
+BUCKETS_SUGGESTED = 10
 _DIFFERS = {
     CREATE: "is missing",
     OVERWRITE: "has another value or expiry",
@@ -83,8 +84,8 @@ def rollback(
     how many keys will change, then asks for confirmation. Later writes to those keys are lost. The
     ring stays online, and the command is safe to interrupt and repeat.
 
-    Stop other writers of the selected keys first. If keys still differ afterwards, lists them and
-    exits with 6.
+    One run restores one bucket, and names the other buckets in SOURCE. Stop other writers of the
+    selected keys first. If keys still differ afterwards, lists them and exits with 6.
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")
@@ -113,7 +114,9 @@ def rollback(
             confirm(shell, name, yes, f"This discards later writes to {show.plural(total, 'key')}")
             left = _apply(shell, run, total, delete_new)
         head = {"bucket": name, "dry_run": dry_run, "plan": plan, "source_gaps": saved.gaps}
-        _report(shell, run, head, left, delete_new)
+        head["skipped_buckets"] = [*map(show.key_json, saved.skipped_buckets)]
+        _report(shell, run, head, left, delete_new, _scope(selection))
+        _warn_of_skipped_buckets(shell, saved)
     return exits.CONFLICT if left and not dry_run else exits.OK
 
 
@@ -142,7 +145,7 @@ def _load(
                     "saved state is ambiguous: use a single export"
                 )
     if selection.bucket not in source.buckets:
-        others = ", ".join(sorted(map(show.key_text, source.buckets)))
+        others = ", ".join(map(show.key_text, source.skipped_buckets[:BUCKETS_SUGGESTED]))
         raise exits.Refused(
             f"the source has no keys in bucket {show.key_text(selection.bucket)}",
             hint=f"Choose a bucket with --bucket, such as: {others}" if others else "It is empty",
@@ -200,8 +203,21 @@ def _apply(shell: Shell, run: Rollback, total: int, delete_new: bool) -> int:
         raise
 
 
+def _scope(selection: Selection) -> str:
+    which = "selected" if selection.group or selection.prefix or selection.keys else "saved"
+    return f"{which} keys of bucket {show.key_text(selection.bucket)}"
+
+
+def _warn_of_skipped_buckets(shell: Shell, source: Source) -> None:
+    if names := [*map(show.key_text, source.skipped_buckets)]:
+        shell.say(
+            f"Skipped other buckets in the source: {', '.join(names)}"
+            f"{' and more' if source.more_buckets else ''}. Restore each with --bucket."
+        )
+
+
 def _report(
-    shell: Shell, run: Rollback, head: dict[str, object], left: int, delete_new: bool
+    shell: Shell, run: Rollback, head: dict[str, object], left: int, delete_new: bool, scope: str
 ) -> None:
     listed = list(islice(run.differences(delete_new), KEYS_LISTED))
     if shell.json:
@@ -224,4 +240,4 @@ def _report(
             f"other writers or fix the errors above, then run:\n  {suggest.again()}"
         )
     else:
-        shell.print(f"{done if run.changed else 'Nothing to roll back'}. All saved keys match.")
+        shell.print(f"{done if run.changed else 'Nothing to roll back'}. All {scope} match.")

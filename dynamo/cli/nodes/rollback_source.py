@@ -27,13 +27,14 @@ from dynamo.server.backup import BackupError, read_note
 if TYPE_CHECKING:
     from dynamo.storage.offline import Remains
 
-BUCKETS_NAMED = 10
+BUCKETS_NAMED = 1_000
 
 
 class Source:
     """A backup directory, an export file, or "-" for an export on stdin.
 
-    After `read`, `gaps` explains why keys may be missing, and `buckets` names some that it has.
+    After `read`, `gaps` explains why keys may be missing, and `buckets` names its buckets: the
+    selected one and the first `BUCKETS_NAMED`. `more_buckets` is true if it has others too.
     """
 
     def __init__(self, name: str, selection: Selection, size_max: int) -> None:
@@ -42,7 +43,12 @@ class Source:
         self._selection = selection
         self.gaps: list[str] = []
         self.buckets: set[bytes] = set()
+        self.more_buckets = False
         self.taken_ms: int | None = None
+
+    @property
+    def skipped_buckets(self) -> list[bytes]:
+        return sorted(self.buckets - {self._selection.bucket})
 
     def read(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
         """Yield the selected keys. Raises Refused if the source is invalid."""
@@ -53,6 +59,7 @@ class Source:
         bucket = groups.split(full).bucket
         if len(self.buckets) < BUCKETS_NAMED or bucket == self._selection.bucket:
             self.buckets.add(bucket)
+        self.more_buckets |= bucket not in self.buckets
         return self._selection.includes(full)
 
     def _export(self, advance: Advance) -> Iterator[tuple[bytes, Saved]]:
