@@ -14,7 +14,7 @@ from dynamo.client.protocol import waits
 from dynamo.client.watching import watcher
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -83,7 +83,7 @@ def test_cancelled_tasks_leave_nothing_in_flight_and_their_watches_resume(ring):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_4)
 def test_a_watch_polls_old_nodes_and_continues_through_an_upgrade(release, tmp_path, monkeypatch):
     old = code_of(RELEASES[release], tmp_path)
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))

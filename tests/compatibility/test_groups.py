@@ -16,7 +16,7 @@ from dynamo.core.base import groups, spaces
 from dynamo.embedded import processes
 from dynamo.storage import offline
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
 
@@ -26,7 +26,7 @@ def run_old(code: Path, *argv: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment(code), capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_4)
 def test_groups_across_an_upgrade_and_a_downgrade(release, tmp_path, monkeypatch):
     def restart(name: str, code: Path) -> None:
         monkeypatch.setattr(processes, "_environment", lambda: environment(code))

@@ -11,7 +11,7 @@ import pytest
 import dynamo
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
 
@@ -27,7 +27,7 @@ with dynamo.connect(sys.argv[1], timeout=20, via="n1", w="all") as kv:
 """
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_4)
 def test_plain_puts_in_a_mixed_ring(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

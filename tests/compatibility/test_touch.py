@@ -5,12 +5,12 @@ import pytest
 import dynamo
 from dynamo.cli.main import main
 from dynamo.embedded import processes
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_4)
 def test_removing_an_expiry_through_an_old_node(release, tmp_path, monkeypatch):
     code = code_of(RELEASES[release], tmp_path)
     monkeypatch.setattr(processes, "_environment", lambda: environment(code))

@@ -13,7 +13,9 @@ import pytest
 from tests.support import ROOT
 
 # The commits whose programs and data every later release supports.
-RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1"}
+RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1", "0.4.0": "7a7088fa"}
+# The releases without groups, watches, marked plain puts and `touch(key, None)`.
+BEFORE_0_4 = ("0.1.0", "0.3.0")
 
 
 def unpack(archive: tarfile.TarFile, folder: Path) -> None:

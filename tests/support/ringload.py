@@ -40,8 +40,13 @@ class Load:
         clients: int = CLIENTS,
         pause_s: float = 0.05,
         records: dict[str, Any] | None = None,
+        group: str | None = None,
     ) -> None:
-        """`records` are previously stored values that must read back unchanged during the load."""
+        """`records` are previously stored values that must read back unchanged during the load.
+
+        With `group`, all keys belong to that group.
+        """
+        self._group = group
         self._url = ring.url
         self._keys = keys
         self._clients = clients
@@ -81,13 +86,16 @@ class Load:
         try:
             await asyncio.gather(
                 *[
-                    self._client(number, connections[number % len(connections)])
+                    self._client(number, self._view(connections[number % len(connections)]))
                     for number in range(self._clients)
                 ]
             )
         finally:
             for kv in connections:
                 await kv.aclose()
+
+    def _view(self, kv: Any) -> Any:
+        return kv if self._group is None else kv.group(self._group)
 
     async def _client(self, number: int, kv: dynamo.AsyncClient) -> None:
         count = 0
@@ -140,7 +148,7 @@ class Load:
         assert self.calls > 0
         with ring.client(timeout=10) as kv:
             for key, acked in self.acked.items():
-                values = kv.read(key, r="all").siblings
+                values = self._view(kv).read(key, r="all").siblings
                 assert false_siblings(key, values) == []
                 lost = sorted(set(acked) - shown(values))
                 assert lost == [], f"{len(lost)} of {len(acked)} writes to {key} were lost"
