@@ -42,6 +42,8 @@ DEPTH_MAX = 64
 
 _INT, _DECIMAL, _UUID, _DATETIME, _DATE, _TUPLE, _SET, _FROZENSET, _DICT = range(1, 10)
 _TIMEDELTA, _BYTEARRAY, _TIME, _ORDERED, _COUNTER, _DEFAULTDICT = range(10, 16)
+_MAPPINGS = frozenset((_DICT, _ORDERED, _COUNTER, _DEFAULTDICT))
+_CONTAINERS = frozenset((_TUPLE, _SET, _FROZENSET, *_MAPPINGS))
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
 _AS_THEY_ARE = frozenset((str, bytes, float, bool, type(None)))
 _KEYS = frozenset((str, bytes, int, float, bool, type(None)))
@@ -291,6 +293,9 @@ def _instead(value: Any) -> str:
 
 
 def _unext(code: int, view: memoryview) -> Any:
+    if code in _CONTAINERS:
+        # Decoded in place, because a copy at each level would take depth times size in memory.
+        return _container(code, _unpack(view))
     data = bytes(view)
     if code == _INT:
         return int.from_bytes(data, "big", signed=True)
@@ -305,16 +310,6 @@ def _unext(code: int, view: memoryview) -> Any:
         return datetime.fromisoformat(text).replace(fold=data[0])
     if code == _DATE:
         return date.fromisoformat(data.decode())
-    if code in (_TUPLE, _SET, _FROZENSET):
-        kind: Any = {_TUPLE: tuple, _SET: set, _FROZENSET: frozenset}[code]
-        return kind(_unpack(data))
-    if code == _DICT:
-        return _unpaired(_unpack(data))
-    return _unext_newer(code, data)
-
-
-def _unext_newer(code: int, data: bytes) -> Any:
-    """Decode the extensions that 0.1.0 clients do not support."""
     if code == _TIMEDELTA:
         return timedelta(microseconds=int.from_bytes(data, "big", signed=True))
     if code == _BYTEARRAY:
@@ -323,16 +318,23 @@ def _unext_newer(code: int, data: bytes) -> Any:
         text, _, name = data[1:].decode().partition("[")
         found = time.fromisoformat(text).replace(fold=data[0])
         return found.replace(tzinfo=_zone(name[:-1])) if name else found
-    if code == _ORDERED:
-        return OrderedDict(_unpaired(_unpack(data)))
-    if code == _COUNTER:
-        return Counter(_unpaired(_unpack(data)))
-    if code == _DEFAULTDICT:
-        name, pairs = _unpack(data)
-        if name not in _FACTORIES:
-            raise ValueError(f"a defaultdict of {name!r:.40} requires a newer version of dynamo")
-        return defaultdict(_FACTORIES[name], _unpaired(pairs))
     raise ValueError(f"extension {code} requires a newer version of dynamo")
+
+
+def _container(code: int, items: Any) -> Any:
+    if code in (_TUPLE, _SET, _FROZENSET):
+        kind: Any = {_TUPLE: tuple, _SET: set, _FROZENSET: frozenset}[code]
+        return kind(items)
+    if code == _DICT:
+        return _unpaired(items)
+    if code == _ORDERED:
+        return OrderedDict(_unpaired(items))
+    if code == _COUNTER:
+        return Counter(_unpaired(items))
+    name, pairs = items
+    if name not in _FACTORIES:
+        raise ValueError(f"a defaultdict of {name!r:.40} requires a newer version of dynamo")
+    return defaultdict(_FACTORIES[name], _unpaired(pairs))
 
 
 def _unpaired(pairs: Any) -> dict[Any, Any]:
@@ -359,5 +361,5 @@ def _zone(name: str) -> tzinfo:
     )
 
 
-decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(ext_hook=_unext).decode
+decode: Callable[[bytes | memoryview], Any] = msgspec.msgpack.Decoder(ext_hook=_unext).decode
 _unpack = decode
