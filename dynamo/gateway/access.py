@@ -1,7 +1,7 @@
 """Bearer tokens, and the ring client that serves each of them.
 
-The gateway only authenticates. Each token has a client with its own access key, so the nodes decide
-what it may do.
+Each token has a client with its own access key, so the nodes decide what it may do. `rights`
+applies their decision before a body is read.
 """
 
 from __future__ import annotations

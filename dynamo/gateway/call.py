@@ -10,9 +10,10 @@ from starlette.types import Receive
 from dynamo.client.api.aio import AsyncBucket, AsyncClient
 from dynamo.core.base import sort_keys
 from dynamo.core.base.sort_keys import SortKey
-from dynamo.gateway import limits, parameters, values
+from dynamo.gateway import json_text, limits, parameters, values
 from dynamo.gateway.conditions import Conditions
 from dynamo.gateway.limits import Budget
+from dynamo.gateway.rights import RightsCache
 from dynamo.web.responses import HttpError
 
 T = TypeVar("T")
@@ -25,6 +26,7 @@ class Worker:
         self.requests = Budget(limits.REQUESTS_MAX, "requests in flight")
         self.waits = Budget(limits.WAITS_MAX, "waiting requests")
         self.buffered = Budget(limits.BUFFERED_BYTES_MAX, "bytes of request bodies")
+        self.rights = RightsCache()
         self.stopping = asyncio.Event()
 
 
@@ -72,19 +74,26 @@ class Call:
             raise HttpError(415, "compressed bodies are not supported: remove Content-Encoding")
         return values.media_type(self.header(b"content-type") or "")
 
-    async def json(self, kind: type[T]) -> T:
-        """Read the JSON body of a POST. Headers that only PUT and DELETE obey are rejected."""
+    async def json(self, kind: type[T], items_max: int | None = None) -> T:
+        """Read the JSON body of a POST. Headers that only PUT and DELETE obey are rejected.
+
+        `items_max` applies before decoding, whereas a schema's `max_length` applies after it.
+        """
         if self.headers.keys() & {b"if-match", b"if-none-match", b"dynamo-context"}:
             message = "If-Match, If-None-Match and Dynamo-Context cannot be used with POST"
             raise HttpError(400, message, error="InvalidHeader")
         if self.media_type() != values.JSON:
             raise HttpError(415, f"the body must be JSON: set Content-Type to {values.JSON}")
-        return values.parse_json(await self.body(), kind)
+        body = await self.body()
+        if items_max is not None and json_text.without_strings(body).count(b",") >= items_max:
+            raise HttpError(400, f"the body has more than {items_max:,} items", error="InvalidBody")
+        return values.parse_json(body, kind)
 
     async def body(self) -> bytes:
-        """Read the body, within the limits on its size, its duration and the worker's memory."""
+        """Authorize the request, then read its body within the limits on size, time and memory."""
         _check_size(int(self.headers.get(b"content-length", 0)))
-        chunks, more = [], True
+        await self._authorize()
+        body, more = bytearray(), True
         try:
             async with asyncio.timeout(limits.BODY_S_MAX):
                 while more:
@@ -95,11 +104,18 @@ class Call:
                     _check_size(self.buffered + len(chunk))
                     self.worker.buffered.take(len(chunk))
                     self.buffered += len(chunk)
-                    chunks.append(chunk)
+                    body += chunk
         except TimeoutError:
             text = f"the body did not arrive within {limits.BODY_S_MAX} seconds"
             raise HttpError(408, text, headers={"Connection": "close"}) from None
-        return b"".join(chunks)
+        return bytes(body)
+
+    async def _authorize(self) -> None:
+        """A request with a body either writes the key in its URL or is a batch."""
+        if "key" in self.query:
+            await self.worker.rights.check_write(self.view, self.key())
+        else:
+            await self.worker.rights.check_batch(self.view)
 
 
 def _check_size(size: int) -> None:

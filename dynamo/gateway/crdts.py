@@ -9,7 +9,7 @@ from dynamo.client.calls import changes
 from dynamo.client.calls.results import Entry
 from dynamo.client.errors import WrongType
 from dynamo.core.values import convergent as cv
-from dynamo.gateway import keys, schemas, values
+from dynamo.gateway import keys, limits, schemas, values
 from dynamo.gateway.call import Call
 from dynamo.web.responses import json_response
 
@@ -40,7 +40,7 @@ async def increment(call: Call) -> Response:
 
 
 async def update_set(call: Call) -> Response:
-    body = await call.json(schemas.SetUpdate)
+    body = await call.json(schemas.SetUpdate, 2 * limits.SET_ELEMENTS_MAX)
     collected: list[changes.Change] = []
     collector = changes.SetChanges([], collected.extend)
     collector.discard(*body.remove)

@@ -9,6 +9,7 @@ BODY_S_MAX = 30
 RESPONSE_BYTES_MAX = 8 << 20  # of the values in a page or batch; the last key may exceed it
 BATCH_OPERATIONS_MAX = 1_000
 SET_ELEMENTS_MAX = 10_000
+PREVIEW_ITEMS_MAX = 100_000  # of a stored value; a larger one has no `preview`
 PAGE_ENTRIES, PAGE_ENTRIES_MAX = 100, 1_000
 WORK_S_MAX = 10  # for `timeout`, a whole batch or one page of a bucket
 WAIT_S_MAX = 300

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime as Datetime  # noqa: N812 - a field has the same name
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -88,6 +88,7 @@ class Operation(Value, kw_only=True):
     `context` and `if_match` apply to puts and deletes, `if_none_match` and `ttl` (seconds) to puts.
     """
 
+    value: msgspec.Raw = cast(msgspec.Raw, UNSET)  # not decoded; Raw cannot be in a union
     op: Literal["get", "put", "delete"]
     key: JsonKey
     context: str | UnsetType = UNSET

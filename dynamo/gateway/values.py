@@ -7,18 +7,17 @@ whole, with its tag, so that a read and a write never turn a set into a list.
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from typing import Any, TypeVar
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from dynamo.cli.common import show
 from dynamo.client.calls.results import Entry
 from dynamo.client.encoding import codec
-from dynamo.client.encoding import values as auto
-from dynamo.client.errors import CodecError
-from dynamo.gateway import schemas
+from dynamo.gateway import json_text, limits, messagepack, schemas
 from dynamo.web.responses import HttpError
 
 T = TypeVar("T")
@@ -26,6 +25,7 @@ T = TypeVar("T")
 JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"
 STORED = "application/vnd.dynamo.stored"
 MEDIA_TYPES = {codec.JSON: JSON, codec.UTF8: TEXT, codec.RAW: BYTES}
+TAGS = {media: tag for tag, media in MEDIA_TYPES.items()}
 FORMS = ("application/x-www-form-urlencoded", "multipart/form-data")
 CODER = codec.Coder()  # decodes the built-in codecs, but never pickle
 
@@ -38,7 +38,7 @@ def parse_json(data: bytes, kind: type[T] | Any = Any) -> T:
     try:
         value: T = msgspec.json.decode(data, type=kind)
     except RecursionError:
-        raise _too_deep() from None
+        raise HttpError(400, json_text.TOO_DEEP, error="InvalidBody") from None
     except (msgspec.DecodeError, ValueError) as error:
         raise HttpError(400, f"invalid body: {error!s:.300}", error="InvalidBody") from None
     return value
@@ -62,30 +62,32 @@ def media_type(content_type: str) -> str:
 
 def from_body(media: str, body: bytes) -> bytes:
     """Return the payload that stores a body. Python clients must be able to decode it."""
-    if media == JSON:
-        value: Any = parse_json(body)
-        if body.count(b"[") + body.count(b"{") > auto.DEPTH_MAX:
-            _check_depth(value)
-        return b"%c%b" % (codec.JSON, body)
-    if media == BYTES:
-        return b"%c%b" % (codec.RAW, body)
-    payload = body if media == STORED else b"%c%b" % (codec.UTF8, body)
+    payload = body if media == STORED else b"%c%b" % (TAGS[media], body)
     tag = payload[0] if payload else 0
     if tag in (codec.PICKLE, codec.CONVERGENT):
         message = "pickles and CRDT states cannot be written over HTTP"
         raise HttpError(400, message, error="InvalidBody")
-    if tag < codec.CUSTOM_TAG_MIN:
-        try:
+    try:
+        if tag == codec.JSON:
+            json_text.check(payload[1:])
+        elif tag == codec.AUTO:
+            messagepack.check(payload[1:])
+        elif tag < codec.CUSTOM_TAG_MIN:
             CODER.decode("", payload)
-        except CodecError as error:
-            message = f"invalid {media} body: {error.__cause__!s:.300}"
-            raise HttpError(400, message, error="InvalidBody") from None
+    except (msgspec.DecodeError, ValueError) as error:  # including CodecError
+        message = f"invalid {media} body: {error.__cause__ or error!s:.300}"
+        raise HttpError(400, message, error="InvalidBody") from None
     return payload
 
 
-def from_fields(fields: schemas.Value) -> bytes | None:
+def from_fields(fields: schemas.Operation) -> bytes | None:
     """Return the payload that the fields of a batch operation describe, or None without any."""
-    forms = {JSON: fields.value, TEXT: fields.text, BYTES: fields.b64, STORED: fields.stored}
+    forms: dict[str, Any] = {
+        JSON: fields.value,
+        TEXT: fields.text,
+        BYTES: fields.b64,
+        STORED: fields.stored,
+    }
     given = [(media, data) for media, data in forms.items() if data is not UNSET]
     if len(given) > 1:
         raise HttpError(400, "give only one of value, text, b64 and stored", error="InvalidBody")
@@ -93,25 +95,8 @@ def from_fields(fields: schemas.Value) -> bytes | None:
         return None
     media, data = given[0]
     if media == JSON:
-        _check_depth(data)
-        return b"%c%b" % (codec.JSON, msgspec.json.encode(data))
+        return b"%c%b" % (codec.JSON, json_text.compact(from_body(JSON, bytes(data))[1:]))
     return from_body(media, data.encode() if media == TEXT else data)
-
-
-def _check_depth(value: Any) -> None:
-    """Apply the default codec's limit, so that a Python client can write the value back."""
-    level = [value]
-    for _ in range(auto.DEPTH_MAX + 1):
-        level = [item for item in level if type(item) in (list, dict)]
-        if not level:
-            return
-        level = [x for item in level for x in (item.values() if type(item) is dict else item)]
-    raise _too_deep()
-
-
-def _too_deep() -> HttpError:
-    message = f"the JSON is nested deeper than {auto.DEPTH_MAX} levels"
-    return HttpError(400, message, error="InvalidBody")
 
 
 # --- responses ------------------------------------------------------------------------------------
@@ -123,22 +108,11 @@ def to_body(payload: bytes) -> tuple[str, bytes]:
     if tag in MEDIA_TYPES:
         return MEDIA_TYPES[tag], data
     if tag == codec.AUTO:
-        with suppress(TypeError, ValueError, RecursionError):  # including CodecError
-            value = CODER.decode("", payload)
-            if type(value) is bytes:
-                return BYTES, value
-            text = msgspec.json.encode(value)
-            if _repacked(text) == data:
-                return JSON, text
+        with suppress(ValueError, RecursionError):
+            if messagepack.is_bytes(data):
+                return BYTES, CODER.decode("", payload)
+            return JSON, messagepack.to_json(data)
     return STORED, payload
-
-
-def _repacked(text: bytes) -> bytes:
-    value = msgspec.json.decode(text)
-    try:
-        return msgspec.msgpack.encode(value)
-    except OverflowError:  # an integer beyond 64 bits
-        return auto.encode(value)
 
 
 def _sibling(payload: bytes, written_at: float) -> schemas.Sibling:
@@ -151,10 +125,17 @@ def _sibling(payload: bytes, written_at: float) -> schemas.Sibling:
             return schemas.Sibling(text=data.decode(), written_at=written_at)
         if media == BYTES:
             return schemas.Sibling(b64=data, written_at=written_at)
-    preview: Any = UNSET
+    return schemas.Sibling(stored=payload, preview=_preview(payload), written_at=written_at)
+
+
+def _preview(payload: bytes) -> msgspec.Raw | UnsetType:
+    """Approximate a value in JSON, unless it is invalid or has too many items to build."""
     with suppress(ValueError, RecursionError):
-        preview = msgspec.Raw(msgspec.json.encode(show.value_json(CODER.decode("", payload))))
-    return schemas.Sibling(stored=payload, preview=preview, written_at=written_at)
+        is_large = len(payload) > limits.PREVIEW_ITEMS_MAX and payload[0] == codec.AUTO
+        if is_large and messagepack.check(payload[1:], sys.maxsize) > limits.PREVIEW_ITEMS_MAX:
+            return UNSET
+        return msgspec.Raw(msgspec.json.encode(show.value_json(CODER.decode("", payload))))
+    return UNSET
 
 
 def entry_json(entry: Entry[bytes], with_values: bool = True) -> schemas.Entry:

@@ -20,12 +20,14 @@ from __future__ import annotations
 import logging
 from collections import Counter
 
+import msgspec
 import zmq
 from zmq.utils import z85
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.base.messages import DENIED
-from dynamo.core.cluster.access import Access, Rights
+from dynamo.core.cluster.access import Access, Rights, described
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.server.keyring import CLIENT, PEER, port_pair
 from dynamo.server.logs import AUDIT, Quiet
@@ -126,8 +128,10 @@ class Guard:
         """The holder of a client's access key, or None if the key has been revoked."""
         return self._access.holder(public)
 
-    def refusal(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Failed | None:
-        """The error response for an unauthorized request, or None if it is allowed."""
+    def refusal(self, holder: Rights | None, message: m.Request, now_ms: int) -> m.Answer | None:
+        """The response to an unauthorized request or a RIGHTS query, or None for the node's."""
+        if holder is not None and type(message) is m.Status and message.what == reports.RIGHTS:
+            return m.StatusIs(message.req, msgspec.json.encode(described(holder.name, holder.key)))
         role = holder.lacks(message) if holder is not None else "any"
         name = holder.name if holder is not None else "a revoked key"
         if not role:
@@ -136,9 +140,7 @@ class Guard:
             return None
         self._stats["refused_requests"] += 1
         self._quiet.say("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
-        text = f"the access key of {name} does not permit this request: it needs the role {role!r}"
-        if holder is None:
-            text = "this client's key was revoked"
+        text = "this client's key was revoked" if holder is None else holder.denial(role)
         return m.Failed(message.req, DENIED, text)
 
     @staticmethod

@@ -128,6 +128,43 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
 
 @pytest.mark.net
 @pytest.mark.thorough
+def test_rights_are_checked_before_a_body_is_read(secure, tmp_path):
+    env, run = secure
+    run("keys new app --allow write:carts:a --allow read:prices")
+    token = {"authorization": f"Bearer {TOKENS[0]}"}
+    arguments = ["--port", "0", "--tokens", secret(tmp_path / "tokens", f"{TOKENS[0]} app.key")]
+    with served("gateway", *arguments, env=env) as url:
+
+        def without_the_body(path):
+            method = "PUT" if "/keys/" in path else "POST"
+            headers = token | {"content-type": "application/json", "content-length": "8000000"}
+            return cause(fetch(url, f"/v1/buckets/{path}", method, headers))
+
+        for place in ("other/{}/a", "prices/{}/a", "carts/{}/b", "carts/groups/b/{}/a"):
+            for route in ("keys", "counters", "sets"):
+                assert without_the_body(place.format(route)) == (403, "AccessDenied")
+        for path in ("other/batch", "cart/batch", "carts/groups/b/batch"):
+            assert without_the_body(path) == (403, "AccessDenied")
+        batch = {"operations": [{"op": "put", "key": key, "value": 1} for key in "ab"]}
+        for bucket, path, statuses in [
+            ("carts", "/batch", [204, 403]),
+            ("carts", "/groups/ada/batch", [204, 204]),
+            ("prices", "/batch", [403, 403]),
+        ]:
+            results = Api(url, bucket).post(path, batch, **token).json()["results"]
+            assert [result["status"] for result in results] == statuses
+        assert Api(url, "carts").put("/groups/ada/keys/b", 2, **token).status == 204
+        run("keys revoke app")
+        until(
+            lambda: (
+                Api(url, "carts").put("/keys/a", b"\xff", content_type="text/plain", **token).status
+                == 403
+            )
+        )
+
+
+@pytest.mark.net
+@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not on PATH")
 def test_workers_serve_tls(ring, kv, tmp_path):
     request = (

@@ -630,6 +630,7 @@ TRANSFERS = Query[Transfers]("transfers")
 GOSSIP = Query[Gossip]("gossip")
 ACCESS_KEYS = Query[AccessKeys]("keys")
 BUCKETS = Query[Buckets]("buckets")
+RIGHTS = Query[AccessKey]("rights")  # of the caller; `server.guard` responds
 KEY = Query[Key]("key")
 USAGE = Query[UsagePage]("usage")
 TOP = Query[TopPage]("top")

@@ -62,10 +62,11 @@ _ADMIN_ASKS = ("keys", "exchange", "compact")
 class Rights:
     """The permissions of an access key. Data roles are lists of full-key prefixes."""
 
-    __slots__ = ("_begin", "_roles", "name", "shared")
+    __slots__ = ("_begin", "_roles", "key", "name", "shared")
 
     def __init__(self, name: str, key: Key) -> None:
         self.name = name
+        self.key = key
         self.shared = ANY_NODE in key.allow
         self._roles = frozenset(role for role, _, _ in key.allow)
         self._begin = {
@@ -78,6 +79,21 @@ class Rights:
     def may(self, role: str) -> bool:
         """Return whether a non-data role was granted, directly or through another role."""
         return any(other in self._roles for other in _includers(role))
+
+    def covers(self, role: str, full: bytes) -> bool:
+        """Return whether a data role was granted for a full key, or for all keys with a prefix."""
+        return groups.as_plain(full).startswith(self._begin[role])
+
+    def covers_part(self, role: str, prefix: bytes) -> bool:
+        """Return whether a data role was granted for some of the plain keys with a prefix."""
+        return any(begin.startswith(prefix) for begin in self._begin[role])
+
+    def denial(self, role: str) -> str:
+        """Return the error message for a request that needs this role."""
+        return (
+            f"the access key of {self.name} does not permit this request: it needs the role "
+            f"{role!r}"
+        )
 
     @property
     def is_client(self) -> bool:
@@ -93,8 +109,8 @@ class Rights:
             role, full = DELETE if message.flags & TOMBSTONE else WRITE, message.key
         elif isinstance(message, m.Scan):
             role, full = READ, message.match
-        elif isinstance(message, m.Ring) or asked == "buckets":
-            return ""  # every client may read bucket properties
+        elif isinstance(message, m.Ring) or asked in (reports.BUCKETS, reports.RIGHTS):
+            return ""  # every client may read bucket properties and its own rights
         elif asked.startswith("key "):
             role, full = READ, _from_hex(asked[4:])
         elif asked.partition(" ")[0] in ("top", "hot"):
@@ -105,7 +121,7 @@ class Rights:
             status = isinstance(message, m.Status)
             role = METRICS if status and asked not in _ADMIN_ASKS else ADMIN
             return "" if self.may(role) else role
-        return "" if groups.as_plain(full).startswith(self._begin[role]) else role
+        return "" if self.covers(role, full) else role
 
 
 class Access:
@@ -162,10 +178,12 @@ def _from_hex(text: str) -> bytes:
 
 def listed(cluster: ClusterState) -> list[reports.AccessKey]:
     """List all access keys for display, including revoked ones."""
-    return [
-        {"name": name, "publics": list(key.publics), "allow": [list(grant) for grant in key.allow]}
-        for name, key in sorted(cluster.keys.items())
-    ]
+    return [described(name, key) for name, key in sorted(cluster.keys.items())]
+
+
+def described(name: str, key: Key) -> reports.AccessKey:
+    """Return the report of one access key."""
+    return {"name": name, "publics": list(key.publics), "allow": [list(x) for x in key.allow]}
 
 
 def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
@@ -199,7 +217,7 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
         raise Refusal(f"unknown access key operation {verb!r}")
     made = Key(held.ver + 1 if held else 1, publics, allow)
     cluster.change(f"k/{name}", made)
-    return {"name": name, "publics": list(publics), "allow": [list(grant) for grant in allow]}
+    return described(name, made)
 
 
 def _check_new(cluster: ClusterState, name: str, held: Key | None) -> None:

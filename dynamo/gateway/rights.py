@@ -1,0 +1,74 @@
+"""Reject a request that its access key does not permit, before its body is read.
+
+The nodes still check every operation. If they are too old to report a key's rights, only they do.
+"""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+
+from dynamo.client.api.aio import AsyncBucket
+from dynamo.client.calls.answers import answered
+from dynamo.client.calls.batch import Flow
+from dynamo.client.errors import AccessDenied
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+from dynamo.core.base import reports
+from dynamo.core.base.sort_keys import SortKey
+from dynamo.core.cluster.access import Rights
+from dynamo.core.cluster.items import READ, WRITE, Key
+
+CACHE_S = 1.0
+UNSUPPORTED_CACHE_S = 60.0  # older nodes log each query as a denied request
+
+
+class RightsCache:
+    """The rights of each configured access key, as a node last reported them."""
+
+    def __init__(self) -> None:
+        self._cached: dict[str, tuple[float, Rights | None]] = {}  # by key file, with an expiry
+
+    async def check_write(self, view: AsyncBucket[bytes], key: SortKey) -> None:
+        """Raise AccessDenied if the key may not be written."""
+        rights = await self._rights(view)
+        if rights is not None and not rights.covers(WRITE, view._full(key)):
+            raise AccessDenied(rights.denial(WRITE))
+
+    async def check_batch(self, view: AsyncBucket[bytes]) -> None:
+        """Raise AccessDenied if no operation on any key of the bucket or group is permitted."""
+        rights = await self._rights(view)
+        if rights is None or rights.covers(READ, view._group or view._prefix):
+            return  # the other data roles include READ
+        if view._group or not rights.covers_part(READ, view._prefix):
+            raise AccessDenied(rights.denial(READ))
+
+    async def _rights(self, view: AsyncBucket[bytes]) -> Rights | None:
+        file = view._options.key
+        if not file:
+            return None
+        expires_s, rights = self._cached.get(file, (0.0, None))
+        if time.monotonic() >= expires_s:
+            rights = await view._carry_out(_fetch(view))
+            self._cached[file] = (
+                time.monotonic() + (CACHE_S if rights else UNSUPPORTED_CACHE_S),
+                rights,
+            )
+        return rights
+
+
+def _fetch(view: AsyncBucket[bytes]) -> Flow[Rights | None]:
+    """Return None if the node does not report rights. Raises AccessDenied for a revoked key."""
+    until, tries = view._until(None), view._options.tries
+    op = Op(m.Status, b"", until, (str(reports.RIGHTS),), tries=tries)
+    yield op
+    if isinstance(op.error, AccessDenied):  # older nodes require the metrics role for this query
+        ping = Op(m.Ring, b"", until, (0,), tries=tries)
+        yield ping
+        answered(ping)
+        return None
+    report = msgspec.json.decode(answered(op).body)
+    if not report:
+        return None
+    return Rights(report["name"], Key(0, (), tuple(map(tuple, report["allow"]))))
