@@ -82,6 +82,7 @@ if TYPE_CHECKING:
         StaleRead,
         TooManySiblings,
         ValueTooLarge,
+        WrongRing,
         WrongType,
     )
     from dynamo.collector import Collector
@@ -141,6 +142,7 @@ __all__ = [
     "ValueTooLarge",
     "Watch",
     "Written",
+    "WrongRing",
     "WrongType",
     "__version__",
     "connect",

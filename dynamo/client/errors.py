@@ -22,6 +22,7 @@
     │   ├─ ValueTooLarge (ValueError)
     │   ├─ TooManySiblings               blind puts have reached the sibling limit
     │   ├─ BadContext (ValueError)       the context belongs to another key or cluster
+    │   ├─ WrongRing                     the ring was recreated, or its nodes are in another one
     │   └─ WrongType (TypeError)         a key, value or context has an unsupported type
     ├─ ConflictError                     .key .siblings .context .resolve()
     ├─ BatchError (ExceptionGroup)       .failed
@@ -291,6 +292,14 @@ class TooManySiblings(OperationError):
 
 class BadContext(OperationError, ValueError):
     """The context belongs to another key or another cluster."""
+
+
+class WrongRing(OperationError):
+    """The nodes at the client's addresses belong to another ring, usually a recreated one.
+
+    `retryable` is True if the client has just switched to the new ring, or is about to. A scan,
+    watch or `Session` of the old ring keeps raising this error: start a new one.
+    """
 
 
 class WrongType(OperationError, TypeError):

@@ -60,6 +60,8 @@ class Options:
     via: str = ""
     # The client's access key file, for a ring with authentication; "" for none.
     key: str = ""
+    # Whether to switch to a ring of the same name that has replaced this one at its addresses.
+    switch_ring: bool = True
     # How long `connect` waits for a first response; 0 for no wait.
     wait_ms: int = 0
     # Limits on the operations in flight and the bytes of their values. Beyond either, a call fails
@@ -198,6 +200,7 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "codec": ("codec", _text, _text),
     "via": ("via", _text, _text),
     "key": ("key", _text, _text),
+    "switch_ring": ("switch_ring", _flag, _flag_text),
     "wait": ("wait_ms", _maybe_seconds_ms, _duration_text),
     "max_in_flight": ("max_in_flight", _count, _count_text),
     "max_queued_bytes": ("max_queued_bytes", _count, _count_text),

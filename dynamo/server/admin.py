@@ -2,21 +2,25 @@
 
 Requests from `local` and the operator commands are rare and small, so each call opens and closes
 its own sockets. A late response can therefore never be mistaken for the response to the next call.
+
+An `Admin` can be pinned to one ring, so that a command that waits or asks for confirmation does not
+continue on a ring that has been recreated at the same addresses.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
-from typing import Any, cast, overload
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, cast, overload
 
 import msgspec
 import zmq
 
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-from dynamo.core.base.frames import decode_frame, encode_frame
+from dynamo.core.base.frames import decode_frame, encode_frame, frame_tag
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.server.config import Address
 from dynamo.server.knocking import knock
@@ -48,12 +52,35 @@ class Denied(Exception):
     """A node denied the request. The message gives its reason."""
 
 
+@dataclass
+class Pin:
+    """Restricts an `Admin` to the first ring that `Admin.ring` returns.
+
+    If only nodes of other rings respond to a later request, it raises `error(their addresses)`.
+    """
+
+    error: Callable[[str], Exception]
+    tag: bytes = b""
+
+
+class _Response(NamedTuple):
+    """A node's response, and the cluster tag of its ring."""
+
+    message: Message
+    tag: bytes
+
+
 class Admin:
     """Sends requests to nodes by address. It is thread-safe and does not need to be closed."""
 
     def __init__(self, key: ClientKey | None = None) -> None:
         """`key` is the access key, for nodes that require authentication."""
         self._key = key
+        self.pin: Pin | None = None
+
+    @property
+    def _tag(self) -> bytes:
+        return b"" if self.pin is None else self.pin.tag
 
     @overload
     def status(
@@ -143,7 +170,11 @@ class Admin:
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, Any]:
         """Return the RING_IS of the first node that responds, if any does."""
-        return self.ask(nodes, m.Ring(REQ, _ms(timeout), 0), timeout, enough=1)
+        messages = dict.fromkeys(nodes, m.Ring(REQ, _ms(timeout), 0))
+        responses = self._exchange(nodes, messages, timeout, enough=1)
+        if self.pin is not None and not self.pin.tag:
+            self.pin.tag = next((response.tag for response in responses.values()), b"")
+        return {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
 
     def knock(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `knocking`)."""
@@ -165,9 +196,19 @@ class Admin:
         timeout: float,
         enough: int = 0,
     ) -> dict[str, Message]:
+        responses = self._exchange(nodes, messages, timeout, enough)
+        return {name: response.message for name, response in responses.items()}
+
+    def _exchange(
+        self,
+        nodes: Mapping[str, Address],
+        messages: Mapping[str, Message],
+        timeout: float,
+        enough: int,
+    ) -> dict[str, _Response]:
         sockets: dict[zmq.Socket[bytes], str] = {}
         left = {name: str(address) for name, address in nodes.items()}  # not connected yet
-        found: dict[str, Message] = {}
+        found: dict[str, _Response] = {}
         poller, deadline = zmq.Poller(), time.monotonic() + timeout
         try:
             while True:
@@ -176,10 +217,13 @@ class Admin:
                         socket = self._connect(place)
                         sockets[socket] = name
                         poller.register(socket, zmq.POLLIN)
-                        socket.send(_frame(messages[name]))
+                        socket.send(_frame(messages[name], self._tag))
                 may_come = len(sockets) + len(left)
                 left_ms = int((deadline - time.monotonic()) * 1000)
-                if len(found) >= min(enough or may_come, may_come) or left_ms <= 0:
+                own = sum(self._tag in (b"", response.tag) for response in found.values())
+                if own >= (enough or may_come) or len(found) >= may_come or left_ms <= 0:
+                    if found and not own and self.pin is not None:
+                        raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in found)))
                     return found
                 ready = poller.poll(min(left_ms, NAMES_MS) if left else left_ms)
                 found |= _read([socket for socket, _ in ready], sockets)
@@ -213,10 +257,12 @@ def _ms(timeout: float) -> int:
     return max(1, int(timeout * 1000))
 
 
-def _frame(message: Message) -> bytes:
+def _frame(message: Message, pinned: bytes) -> bytes:
+    # Queries have no tag, because nodes up to 0.4.0 would not respond to that of another ring.
+    tag = pinned if pinned and not isinstance(message, m.Ring | m.Status) else NO_TAG
     # Use a new sender id for each frame, because a frame's age is estimated from its sender's
     # earlier frames.
-    return encode_frame(NO_TAG, os.urandom(8).hex(), 0, time.monotonic_ns() // 1_000_000, [message])
+    return encode_frame(tag, os.urandom(8).hex(), 0, time.monotonic_ns() // 1_000_000, [message])
 
 
 def _places(left: dict[str, str]) -> dict[str, str]:
@@ -239,13 +285,17 @@ def _why_not(answer: Message) -> str:
 
 def _read(
     ready: list[zmq.Socket[bytes]], sockets: Mapping[zmq.Socket[bytes], str]
-) -> dict[str, Message]:
-    found: dict[str, Message] = {}
+) -> dict[str, _Response]:
+    found: dict[str, _Response] = {}
     for socket in ready:
+        frame = socket.recv()
         try:
-            *_, answers = decode_frame(socket.recv(), b"", TO_CLIENT)
+            *_, answers = decode_frame(frame, b"", TO_CLIENT)
         except Malformed:
             continue
+        tag = frame_tag(frame)
+        if answers and isinstance(answers[0], m.OtherRing):
+            tag = answers.pop(0).tag
         if answers and isinstance(answers[0], m.Answer) and answers[0].req == REQ:
-            found[sockets[socket]] = answers[0]
+            found[sockets[socket]] = _Response(answers[0], tag)
     return found

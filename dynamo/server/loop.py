@@ -32,7 +32,7 @@ from typing import Any, Protocol
 import zmq
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.frames import Ages, Frame, decode_frame, encode_frame, only_claims
+from dynamo.core.base.frames import Ages, Frame, decode_frame, encode_frame, frame_tag, only_claims
 from dynamo.core.base.messages import (
     FROM_CLIENT,
     FROM_GHOST,
@@ -421,6 +421,8 @@ class Server:
             sender, boot, sent_ms, messages = self._decode_client(frame)
         except Malformed as error:
             self._refuse("client", error.reason, str(error), now_ms)
+            if error.reason == "cluster":
+                self._reject_other_ring(client, frame, now_ms)
             return
         born_ms = now_ms - self._client_ages.age_ms(sender[:64], boot, sent_ms, now_ms)
         self._timing.asked(client, messages, born_ms, now_ms)
@@ -456,6 +458,22 @@ class Server:
             if error.reason != "cluster":
                 raise
         return decode_frame(frame, NO_TAG, FROM_CLIENT)
+
+    def _reject_other_ring(self, client: bytes, frame: bytes, now_ms: int) -> None:
+        """Tell a client of another ring that its requests were not executed."""
+        try:
+            *_, requests = decode_frame(frame, b"", FROM_CLIENT)
+        except Malformed:
+            return
+        tag, name = frame_tag(frame), self._settings.cluster.name
+        if len(tag) != len(NO_TAG) or self._clients.full(client):
+            return
+        text = f"it belongs to another ring, named {name!r}. If the ring was recreated, reconnect"
+        replies: list[Message] = [m.OtherRing(0, name, self._tag)]
+        replies += [m.Failed(x.req, m.NOT_A_MEMBER, text) for x in requests[:TURN_MESSAGES]]
+        self._poller.used(self._router)
+        reply = encode_frame(tag, self._name, self._node.boot, now_ms, replies)
+        self._clients.send(client, reply, now_ms)
 
     def _refuse(self, port: str, reason: str, text: str, now_ms: int) -> None:
         """Count an invalid frame and log it, with a rate limit."""

@@ -268,6 +268,10 @@ def test_client_may_send_no_cluster_tag_but_not_a_foreign_one(rig: Rig) -> None:
     rig.turn_until(lambda: len(rig.node.seen) == 2)
     assert [message.req for _, message, _ in rig.node.seen] == [8, 9]
     assert rig.node.stats["refused_cluster"] == 1
+    rig.turn_until(lambda: client.poll(0))
+    notice, failure = frames.decode_frame(client.recv(), b"notours!", m.TO_CLIENT)[3]
+    assert (type(notice), notice.tag) == (m.OtherRing, rig.tag)
+    assert (failure.req, failure.code) == (STATUS.req, m.NOT_A_MEMBER)
 
 
 def test_frames_of_an_earlier_boot_are_dropped_until_the_later_goes_silent(

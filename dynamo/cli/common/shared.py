@@ -30,8 +30,9 @@ if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket, Client
     from dynamo.client.errors import ConnectionFailed
     from dynamo.client.options import Options
+    from dynamo.client.protocol.other_rings import RingId
     from dynamo.core.base.messages import RingIs
-    from dynamo.server.admin import Admin
+    from dynamo.server.admin import Admin, Pin
     from dynamo.server.config import Address
 
 # The default timeout for node queries.
@@ -66,6 +67,8 @@ class Shell:
         self._open = ExitStack()
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
         self._admin: Admin | None = None
+        self._pin: Pin | None = None
+        self._ring_id: RingId | None = None  # the first ring that responded
 
     def __enter__(self) -> Self:
         return self
@@ -137,21 +140,25 @@ class Shell:
         return bucket if self.group is None else bucket.group(self.group)
 
     def client(self, **options: Any) -> Client:
-        """A client of the ring, closed when the command ends."""
+        """A client of the ring, closed when the command ends. It never switches rings."""
         from dynamo.client.api.blocking import connect
 
         self._locate()
         options.setdefault("timeout", self.timeout)
-        return self._open.enter_context(connect(self.url, **options))
+        client = self._open.enter_context(connect(self.url, switch_ring=False, **options))
+        if self._ring_id is not None:
+            client._core.engine.ring_id = self._ring_id
+        return client
 
     @property
     def admin(self) -> Admin:
         """The client for administrative requests to individual nodes."""
         if self._admin is None:
             from dynamo.client.drivers.wires import read_key
-            from dynamo.server.admin import Admin
+            from dynamo.server.admin import Admin, Pin
 
             self._admin = Admin(read_key(self.options().key))
+            self._admin.pin = self._pin = Pin(_wrong_ring)
         return self._admin
 
     @property
@@ -165,15 +172,18 @@ class Shell:
         The result is not cached, because nodes may be replaced while a command waits.
         """
         from dynamo.client.calls.converged import unpack_owners
+        from dynamo.client.protocol.other_rings import RingId
         from dynamo.server.config import Address
 
         seeds = self.seeds()
         answers = self.admin.ring(seeds, self.ask_s) or self.admin.ring(self._known, self.ask_s)
-        if not answers and self._locate(silent=True):
+        if not answers and self._ring_id is None and self._locate(silent=True):
             answers = self.admin.ring(self.seeds(), self.ask_s)
         if not answers:
             raise self.unreachable(seeds)
         ring = next(iter(answers.values()))
+        if self._pin is not None and self._pin.tag:
+            self._ring_id = RingId(ring.cluster, self._pin.tag)
         if not _is_complete(ring):
             ring = self._complete_ring(seeds | self._known)
         nodes = self._known = {name: Address(host, port) for name, host, port in ring.members}
@@ -255,6 +265,16 @@ class Shell:
     def ask(self, what: reports.Query[reports.Reply]) -> dict[str, reports.Reply]:
         """STATUS of all members at once; those that did not answer in time are left out."""
         return self.admin.status(self.nodes(), what, self.ask_s)
+
+
+def _wrong_ring(addresses: str) -> Exception:
+    from dynamo.client.errors import WrongRing
+
+    return WrongRing(
+        f"another ring responds at {addresses}: the ring may have been recreated since this "
+        "command started",
+        hint="Check the addresses. To use the other ring, run the command again",
+    )
 
 
 def _is_complete(ring: RingIs) -> bool:

@@ -158,7 +158,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         else:
             payload = self._coder.encode(key, value)
             tail = self._put_tail(w, pw, sloppy, durable, ttl)
-            flow = conditional.replace(self, key, payload, if_match, context, tail, timeout)
+            flow = self._replace(key, payload, if_match, context, tail, timeout)
         return await self._core.run(explained(flow) if explain else flow)
 
     @one_key
@@ -180,7 +180,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
             flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
         else:
             tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
-            flow = conditional.replace(self, key, b"", if_match, context, tail, timeout)
+            flow = self._replace(key, b"", if_match, context, tail, timeout)
         return await self._core.run(explained(flow) if explain else flow)
 
     async def add(
@@ -331,7 +331,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
         """
-        return await self._core.run_batch(clearing.delete_all(self, prefix, rate, progress))
+        return await self._core.run_batch(self._delete_all(prefix, rate, progress))
 
     def batch(self) -> AsyncBatch[T]:
         """Collect puts and deletes, and send them when the block ends. This is not atomic.
@@ -453,7 +453,7 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         This covers writes acknowledged before the call, in `bucket` or else in all buckets. After
         `timeout` seconds it raises NotConverged, which lists the affected partitions and nodes.
         """
-        await self._core.run_batch(self._converging(timeout, bucket).wait())
+        await self._core.run_batch(self._wait_converged(timeout, bucket))
 
     async def properties(self) -> Properties:
         """Return this bucket's conflict handling, type, default consistency levels and TTL."""

@@ -122,7 +122,7 @@ def _arrived(
     if seen is not None:
         from dynamo.client.calls.guarantees import Session
 
-        view._session = Session.from_token(*seen).memory
+        view._join(Session.from_token(*seen))
     return view
 
 

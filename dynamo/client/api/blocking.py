@@ -157,7 +157,7 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         else:
             payload = self._coder.encode(key, value)
             tail = self._put_tail(w, pw, sloppy, durable, ttl)
-            flow = conditional.replace(self, key, payload, if_match, context, tail, timeout)
+            flow = self._replace(key, payload, if_match, context, tail, timeout)
         return self._core.run(explained(flow) if explain else flow)
 
     @one_key
@@ -179,7 +179,7 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
             flow = self._delete(key, context, w, pw, sloppy, durable, timeout)
         else:
             tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
-            flow = conditional.replace(self, key, b"", if_match, context, tail, timeout)
+            flow = self._replace(key, b"", if_match, context, tail, timeout)
         return self._core.run(explained(flow) if explain else flow)
 
     def add(
@@ -330,7 +330,7 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
         """
-        return self._core.run_batch(clearing.delete_all(self, prefix, rate, progress))
+        return self._core.run_batch(self._delete_all(prefix, rate, progress))
 
     def batch(self) -> Batch[T]:
         """Collect puts and deletes, and send them when the block ends. This is not atomic.
@@ -479,7 +479,7 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         This covers writes acknowledged before the call, in `bucket` or else in all buckets. After
         `timeout` seconds it raises NotConverged, which lists the affected partitions and nodes.
         """
-        self._core.run_batch(self._converging(timeout, bucket).wait())
+        self._core.run_batch(self._wait_converged(timeout, bucket))
 
     def properties(self) -> Properties:
         """Return this bucket's conflict handling, type, default consistency levels and TTL."""

@@ -7,16 +7,18 @@ from typing import Generic, TypeVar
 from dynamo.client.calls.operations import Operations
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import Entry
+from dynamo.client.protocol.binding import Binding
 
 T = TypeVar("T")
 
 
 class _Range(Generic[T]):
-    __slots__ = ("_group", "_walk")
+    __slots__ = ("_binding", "_group", "_walk")
 
     def __init__(self, group: Operations[T], walk: RangeWalk) -> None:
         self._group = group
         self._walk = walk
+        self._binding = Binding("range")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._group!r}>"
@@ -34,7 +36,8 @@ class Range(_Range[T]):
         while (found := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopIteration
-            self._group._core.run_batch(self._walk.fetch())
+            self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
+        self._binding.check(self._group._core)
         return self._group._found(found)
 
 
@@ -50,5 +53,6 @@ class AsyncRange(_Range[T]):
         while (found := self._walk.take()) is None:
             if self._walk.complete:
                 raise StopAsyncIteration
-            await self._group._core.run_batch(self._walk.fetch())
+            await self._group._core.run_batch(self._binding.apply(self._walk.fetch()))
+        self._binding.check(self._group._core)
         return self._group._found(found)

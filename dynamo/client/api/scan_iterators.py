@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from dynamo.client.calls.results import Entry
 from dynamo.client.calls.scan import Walk
 from dynamo.client.errors import WrongType
+from dynamo.client.protocol.binding import Binding
 
 if TYPE_CHECKING:
     from dynamo.client.calls.operations import Operations
@@ -18,11 +19,12 @@ T = TypeVar("T")
 class _Scan(Generic[T]):
     """The position and status properties shared by both iterators."""
 
-    __slots__ = ("_bucket", "_over", "_walk")
+    __slots__ = ("_binding", "_bucket", "_over", "_walk")
 
     def __init__(self, bucket: Operations[T], walk: Walk) -> None:
         self._bucket = bucket
         self._walk = walk
+        self._binding = Binding("scan")
         self._over = False
 
     def __repr__(self) -> str:
@@ -73,8 +75,9 @@ class Scan(_Scan[T]):
         while found is None:
             if self._over or self._walk.complete:
                 raise StopIteration
-            self._bucket._core.run_batch(self._walk.fetch())
+            self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
             found = self._walk.take()
+        self._binding.check(self._bucket._core)
         return self._bucket._found(found)
 
     def close(self) -> None:
@@ -106,8 +109,9 @@ class AsyncScan(_Scan[T]):
         while found is None:
             if self._over or self._walk.complete:
                 raise StopAsyncIteration
-            await self._bucket._core.run_batch(self._walk.fetch())
+            await self._bucket._core.run_batch(self._binding.apply(self._walk.fetch()))
             found = self._walk.take()
+        self._binding.check(self._bucket._core)
         return self._bucket._found(found)
 
     async def aclose(self) -> None:

@@ -12,6 +12,7 @@ from dynamo.client.calls.results import Entry
 from dynamo.client.calls.view import Key
 from dynamo.client.errors import ClientClosed, ConfigurationError, DeadlineExceeded, WrongType
 from dynamo.client.options import Level, Seconds, as_seconds, level, seconds_ms
+from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.waits import BUSY_REQUESTS
 
@@ -37,7 +38,7 @@ def _is_busy(bucket: Operations[Any]) -> bool:
 class _Watch(Generic[T]):
     """The argument checks and delivery logic shared by both iterators."""
 
-    __slots__ = ("_after", "_bucket", "_busy", "_thread", "_watcher")
+    __slots__ = ("_after", "_binding", "_bucket", "_busy", "_thread", "_watcher")
 
     def __init__(
         self,
@@ -62,6 +63,7 @@ class _Watch(Generic[T]):
             level("r", r)
         retry_ms = _duration_ms("retry_for", retry_for)
         self._bucket = bucket
+        self._binding = Binding("watch")
         self._after = after.etag if isinstance(after, Entry) else after
         self._busy = threading.Lock()
         self._thread = 0  # the last one that waited
@@ -96,8 +98,9 @@ class _Watch(Generic[T]):
         until_ms = None if timeout is None else now_ms + _duration_ms("timeout", timeout)
         limited = block_ms < min(until_ms or block_ms + 1, now_ms + 1000 * _YEAR_S)
         while not watcher.closed:
+            self._binding.check(bucket._core)
             if not watcher.ready:
-                yield watcher.fetch(block_ms if limited else until_ms)
+                yield self._binding.apply(watcher.fetch(block_ms if limited else until_ms))
             if watcher.closed or not watcher.ready:
                 break
             after, self._after = self._after, None

@@ -11,6 +11,9 @@ Nodes need no support for this. A context holds the key's version vector, which 
 but not forge, so the client can detect a stale response. It then retries, with all replicas if they
 are reachable, and raises StaleRead at the deadline (see `freshness`).
 
+A session belongs to the ring that it first used (see `binding`). Its token records that ring as a
+key that starts with `RING_PREFIX`, which releases up to 0.4.0 keep without interpreting it.
+
 Scans are not covered. Concurrent calls on one key each see only the calls that finished before they
 started.
 
@@ -31,6 +34,7 @@ from dynamo.client.causality.context import from_text, to_text
 from dynamo.client.causality.memory import Memory, moment
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import freed_in_children
+from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
@@ -38,6 +42,8 @@ from dynamo.core.values.dvv import Context as Versions
 
 TOKEN_VERSION = 2  # a context's is 1
 KEYS_MAX = 1_000
+RING_PREFIX = b"\xff"  # no full key starts with it; followed by the cluster tag and the ring name
+TAG_BYTES = 8
 
 _Held = list[tuple[bytes, bytes, Versions]]  # full key, context or b"", versions beyond it
 
@@ -81,10 +87,11 @@ class Session:
 class Floors(Memory):
     """A session's contexts, and for each key the minimum version that a read must return."""
 
-    __slots__ = ("floors",)
+    __slots__ = ("binding", "floors")
 
     def __init__(self, limit: int) -> None:
         super().__init__(limit, freed_in_children(threading.RLock()))
+        self.binding = Binding("Session")
         self.floors: dict[bytes, Versions] = {}  # least recently raised first
 
     def read(
@@ -140,11 +147,16 @@ class Floors(Memory):
             known = peek(context)
             beyond = {actor: n for actor, n in floor.items() if known.get(actor, 0) < n}
             held.append((key, context, beyond))
-        return held
+        rings = list(self.binding.tags.items())
+        return held + [(RING_PREFIX + tag + name.encode(), b"", {}) for name, tag in rings]
 
     def hold(self, held: _Held) -> None:
         """Import the result of `held`."""
         for key, context, beyond in held:
+            if key.startswith(RING_PREFIX):
+                ring = key.removeprefix(RING_PREFIX)
+                self.binding.tags[ring[TAG_BYTES:].decode(errors="replace")] = ring[:TAG_BYTES]
+                continue
             if context:
                 self.read(key, moment(), context)
             self._raise(key, beyond)

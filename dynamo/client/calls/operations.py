@@ -11,12 +11,12 @@ The most specific merge function applies: the call's, then the bucket's, then th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import cache, partial
 from typing import Any, TypeVar
 
 from dynamo.client import merge as merges
-from dynamo.client.calls import writing
+from dynamo.client.calls import clearing, conditional, writing
 from dynamo.client.calls.answers import Identical, answered, left_ms
 from dynamo.client.calls.batch import (
     BATCH_BYTES,
@@ -39,12 +39,14 @@ from dynamo.client.errors import (
     ConflictError,
     DynamoError,
     KeyMissing,
+    PreconditionFailed,
     WrongType,
 )
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Seconds, level, seconds_ms
+from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.outcomes import shown_group, shown_key
+from dynamo.client.protocol.outcomes import OLD_READ, shown_group, shown_key
 from dynamo.core.base import messages as m
 
 T = TypeVar("T")
@@ -350,6 +352,30 @@ class Operations(View[T]):
         tail = self._put_tail(w, pw, sloppy, durable, None, m.DELETE)
         return writing.put(self, key, full, None, b"", context, tail, self._until(timeout))
 
+    def _replace(
+        self,
+        key: Key,
+        payload: bytes,
+        match: conditional.Match,
+        context: Context | Auto | None,
+        tail: writing.Tail,
+        timeout: Seconds | None,
+    ) -> Flow[Written]:
+        """A put or delete with `if_match`."""
+        try:
+            return (
+                yield from conditional.replace(self, key, payload, match, context, tail, timeout)
+            )
+        except PreconditionFailed as error:
+            if self._has_switched():
+                error.hint = OLD_READ
+            raise
+
+    def _has_switched(self) -> bool:
+        """Whether this client has ever switched to a recreated ring."""
+        engine = self._core.engine  # a fake client has none
+        return engine is not None and engine.switches > 0
+
     def _modify(
         self,
         key: Key,
@@ -377,6 +403,26 @@ class Operations(View[T]):
 
     # --- many ---------------------------------------------------------------------------------
 
+    def _batch(
+        self,
+        flows: Iterable[tuple[Key, Flow[Any]]],
+        raise_on_error: bool,
+        progress: Progress | None,
+    ) -> BatchFlow:
+        """Run one flow per key. If the client switches rings, all remaining keys fail."""
+        flow = batch(flows, raise_on_error, self._options, progress)
+        return Binding("batch").apply(flow, interrupt=False)
+
+    def _delete_all(
+        self, prefix: Key, rate: float | None, progress: Progress | None
+    ) -> Generator[list[Op], list[Op], int]:
+        return Binding("delete_all").apply(clearing.delete_all(self, prefix, rate, progress))
+
+    def _wait_converged(
+        self, timeout: Seconds, bucket: str | None
+    ) -> Generator[list[Op], list[Op], Any]:
+        return Binding("wait_converged").apply(self._converging(timeout, bucket).wait())
+
     def _get_many(
         self,
         keys: Iterable[Key],
@@ -392,7 +438,7 @@ class Operations(View[T]):
             raise WrongType("get_many takes an iterable of keys; for one key, use get")
         unique = dict.fromkeys(keys)
         flows = ((k, self._get(k, MISSING, r, pr, sloppy, timeout, merge)) for k in unique)
-        return batch(flows, raise_on_error, self._options, progress)
+        return self._batch(flows, raise_on_error, progress)
 
     def _put_many(
         self,
@@ -429,7 +475,7 @@ class Operations(View[T]):
                 return failing(error)
 
         flows = ((key, put(key, value)) for key, value in items.items())
-        return batch(flows, raise_on_error, self._options, progress)
+        return self._batch(flows, raise_on_error, progress)
 
     def _delete_many(
         self,
@@ -444,7 +490,7 @@ class Operations(View[T]):
             raise WrongType("delete_many takes an iterable of keys; for one key, use delete")
         options = AUTO, w, None, None, durable, timeout
         flows = ((k, later(partial(self._delete, k, *options))) for k in dict.fromkeys(keys))
-        return batch(flows, raise_on_error, self._options, progress)
+        return self._batch(flows, raise_on_error, progress)
 
 
 def refuse_scan(what: str, grouped: bool) -> DynamoError:

@@ -24,6 +24,7 @@ from dynamo.client.errors import (
 )
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, bucket_name, for_view, seconds_ms
+from dynamo.client.protocol.binding import BoundCore
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
@@ -79,10 +80,15 @@ class View(Generic[T]):
         if not isinstance(session, Session):
             raise WrongType(f"with_session takes a dynamo.Session, not {type(session).__name__}")
         view = self._derived(self._options, self._coder, self._merge, self.name)
-        view._session = session.memory
+        view._join(session)
         if session.memory.archive is None:
             session.memory.archive = self._core.callers.common.archive
         return view
+
+    def _join(self, session: Session) -> None:
+        """Make all calls of this view part of a session."""
+        self._session = session.memory
+        self._core = BoundCore(self._core, session.memory.binding)
 
     def _derived(self, options: Options, coder: Coder, merge: Merge | None, name: str) -> Any:
         view = self._view()(self._core, options, coder, merge, name)

@@ -25,7 +25,7 @@ from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
 from dynamo.client.drivers.thread_driver import end, loosely
-from dynamo.client.drivers.wires import Discover, Wires, read_key
+from dynamo.client.drivers.wires import Discover, Wires, key_path, read_key
 from dynamo.client.errors import ClientClosed, ClientForked, ConfigurationError
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -61,6 +61,7 @@ class AsyncCore:
         self.created_at = origin.creation_line()  # "": no unclosed warning
         self._options = options
         self._key = key
+        self._key_file = key_path(options.key)
         self._discover: Discover | None = None
         self._move_in()
         origin.told_of_forks(self)
@@ -78,11 +79,13 @@ class AsyncCore:
             max_in_flight=options.max_in_flight,
             max_queued_bytes=options.max_queued_bytes,
             figures=self.figures,
+            switch_ring=options.switch_ring,
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self.callers.loop = None
         self._thread = 0  # id of the thread that runs the loop
-        self._wires = Wires(self.engine, loosely(self._opened), loosely(self._closing), self._key)
+        opened, closing = loosely(self._opened), loosely(self._closing)
+        self._wires = Wires(self.engine, opened, closing, self._key, self._key_file)
         self._wires.discover = self._discover
         self._flushing = False
         self._scheduled_ms = NEVER_MS  # when the pending flush was scheduled

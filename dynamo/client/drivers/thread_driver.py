@@ -40,7 +40,7 @@ from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.wires import Discover, Wires, read_key
+from dynamo.client.drivers.wires import Discover, Wires, key_path, read_key
 from dynamo.client.errors import ClientClosed, DeadlineExceeded
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -74,6 +74,7 @@ class Core:
     def __init__(self, options: Options, parent: Core | None = None) -> None:
         """`parent` is the core whose reentrant calls this one serves."""
         self._key: ClientKey | None = parent._key if parent else read_key(options.key)
+        self._key_file: str = parent._key_file if parent else key_path(options.key)
         self.callers = Callers()
         self.ident = os.urandom(16)  # preserved across forks
         self.created_at = "" if parent else origin.creation_line()  # "": no unclosed warning
@@ -85,12 +86,12 @@ class Core:
         self._calling: dict[int, None] = {}  # threads that are inside an exchange
         self._spare: Core | None = None
         self._close_pending = False
-        self._move_in()
+        self._move_in(parent.engine if parent else None)
         origin.told_of_forks(self)
         self.closed = False  # set last, so `__del__` skips a partly built core
 
-    def _move_in(self) -> None:
-        """Create the per-process state."""
+    def _move_in(self, previous: Engine | None = None) -> None:
+        """Create the per-process state. Without `previous`, any ring is accepted."""
         origin.Lineage.notice()
         forks = origin.Lineage.forks
         self.figures = Figures()
@@ -103,7 +104,7 @@ class Core:
         self._bell, self._ear = socket.socketpair()
         self._bell.setblocking(False)
         self._ear.setblocking(False)
-        self._begin()
+        self._begin(previous)
         self._forks = forks  # set last: other threads take it to mean the state is ready
 
     def _arrive(self) -> None:
@@ -125,20 +126,27 @@ class Core:
             with suppress(OSError):
                 copy.close()
 
-    def _begin(self) -> None:
+    def _begin(self, previous: Engine | None) -> None:
         """Create an engine, its sockets and their selector."""
         options = self._options
-        self.engine = Engine(
-            self._seeds,
+        engine = Engine(
+            options.seeds,
             random.Random(os.urandom(32)),
             via=options.via,
             max_in_flight=options.max_in_flight,
             max_queued_bytes=options.max_queued_bytes,
             figures=self.figures,
+            switch_ring=options.switch_ring,
         )
+        if ":" not in options.via:
+            engine.add_seeds(self._seeds)
+        if previous is not None:
+            engine.ring_id = previous.ring_id
+        self.engine = engine
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._ear, selectors.EVENT_READ, "")
-        self._wires = Wires(self.engine, loosely(self._opened), loosely(self._closing), self._key)
+        opened, closing = loosely(self._opened), loosely(self._closing)
+        self._wires = Wires(engine, opened, closing, self._key, self._key_file)
         self._wires.discover = self._discover
 
     def discover_with(self, discover: Discover) -> None:
@@ -367,7 +375,7 @@ class Core:
             return
         old = self._wires
         self._seeds = self._addresses()
-        self._begin()
+        self._begin(self.engine)
         old.drop()
         self._ring_bell()  # for the leader, if there is one
         for waiter in list(self._sleepers):

@@ -25,6 +25,8 @@ ZeroMQ behaviour that shapes this module:
     growing intervals while connected.
   * After a node rejects the access key, the socket never reconnects. A monitor reports this, the
     socket is closed after a pause, and the next request opens a new one.
+  * A handshake with a recreated ring fails without a reason, because the ring's public key differs.
+    The access key file is therefore reread while no node is connected.
 """
 
 from __future__ import annotations
@@ -95,6 +97,11 @@ def read_key(path: str) -> ClientKey | None:
         raise ConfigurationError(str(error)) from None
 
 
+def key_path(path: str) -> str:
+    """Return a path of the access key file that stays valid if the working directory changes."""
+    return str(Path(path).expanduser().absolute()) if path else ""
+
+
 class Wires:
     """The sockets of one client. `opened` and `closing` tell the driver about descriptors."""
 
@@ -104,11 +111,14 @@ class Wires:
         opened: Callable[[str, int], None],
         closing: Callable[[int], None],
         key: ClientKey | None = None,
+        key_file: str = "",
     ) -> None:
         self.engine = engine
         self.discover: Discover | None = None
         self._discover_ms = 0
         self._key = key
+        self._key_file = key_file
+        self._switches = 0  # those of the engine's that have been logged
         self._monitors: dict[str, zmq.Socket[bytes]] = {}  # only with an access key
         self._denied: dict[str, int] = {}  # address -> when it rejected the key
         self._places: dict[str, str] = {}  # host name -> resolved address, or "" if pending
@@ -132,7 +142,8 @@ class Wires:
             for address, messages in frames:
                 try:
                     socket = self._sockets.get(address) or self._open(address)
-                    socket.send(engine.frame(now, messages), _DONTWAIT)
+                    for frame in engine.frames(now, address, messages):
+                        socket.send(frame, _DONTWAIT)
                 except zmq.ZMQError as error:
                     # Besides a missing connection, the process may be out of descriptors. Raising
                     # from an event loop callback would not fail the call, so tell the engine.
@@ -143,6 +154,9 @@ class Wires:
             for address in dict(frames):
                 while self.arrived(address):
                     pass  # drain it: the descriptor is edge-triggered
+        if engine.switches != self._switches:
+            self._switches = engine.switches
+            log.warning("the ring %r was recreated: switching to the new ring", engine.ring_id.name)
         if engine.ring is not self._ring:
             self._follow_ring()
         if self._leaving:
@@ -242,10 +256,19 @@ class Wires:
         until = now - RENEW_MS
         lost = [a for a, since in self._down.items() if since <= until]
         lost += [a for a in self.engine.silent(until) if self._up.get(a, now) <= until]
+        if not self._up and self._reread_key():
+            lost = list(self._sockets)
         for address in lost:
             self._replace(now, address)
         for address in list(self._places):
             self._look_again(now, address)
+
+    def _reread_key(self) -> bool:
+        """Adopt the key in the access key file, and return whether it has changed."""
+        before = self._key
+        with suppress(ConfigurationError):  # the file may be missing while it is replaced
+            self._key = read_key(self._key_file) or before
+        return self._key != before
 
     def _replace(self, now: int, address: str) -> None:
         if address in self._up:

@@ -18,7 +18,8 @@ Routing. An operation goes to the first healthy replica in its key's preference 
 other replicas, then to any node. If one node is first in every list, reads are spread over all
 replicas instead (but see `recent_writes`). Quorum reads go to several replicas at once (see
 `direct_reads`). A node that has left the ring gets no new requests, and is forgotten when no
-response from it is outstanding (`let_go`).
+response from it is outstanding (`let_go`). Nodes of another ring are avoided. If they have replaced
+the whole ring, all operations fail and the engine starts again with theirs (see `other_rings`).
 
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
@@ -41,6 +42,7 @@ from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.figures import ANSWER_BITS, Figures
 from dynamo.client.protocol.finder import REFRESH_MS, Finder
 from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Op
+from dynamo.client.protocol.other_rings import OtherRings, RingId
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.queues import Queues
 from dynamo.client.protocol.recent_writes import RecentWrites
@@ -69,10 +71,12 @@ class Engine:
         max_in_flight: int = 10_000,
         max_queued_bytes: int = 64 << 20,
         figures: Figures | None = None,
+        switch_ring: bool = True,
     ) -> None:
         self.id = f"c{rng.getrandbits(64):016x}"
         self.ring: Ring | None = None
-        self.tag = NO_TAG
+        self.ring_id = RingId("", NO_TAG)
+        self.switches = 0  # how often it has switched to a recreated ring
         self.completed: list[Op] = []
         self.in_flight = 0
         self.queued_bytes = 0
@@ -86,6 +90,7 @@ class Engine:
         self._outbox = Outbox()
         self._finder = Finder(seeds, via, self._outbox)
         self._nodes = self._finder.nodes
+        self._others = OtherRings([seed.address for seed in self._finder.seeds], switch_ring)
         self._ops: dict[Op, None] = {}
         self._parked: dict[Op, None] = {}  # until the ring is known
         self._put_ids = rng.getrandbits(64) << 64
@@ -100,6 +105,11 @@ class Engine:
         self._written = RecentWrites()
         self._admitted: list[Op] = []  # released from their key's queue, and being sent
 
+    @property
+    def tag(self) -> bytes:
+        """The cluster tag of this client's ring, or `NO_TAG` until it is known."""
+        return self.ring_id.tag
+
     # --- requests in --------------------------------------------------------------------------
 
     def submit(self, now_ms: int, op: Op) -> None:
@@ -107,7 +117,8 @@ class Engine:
         op.started_ms = now_ms
         self._ops[op] = None
         if op.kind is m.Wait:
-            self._waits.route(now_ms, op)
+            if not self._is_excluded(now_ms, op):
+                self._waits.route(now_ms, op)
             return
         self.in_flight += 1
         self.queued_bytes += op.size
@@ -149,10 +160,14 @@ class Engine:
 
     def fail_all(self, now_ms: int, error: Callable[[], DynamoError]) -> None:
         """Fail every operation in flight, for example when the client is closed."""
-        for op in list(self._ops):
-            failure = error()
-            failure.maybe_applied = op.maybe_applied
-            self.end(now_ms, op, error=failure)
+        self._fail_each(now_ms, list(self._ops), lambda op: error())
+
+    def _fail_each(self, now_ms: int, ops: list[Op], error: Callable[[Op], DynamoError]) -> None:
+        for op in ops:
+            if not op.done:  # ending one operation can end the next in its key's queue
+                failure = error(op)
+                failure.maybe_applied = op.maybe_applied
+                self.end(now_ms, op, error=failure)
 
     def take_completed(self) -> list[Op]:
         """The operations that have finished since the last call, in order."""
@@ -172,7 +187,21 @@ class Engine:
 
     def frame(self, now_ms: int, messages: list[Message]) -> bytes:
         """Encode one batch from `outgoing`."""
-        return frames.encode_frame(self.tag, self.id, 0, now_ms, messages)
+        return frames.encode_frame(self.ring_id.tag, self.id, 0, now_ms, messages)
+
+    def frames(self, now_ms: int, address: str, messages: list[Any]) -> list[bytes]:
+        """Like `frame`, but a probe has no tag if it is alone or its node is avoided.
+
+        Nodes up to 0.4.0 respond to nothing else if they belong to another ring.
+        """
+        node = self._nodes.get(address)
+        is_probe = len(messages) == 1 and type(messages[0]) is m.Ring
+        if node is None or not (node.avoided or is_probe):
+            return [self.frame(now_ms, messages)]
+        probes = [message for message in messages if message.req == node.probe_req]
+        others = [message for message in messages if message.req != node.probe_req]
+        parts = (self.tag, others), (NO_TAG, probes)
+        return [frames.encode_frame(tag, self.id, 0, now_ms, part) for tag, part in parts if part]
 
     def unsent(
         self, now_ms: int, address: str, messages: list[Any], why: str = "", gone: bool = False
@@ -213,11 +242,8 @@ class Engine:
         node = self._nodes.get(address)
         if node is None:
             return
-        tag = b"" if self.ring is None else self.tag
         try:
-            sender, _, _, messages = frames.decode_frame(frame, tag, m.TO_CLIENT)
-            if self.ring is None and any(isinstance(message, m.RingIs) for message in messages):
-                tag = frames.frame_tag(frame)
+            tag, sender, messages = self._decode(frame)
         except Malformed as error:
             self.stats["malformed"] += 1
             node.note = f"invalid response: {error}"
@@ -226,11 +252,39 @@ class Engine:
             node.name = sender
         self.handle(now_ms, address, messages, tag)
 
+    def _decode(self, frame: bytes) -> tuple[bytes, str, list[Any]]:
+        """Return a frame's tag, sender and messages. Another ring may only say which it is."""
+        tag = self.ring_id.tag
+        try:
+            sender, _, _, messages = frames.decode_frame(frame, tag, m.TO_CLIENT)
+        except Malformed as error:
+            if error.reason != "cluster":
+                raise
+            sender, _, _, messages = frames.decode_frame(frame, b"", m.TO_CLIENT)
+            if tag != NO_TAG and not any(type(x) in (m.RingIs, m.OtherRing) for x in messages):
+                raise
+            tag = frames.frame_tag(frame)
+        return tag, sender, messages
+
     def handle(self, now_ms: int, address: str, messages: Iterable[Any], tag: bytes = b"") -> None:
         """Process a node's decoded responses. `tag` is pinned when the ring is first learned."""
         node = self._nodes.get(address)
         if node is None:
             return
+        own, messages = self.ring_id.tag, list(messages)
+        if messages and type(notice := messages[0]) is m.OtherRing:
+            if notice.tag != own:  # otherwise it rejects a request from before a switch
+                ring = RingId(notice.cluster, notice.tag)
+                self._from_other_ring(now_ms, node, ring, messages[1:] if tag == own else [])
+        elif tag != own and tag and own != NO_TAG:
+            if rings := [message for message in messages if type(message) is m.RingIs]:
+                self._from_other_ring(now_ms, node, RingId(rings[-1].cluster, tag), rings)
+        else:
+            if self._others.reports:
+                self._others.own_ring_responded(now_ms, node)
+            self._responses(now_ms, node, messages, tag)
+
+    def _responses(self, now_ms: int, node: Node, messages: list[Any], tag: bytes) -> None:
         node.answered(now_ms)
         for message in messages:
             item = node.waiting.pop(message.req, None)
@@ -269,6 +323,11 @@ class Engine:
             op.failure = (node, failed)
         if failed.maybe_applied:
             op.uncertain = True
+        if failed.code == m.BAD_CONTEXT and _is_overwrite(op):
+            op.context, op.failure = b"", None  # from before a switch; it only saves a round trip
+            op.asked.remove(node)
+            self.route(now_ms, op)
+            return
         if failed.code not in outcomes.RETRIED:
             self.end(now_ms, op, error=outcomes.refused(op, node, failed, now_ms))
             return
@@ -299,6 +358,64 @@ class Engine:
         """Whether to skip a retry because the retry budget is exhausted."""
         self.stats["retries_spared"] += (spared := not self._retries.spend())
         return spared
+
+    # --- other rings --------------------------------------------------------------------------
+
+    def _from_other_ring(self, now_ms: int, node: Node, ring: RingId, responses: list[Any]) -> None:
+        """Avoid a node of another ring, and switch rings or fail if the client's own is gone."""
+        others = self._others
+        others.report(now_ms, node, ring)
+        node.outside(now_ms)
+        self._responses(now_ms, node, [x for x in responses if type(x) is m.Failed], b"")
+        everyone = self._finder.everyone()
+        is_due = others.start_round(now_ms)
+        is_gone = others.is_gone(now_ms, [each.address for each in everyone])
+        obstacle = others.obstacle(now_ms, self.ring_id.name)
+        rings = others.rings(now_ms)
+        if is_gone and not obstacle:
+            self._switch(now_ms, rings[others.seeds[0]])
+            return
+        if is_due:
+            for each in everyone:
+                self._finder.probe(now_ms, each)
+        if is_gone:
+            # A later request may still be rejected, which would show that it had no effect.
+            req = max((response.req for response in responses), default=0)
+            ops = [op for op in self._ops if all(x.node is node and x.req < req for x in op.open)]
+            self._fail_each(
+                now_ms, ops, lambda op: outcomes.wrong_ring(op, now_ms, rings, obstacle)
+            )
+
+    def _switch(self, now_ms: int, ring: RingId) -> None:
+        self._fail_each(now_ms, list(self._ops), lambda op: outcomes.switched(op, now_ms, ring))
+        self.ring, self.ring_id = None, ring
+        self.switches += 1
+        self._others = OtherRings(self._others.seeds, switches=True)
+        self._finder.reset()
+        self._finder.start(now_ms)
+
+    def _is_excluded(self, now_ms: int, op: Op) -> bool:
+        """Fail an operation that is bound to another ring, and return whether it was."""
+        if op.binding is None or (error := op.binding.error(self.ring_id)) is None:
+            return False
+        self.end(now_ms, op, error=error)
+        return True
+
+    def _with_other_rings(self, now_ms: int, op: Op, error: DynamoError) -> DynamoError:
+        """Adapt the error of an expired operation if nodes of another ring may have caused it."""
+        others, rings = self._others, self._others.rings(now_ms)
+        if not rings:
+            return error
+        if not others.own_ring_responds(op.started_ms):
+            obstacle = others.obstacle(now_ms, self.ring_id.name)
+            waiting = "it is still checking whether a node of its ring responds"
+            error = outcomes.wrong_ring(op, now_ms, rings, obstacle or waiting)
+            error.retryable = not obstacle
+            return error
+        if self._via and op.home in rings:
+            return outcomes.wrong_ring(op, now_ms, rings, "a node of its ring still responds")
+        error.hint = ". ".join(filter(None, (outcomes.in_other_rings(rings), error.hint)))
+        return error
 
     # --- connections --------------------------------------------------------------------------
 
@@ -443,7 +560,7 @@ class Engine:
         if op.pin or self._via:
             nodes = [node for node in self._nodes.values() if node.note != "not tried"]
         why = outcomes.expired(op, now_ms, self.ring, nodes, self._finder.guide(op.started_ms))
-        self.end(now_ms, op, error=why)
+        self.end(now_ms, op, error=self._with_other_rings(now_ms, op, why))
 
     def end(
         self, now_ms: int, op: Op, answer: Message | None = None, error: DynamoError | None = None
@@ -455,6 +572,8 @@ class Engine:
             # Following a rejected put would send even more requests to an overloaded primary.
             if answer is not None or op.uncertain:
                 self._written.add(op.key, now_ms)
+        if op.binding is not None and answer is not None:
+            op.binding.bind(self.ring_id)
         op.done = True
         op.answer = answer
         op.error = error
@@ -537,6 +656,8 @@ class Engine:
         """Check the operation against the ring's limits and find its partition."""
         ring = self.ring
         assert ring is not None, "operations wait until the ring is known"
+        if op.binding is not None and self._is_excluded(now_ms, op):
+            return False
         if not op.key:
             op.arc = 0
             return True
@@ -588,8 +709,8 @@ class Engine:
         except Malformed:
             self.stats["malformed"] += 1
             return
-        if self.ring is None and tag:
-            self.tag = tag
+        if self.ring is None and isinstance(message, m.RingIs):
+            self.ring_id = RingId(message.cluster, tag or self.tag)
         self.ring = self._finder.ring
         parked, self._parked = self._parked, {}
         for op in parked:
@@ -598,3 +719,8 @@ class Engine:
             for op in list(node.resting):
                 self.route(now_ms, op)  # do not wait for a node that has left
             self.let_go(node.address)
+
+
+def _is_overwrite(op: Op) -> bool:
+    """Whether this is a put that has a context although its caller has not read the key."""
+    return op.mode == m.AUTO and bool(op.context) and not op.flags & m.IF_SAME

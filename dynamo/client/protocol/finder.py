@@ -134,6 +134,19 @@ class Finder:
             if busy is not inturn:
                 self.probe(now_ms, busy)
 
+    def everyone(self) -> list[Node]:
+        """The seeds and all members, including those that `via` excludes."""
+        members = () if self.ring is None else self.ring.nodes
+        known = [self.nodes.setdefault(node.address, node) for node in members]
+        return list(dict.fromkeys((*self.seeds, *known)))
+
+    def reset(self) -> None:
+        """Forget the ring, so that the seeds are asked again."""
+        self.ring = self._heard = None
+        self.due_ms = NEVER_MS
+        for node in self.nodes.values():
+            node.reset()
+
     def guide(self, since_ms: int) -> Node | None:
         """A seed that has responded since then and listed nodes, none of which was reached."""
         if self.ring is None or self._via or any(node.reached for node in self.ring.nodes):

@@ -22,6 +22,7 @@ from dynamo.core.base.messages import Message
 
 if TYPE_CHECKING:
     from dynamo.client.errors import DynamoError
+    from dynamo.client.protocol.binding import Binding
     from dynamo.client.protocol.queues import Place
     from dynamo.client.protocol.routing import Node, Ring
 
@@ -67,6 +68,7 @@ class Op:
         "arc",
         "asked",
         "asked_ms",
+        "binding",
         "context",
         "coordinator",
         "deadline_ms",
@@ -151,6 +153,7 @@ class Op:
         self.whole: m.GetOk | None = None
         self.notes: list[tuple[int, str, str]] | None = None  # if its caller asked for a trace
         self.place: Place | None = None  # its call's place in the key's queue
+        self.binding: Binding | None = None  # restricts it to one ring
         self.waiter: Any = None  # the driver's
         self.slot: Any = None  # the flow's
 

@@ -6,7 +6,7 @@ with an error that promises that nothing was done.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from dynamo.client import errors
@@ -16,6 +16,7 @@ from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
     from dynamo.client.protocol.op import Op
+    from dynamo.client.protocol.other_rings import RingId
     from dynamo.client.protocol.routing import Node, Ring
 
 _FINAL: dict[int, type[errors.OperationError]] = {
@@ -37,7 +38,11 @@ RETRIED = frozenset((m.TIMED_OUT, *_NOTHING_DONE))
 # These describe the node rather than the request, so another node is asked instead.
 ELSEWHERE = frozenset((m.NOT_READY, m.NOT_A_MEMBER))
 _NO_GROUPS = "not a full key"  # how releases before 0.4.0 reject a grouped key
+HANDSHAKE_FAILED = "the port is open, but the handshake failed"  # prefix of a connection failure
 NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
+OLD_READ = (
+    "If the ring was recreated, a read made before then is of another ring: read the key again"
+)
 STALLED_MS_MIN = 200  # shorter delays are ordinary scheduling noise
 
 
@@ -138,6 +143,8 @@ def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoE
     facts.update(required=failed.required, received=failed.received)
     facts.update(coordinator=node.name, asked=len(failed.acked) + len(failed.silent))
     kind = _FINAL.get(code)
+    if code == m.BAD_CONTEXT:
+        facts["hint"] = OLD_READ
     if kind is not None:
         return kind(f"{_subject(op)} was refused by {node.name}: {text}", **facts)
     kind = _NOTHING_DONE.get(code)
@@ -215,6 +222,11 @@ def unreachable(
         )
     elif any(node.cause.startswith(NO_SOCKET) for node in nodes):
         hint = "This process could not open a socket. Check the address and `ulimit -n`"
+    elif any(node.reached and node.cause.startswith(HANDSHAKE_FAILED) for node in nodes):
+        hint = (
+            "If the ring was recreated, this client needs an access key of the new ring: replace "
+            "its key file, which it rereads. Otherwise, check that the nodes are running"
+        )
     elif nodes and all(node.unknown for node in nodes):
         hint = (
             "Check the host names, and that their machines or containers are running. "
@@ -223,6 +235,38 @@ def unreachable(
     return errors.ConnectionFailed(
         f"no node could be reached in {now_ms - op.started_ms:,} ms ({listed})", seeds, hint=hint
     )
+
+
+def in_other_rings(rings: Mapping[str, RingId]) -> str:
+    """Say that the nodes at these addresses belong to another ring."""
+    return (
+        f"{', '.join(sorted(rings))} {'belongs' if len(rings) == 1 else 'belong'} to another ring"
+    )
+
+
+def wrong_ring(op: Op, now_ms: int, rings: Mapping[str, RingId], obstacle: str) -> errors.WrongRing:
+    """The error for an operation that reached only `rings`, to which the client did not switch."""
+    return errors.WrongRing(
+        f"{_subject(op)} failed: {in_other_rings(rings)}, so this client's ring may have been "
+        f"recreated. The client has not switched, because {obstacle}",
+        hint="Check the addresses. To use the other ring, connect again",
+        **_facts(op, now_ms),
+    )
+
+
+def switched(op: Op, now_ms: int, ring: RingId) -> errors.WrongRing:
+    """The error for an operation that was in flight when the client switched to `ring`."""
+    facts = _facts(op, now_ms)
+    if op.binding is not None and (error := op.binding.error(ring, **facts)):
+        return error
+    error = errors.WrongRing(
+        f"{_subject(op)} was meant for another ring: {ring.name!r} has been recreated, and the "
+        "client has now switched to the new ring",
+        hint="Try again, and first repeat any read that the call depends on",
+        **facts,
+    )
+    error.retryable = True
+    return error
 
 
 def tells_more(failed: m.Failed, known: tuple[Node, m.Failed] | None) -> bool:

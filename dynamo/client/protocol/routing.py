@@ -127,6 +127,13 @@ class Node:
         self.avoided = False
         self.denied = False
 
+    def reset(self) -> None:
+        """Forget the requests and the health of the node that had this address before."""
+        self.waiting.clear()
+        self.outbox.clear()
+        self.outside_ms, self.silent_ms = 0, -1
+        self.alive()
+
     def refused(self, now_ms: int, why: str = "", unknown: bool = False) -> bool:
         """Record a failed send. Return True if the first connection may still be in progress."""
         self.cause = why or self.cause

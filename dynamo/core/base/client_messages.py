@@ -309,9 +309,20 @@ class WaitOk(Answer, tag=25):
     version: int = 0  # as in `RingIs`
 
 
+class OtherRing(Answer, tag=26):
+    """The receiver's cluster tag is not this node's. It starts a frame, and `req` is 0.
+
+    The frame carries the receiver's tag and fails each request with NOT_A_MEMBER, so that clients
+    up to 0.4.0, which skip this message, also try another node and report the cause.
+    """
+
+    cluster: str
+    tag: bytes
+
+
 Kinds = frozenset[type[Message]]
 
 FROM_CLIENT: Kinds = frozenset((Put, Get, Ring, Status, Faults, Scan, Range, Change, Wait, Backup))
 TO_CLIENT: Kinds = frozenset(
-    (PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, WaitOk, Changed)
+    (PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, WaitOk, Changed, OtherRing)
 )

@@ -1,0 +1,96 @@
+"""Restricts a scan, watch, session or batch to the ring that first responded to it.
+
+Their state describes that ring's data, so they must not continue after the client has switched to a
+recreated ring. The engine fails their operations with WrongRing before it sends them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any, TypeVar
+
+from dynamo.client.errors import WrongRing
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.other_rings import RingId
+
+R = TypeVar("R")
+Step = TypeVar("Step", Op, list[Op])
+
+
+class Binding:
+    """The ring that `subject`, such as "scan", has used."""
+
+    __slots__ = ("_subject", "tags")
+
+    def __init__(self, subject: str) -> None:
+        self._subject = subject
+        self.tags: dict[str, bytes] = {}  # by ring name, since a session may use several clients
+
+    def bind(self, ring: RingId) -> None:
+        """Record that `ring` has responded."""
+        self.tags.setdefault(ring.name, ring.tag)
+
+    def error(self, ring: RingId, **facts: Any) -> WrongRing | None:
+        """The error for using `ring`, or None if that is allowed."""
+        if self.tags.get(ring.name, ring.tag) == ring.tag:
+            return None
+        return WrongRing(
+            f"this {self._subject} began on another ring: {ring.name!r} has been recreated since",
+            hint=f"Start a new {self._subject}",
+            **facts,
+        )
+
+    def check(self, core: Any) -> None:
+        """Raise WrongRing if the client with this core has switched rings."""
+        engine = core.engine  # a fake client has none
+        if engine is not None and (error := self.error(engine.ring_id)):
+            raise error
+
+    def apply(
+        self, flow: Generator[Step, Step, R], interrupt: bool = True
+    ) -> Generator[Step, Step, R]:
+        """Run a flow or a batch flow with this binding.
+
+        With `interrupt`, WrongRing is raised inside the flow, which might otherwise retry it.
+        """
+        try:
+            step = next(flow)
+            while True:
+                for op in _listed(step):
+                    op.binding = self
+                finished = yield step
+                error = _wrong_ring(_listed(finished)) if interrupt else None
+                step = flow.send(finished) if error is None else flow.throw(error)
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+
+
+def _listed(step: Op | list[Op]) -> list[Op]:
+    return step if isinstance(step, list) else [step]
+
+
+def _wrong_ring(ops: list[Op]) -> WrongRing | None:
+    errors = [op.error for op in ops if isinstance(op.error, WrongRing)]
+    return max(errors, key=lambda error: error.maybe_applied) if errors else None
+
+
+class BoundCore:
+    """A client's core that applies a binding to every call, for the views of a session."""
+
+    __slots__ = ("_binding", "core")
+
+    def __init__(self, core: Any, binding: Binding) -> None:
+        self.core: Any = core.core if isinstance(core, BoundCore) else core
+        self._binding = binding
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.core, name)
+
+    def run(self, flow: Generator[Op, Op, Any]) -> Any:
+        """Run a flow. The result is awaitable if the core's is."""
+        return self.core.run(self._binding.apply(flow))
+
+    def run_batch(self, flow: Generator[list[Op], list[Op], Any]) -> Any:
+        """Run a batch flow, which reports WrongRing like any other failure."""
+        return self.core.run_batch(self._binding.apply(flow, interrupt=False))

@@ -1,0 +1,102 @@
+"""Tracks nodes that belong to another ring, and decides whether the client's ring was recreated.
+
+A node of another ring rejects requests with OTHER_RING. Releases up to 0.4.0 drop them instead,
+but respond to a probe, which is sent without a cluster tag. Either response starts a round of
+probes to all seeds and members. The client switches to the other ring if
+
+  * every seed has responded as a node of that ring, which has the name of the client's ring, and
+  * every member has responded as a node of another ring, or has ignored all probes for `QUIET_MS`.
+
+Only responses start rounds, so this costs nothing while all nodes belong to the client's ring.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from dynamo.client.protocol.wheel import NEVER_MS
+
+if TYPE_CHECKING:
+    from dynamo.client.protocol.routing import Node
+
+ROUND_MS = 100  # the minimum time between rounds
+RECHECK_MS = 1_000  # no round starts this soon after a response from the client's ring
+QUIET_MS = 2_000  # several times the longest delay before a socket reconnects
+# A blocking client receives only during calls, so time alone does not show that a node is silent.
+ROUNDS_MIN = 3
+REPORT_MS = 5_000  # how long a response is trusted; longer than the interval between probes
+
+
+class RingId(NamedTuple):
+    """A ring's name, and the cluster tag that distinguishes it from other rings of that name."""
+
+    name: str
+    tag: bytes
+
+
+class OtherRings:
+    """The nodes that have recently responded as members of another ring."""
+
+    __slots__ = ("_first_ms", "_last_ms", "_own_ms", "_rounds", "reports", "seeds", "switches")
+
+    def __init__(self, seeds: list[str], switches: bool) -> None:
+        self.seeds = seeds  # as configured, without those that were discovered later
+        self.switches = switches
+        self.reports: dict[str, tuple[RingId, int]] = {}  # address -> its ring, and when it said so
+        self._own_ms = -NEVER_MS  # the last response from the client's ring
+        self._first_ms = NEVER_MS  # the first round since then
+        self._last_ms = -NEVER_MS
+        self._rounds = 0
+
+    def report(self, now_ms: int, node: Node, ring: RingId) -> None:
+        """Record a response from a node of another ring."""
+        self.reports = self._recent(now_ms)
+        if not self.reports:
+            self._rounds = 0  # a member may have returned while the client was idle
+        self.reports[node.address] = ring, now_ms
+
+    def own_ring_responded(self, now_ms: int, node: Node) -> None:
+        """Record a response from the client's ring. Needed only while there are `reports`."""
+        self.reports.pop(node.address, None)
+        self.reports = self._recent(now_ms)
+        self._own_ms, self._first_ms, self._rounds = now_ms, NEVER_MS, 0
+
+    def _recent(self, now_ms: int) -> dict[str, tuple[RingId, int]]:
+        return {at: report for at, report in self.reports.items() if now_ms - report[1] < REPORT_MS}
+
+    def rings(self, now_ms: int) -> dict[str, RingId]:
+        """The ring of each such node, by address."""
+        return {address: ring for address, (ring, _) in self._recent(now_ms).items()}
+
+    def own_ring_responds(self, since_ms: int) -> bool:
+        """Whether the client's ring has responded since then, or shortly before."""
+        return self._own_ms >= since_ms - QUIET_MS
+
+    def start_round(self, now_ms: int) -> bool:
+        """Count a round of probes and return True, if one is due."""
+        if now_ms < max(self._last_ms + ROUND_MS, self._own_ms + RECHECK_MS):
+            return False
+        self._first_ms = min(self._first_ms, now_ms)
+        self._rounds += 1
+        self._last_ms = now_ms
+        return True
+
+    def is_gone(self, now_ms: int, addresses: list[str]) -> bool:
+        """Whether the client's ring is at none of these addresses."""
+        rings = self.rings(now_ms)
+        if all(address in rings for address in addresses):
+            return True
+        return self._rounds >= ROUNDS_MIN and self._last_ms - self._first_ms >= QUIET_MS
+
+    def obstacle(self, now_ms: int, name: str) -> str:
+        """Why a client whose ring `name` is gone must not switch, or "" if it may."""
+        rings = self.rings(now_ms)
+        if not self.switches:
+            return "it is set not to (switch_ring=False), as are all commands"
+        if others := sorted({rings[at].name for at in self.seeds if at in rings} - {name}):
+            return f"the other ring is named {others[0]!r}"
+        if missing := [address for address in self.seeds if address not in rings]:
+            return f"not all of its seeds respond ({', '.join(missing)})"
+        if len({rings[address] for address in self.seeds}) > 1:
+            return "its seeds belong to different rings"
+        return ""
