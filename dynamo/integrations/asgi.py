@@ -6,7 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.batch import Flow
@@ -27,7 +27,10 @@ MAX_AGE = 14 * 86_400
 
 
 class Session(SessionDict):
-    """`request.session`: a dict of JSON values, with the additional method `regenerate`."""
+    """`request.session`: a dict of JSON values, with the additional method `regenerate`.
+
+    The calls that mark it as modified are the same as in Starlette.
+    """
 
     accessed = False
     modified = False
@@ -38,11 +41,42 @@ class Session(SessionDict):
 
     def mark_modified(self) -> None:
         """Save the session and renew its expiry, even if no field has changed."""
-        self.modified = True
+        self.accessed = self.modified = True
 
     def __setitem__(self, key: str, value: Any) -> None:
-        super().__setitem__(key, value)
         self.mark_modified()
+        super().__setitem__(key, value)
+
+    def __delitem__(self, key: str) -> None:
+        self.mark_modified()
+        super().__delitem__(key)
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
+        self.update(other)
+        return self
+
+    def update(self, /, *others: Any, **fields: Any) -> None:
+        self.mark_modified()
+        super().update(*others, **fields)
+
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def pop(self, key: str, *default: Any) -> Any:
+        if key in self:
+            self.mark_modified()
+        return super().pop(key, *default)
+
+    def popitem(self) -> tuple[str, Any]:
+        item = super().popitem()
+        self.mark_modified()
+        return item
+
+    def clear(self) -> None:
+        self.mark_modified()
+        super().clear()
 
 
 class SessionMiddleware:

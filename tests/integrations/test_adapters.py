@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from markupsafe import Markup
+from starlette.middleware import sessions
 
 import dynamo
 from dynamo.integrations.asgi import SessionMiddleware
@@ -81,7 +82,8 @@ def test_asgi_cookies_expiry_and_websockets(client: Any) -> None:
     kv = client()
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        scope["session"].update(scope["fields"])
+        if scope["fields"]:
+            scope["session"].update(scope["fields"])
         if scope["type"] == "http":
             await send({"type": "http.response.start", "headers": [(b"vary", b"Accept")]})
 
@@ -112,6 +114,41 @@ def test_asgi_cookies_expiry_and_websockets(client: Any) -> None:
         assert (await call(cookie))[0] == {}
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        *("s.update(a=1)", "s.update({'a': 1})", "s.update()", "s |= {'a': 1}", "s['a'] = 1"),
+        *("s.setdefault('a', 2)", "s.setdefault('c')", "s.pop('a')", "s.pop('c', None)"),
+        *("del s['a']", "s.popitem()", "s.clear()", "s.mark_modified()", "s.get('a')"),
+        *("s.setdefault('a', s.pop('a'))", "s.setdefault(*s.popitem())"),
+    ],
+)
+def test_asgi_sessions_are_renewed_by_the_same_calls_as_in_starlette(statement: str) -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        exec(scope["statement"], {"s": scope["session"]})
+        await send({"type": "http.response.start", "headers": []})
+
+    def call(middleware: Any, statement: str, cookie: bytes) -> tuple[Any, bytes]:
+        headers: dict[bytes, bytes] = {}
+
+        async def send(message: Any) -> None:
+            headers.update(message["headers"])
+
+        scope = {"type": "http", "headers": [(b"cookie", cookie)], "statement": statement}
+        asyncio.run(middleware(scope, None, send))
+        return scope["session"], headers.get(b"set-cookie", b"")
+
+    kv, outcomes = FakeClient(), []
+    for middleware in sessions.SessionMiddleware(app, "x"), SessionMiddleware(app, kv, max_age=99):
+        cookie = call(middleware, "s.update(a=1, b=2)", b"")[1].partition(b";")[0]
+        kv.advance(60)
+        session, header = call(middleware, statement, cookie)
+        outcomes.append((dict(session), session.modified, session.accessed, bool(header)))
+    assert outcomes[0] == outcomes[1]
+    kv.advance(60)
+    assert call(middleware, "", cookie)[0] == (session if header else {})
 
 
 @pytest.mark.parametrize(
