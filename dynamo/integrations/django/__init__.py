@@ -1,1 +1,1 @@
-"""Django backends: the session engine `sessions`, and `cache.DynamoCache`."""
+"""Django backends (`sessions` and `cache.DynamoCache`), and an app that registers `checks`."""

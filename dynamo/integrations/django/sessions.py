@@ -7,7 +7,10 @@ from django.conf import settings
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 
 from dynamo.integrations.connections import Location
+from dynamo.integrations.django import checks
 from dynamo.integrations.sessions import BUCKET, Data, SessionEnded, WebSession, is_id
+
+checks.log_unless_installed()
 
 
 class SessionStore(SessionBase):

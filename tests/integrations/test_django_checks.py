@@ -1,0 +1,57 @@
+"""The Django system check, through `manage.py check`."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import ROOT
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
+
+STAGING = "dynamo://127.0.0.1:1/staging"
+SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["django.contrib.sessions", "dynamo.integrations.django"]
+SESSION_ENGINE = "dynamo.integrations.django.sessions"
+MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+"""
+MANAGE = "from django.core.management import execute_from_command_line; execute_from_command_line()"
+
+
+def run(directory, settings, *arguments, url=""):
+    (directory / "settings.py").write_text(SETTINGS + settings)
+    (directory / "manage.py").write_text(MANAGE)
+    (directory / "engine.py").write_text("from dynamo.integrations.django.sessions import *")
+    env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT), "DYNAMO_URL": url}
+    command = [sys.executable, "-W", "error", *arguments]
+    done = subprocess.run(
+        command, cwd=directory, env=os.environ | env, capture_output=True, text=True, check=True
+    )
+    return done.stderr
+
+
+@pytest.mark.parametrize(
+    ("settings", "url", "warns"),
+    [
+        (f"DYNAMO_URL = '{STAGING}?timeout=2s'", "", True),
+        ("", STAGING, True),
+        ("SESSION_ENGINE = 'engine'", STAGING, True),
+        ("DYNAMO_SESSION_BUCKET = 'sessions'", STAGING, False),
+        ("SESSION_ENGINE = 'django.contrib.sessions.backends.db'", STAGING, False),
+        ("DYNAMO_URL = 'dynamo://127.0.0.1:1'", STAGING, False),
+        ("DYNAMO_URL = 'dynamo://127.0.0.1:1/sessions'", "", False),
+        ("DYNAMO_URL = './data/staging'", "", False),
+        ("", "", False),
+    ],
+)
+def test_an_ignored_bucket_is_reported(tmp_path, settings, url, warns):
+    output = run(tmp_path, settings, "manage.py", "check", url=url)
+    assert output.count("dynamo.W001") == warns
+    assert ("DYNAMO_SESSION_BUCKET" in output) == warns
+
+
+def test_without_the_app_the_warning_is_logged_at_startup(tmp_path):
+    program = "from django.core.wsgi import get_wsgi_application; get_wsgi_application()"
+    assert "dynamo.W001" in run(tmp_path, "INSTALLED_APPS = []", "-c", program, url=STAGING)
