@@ -6,7 +6,8 @@
     dynamo_seed   the seed of `dynamo_sim`, from --dynamo-seed N or derived from the test's name;
                   @pytest.mark.parametrize("dynamo_seed", dynamo.sim.seeds(50)) runs many
     dynamo_ring   three real nodes on loopback (`dynamo.local`), shared by the test session
-    dynamo_kv     a client of that ring, restored to health, with a bucket private to the test
+    dynamo_kv     a client of that ring, restored to health, with a bucket private to the test;
+                  changes to any bucket are undone afterwards
 
 When a test that uses `dynamo_sim` fails, the report shows the seed and the key's history.
 
@@ -114,12 +115,11 @@ def dynamo_ring() -> Iterator[LocalRing]:
 
 @pytest.fixture
 def dynamo_kv(request: pytest.FixtureRequest, dynamo_ring: LocalRing) -> Iterator[Client]:
-    """A client whose bucket is this test's own, so that tests do not see each other's keys."""
-    dynamo_ring.heal()
-    for name in dynamo_ring.nodes:
-        dynamo_ring.start(name)
+    """A client with a bucket of its own. The test's changes to any bucket are undone afterwards."""
+    from dynamo.testing.isolation import restoring
+
     stash = request.config.stash
     number = stash[_BUCKETS] = stash.get(_BUCKETS, 0) + 1
     name = request.node.name.encode("ascii", "replace").decode()[:BUCKET_CHARS]
-    with dynamo_ring.client(bucket=f"{name}-{number}") as kv:
+    with restoring(dynamo_ring), dynamo_ring.client(bucket=f"{name}-{number}") as kv:
         yield kv

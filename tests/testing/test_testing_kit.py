@@ -522,8 +522,24 @@ import pytest
 
 SEEN = []
 
+@pytest.fixture(scope="module", autouse=True)
+def seeded(dynamo_ring):
+    with dynamo_ring.client(timeout=10) as kv:
+        kv.bucket("prices").put_many({"tea": 1, "jam": 2}).check()
+
 @pytest.mark.parametrize("number", [1, 2])
 def test_own_bucket(dynamo_kv, dynamo_ring, number):
+    kv = dynamo_kv.with_options(timeout=10)
+    stats, prices = kv.bucket("stats"), kv.bucket("prices")
+    assert {entry.key: entry.value for entry in prices.scan()} == {"tea": 1, "jam": 2}
+    assert (stats.properties().type, list(stats.scan())) == (None, [])
+    stats.group("ada")[1] = prices["tea"] = 9
+    del prices["jam"]
+    stats.set_properties(type="counter")
+    stats.counter("visits").increment()
+    assert stats.counter("visits").value == 1
+    with dynamo_ring.client(timeout=10) as other:
+        assert other.add("k", 1)
     assert dynamo_kv.get("k") is None
     dynamo_kv.put("k", number, timeout=5)
     assert dynamo_kv.name not in SEEN
@@ -576,6 +592,7 @@ def test_dynamo_seed_option_selects_one_seed(tmp_path: Path) -> None:
 
 
 @pytest.mark.net
+@pytest.mark.thorough
 def test_each_test_on_real_nodes_gets_its_own_bucket_and_a_healthy_ring(tmp_path: Path) -> None:
     told = of_a_user(tmp_path, OF_A_USER_WITH_NODES)
     assert "2 passed" in told, told
