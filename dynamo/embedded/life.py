@@ -479,14 +479,18 @@ def _leave(
             process.forget()
         return
     try:
-        with share.alone(LEAVE_S):
-            if share.is_last:
-                share.leave()  # EOF also stops nodes that cannot be signalled from here
-                share.end()
-                for process in processes.values():
-                    process.await_end()
-    except NodeFailed:
-        pass  # another user holds the lock; the nodes stop when the last one leaves
+        if not share.is_removed:
+            with share.alone(LEAVE_S):
+                if share.is_last:
+                    share.leave()  # EOF also stops nodes that cannot be signalled from here
+                    share.end()
+                    for process in processes.values():
+                        process.await_end()
+        elif share.is_last:
+            for process in processes.values():
+                process.stop_child()
+    except (NodeFailed, OSError):
+        pass  # the lock is held or not accessible; the nodes stop when the last user leaves
     finally:
         for process in processes.values():
             process.leave()

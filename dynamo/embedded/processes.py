@@ -228,6 +228,13 @@ class NodeProcess:
             self._signal_other(signal.SIGTERM)
             self._signal_other(signal.SIGCONT)
 
+    def stop_child(self) -> None:
+        """Stop the process if this object started it, without using the node's directory."""
+        if own := self._own:
+            own.terminate()
+            own.send_signal(signal.SIGCONT)
+            self.await_end()
+
     def await_end(self) -> None:
         """Wait for the process to exit, and kill it after `STOP_S`."""
         if own := self._own:

@@ -148,6 +148,12 @@ class Share:
         lock."""
         return self._user >= 0 and lock(self._user, fcntl.LOCK_EX)
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether the ring's directory has been removed. Another ring may be using its path."""
+        file = self._seat if self._seat >= 0 else self._user
+        return not self._folder.is_dir() or (file >= 0 and os.fstat(file).st_nlink == 0)
+
     def end(self) -> None:
         """Stop every node of the ring and delete the state of this run."""
         running = [x for x in map(PidFile, self._path.glob("*/node.pid")) if x.runs]
