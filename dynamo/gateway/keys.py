@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 from starlette.responses import Response
 
+from dynamo.cli.common.key_types import resembles_number
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.results import Entry, Written, etag_of
 from dynamo.client.causality.context import AUTO, Auto, Context
@@ -54,7 +55,10 @@ async def read(call: Call, respond: Callable[[Entry[bytes]], Response]) -> Respo
 
 def _value(entry: Entry[bytes]) -> Response:
     if not entry.exists:
-        return HttpError(404, f"{entry.key!r} has no value", error="KeyMissing").response()
+        message = f"{entry.key!r} has no value"
+        if entry.group is not None and resembles_number(entry.key):
+            message += ". For a key that is not text, add key_type=integer or key_type=datetime"
+        return HttpError(404, message, error="KeyMissing").response()
     if entry.conflict:
         message = (
             f"{entry.key!r} has {len(entry.siblings)} concurrent values. To replace them, send "

@@ -7,9 +7,11 @@ from collections.abc import AsyncIterator
 from hashlib import blake2b
 from typing import Any
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from dynamo.cli.common import key_types
 from dynamo.client.calls.ranges import encoded, span_of
 from dynamo.client.calls.results import Entry
 from dynamo.client.causality.context import from_text, to_text
@@ -36,6 +38,7 @@ class Page:
         self.etags: dict[SortKey, str] = {}
         self.last: SortKey | None = None  # the last key, if the page is full
         self.limit: int = call.query.get("limit", limits.PAGE_ENTRIES)
+        self.warning: str | UnsetType = UNSET
         self._with_values = call.query.get("values", True)
 
     async def fill(self, entries: AsyncIterator[Entry[bytes]]) -> None:
@@ -53,7 +56,7 @@ class Page:
         return blake2b(repr(self.etags).encode(), digest_size=16).hexdigest()
 
     def response(self, cursor: str | None) -> Response:
-        return json_response(schemas.Page(entries=self.entries, next=cursor))
+        return json_response(schemas.Page(entries=self.entries, next=cursor, warning=self.warning))
 
 
 async def scan(call: Call) -> Response:
@@ -98,7 +101,22 @@ class _Range:
     async def read(self) -> Page:
         page = Page(self._call)
         await page.fill(self._call.view.range(**self._bounds, limit=page.limit))
+        page.warning = await self._type_warning()
         return page
+
+    async def _type_warning(self) -> str | UnsetType:
+        """Warn of text such as `start=3` in a group with integer or datetime keys."""
+        bounds = [self._bounds.get(name, "") for name in ("start", "stop", "prefix")]
+        if self._call.query.get("key_type") != "text" and any(
+            map(key_types.resembles_number, bounds)
+        ):
+            async for entry in self._call.view.range(stop="", limit=1):  # text sorts last
+                name = key_types.NAMES[key_types.type_of(entry.key)]
+                return (
+                    f"a bound is read as text, but the group has {name} keys: use start and stop "
+                    f"with key_type={name}; a prefix selects only text keys"
+                )
+        return UNSET
 
     async def watch(self, page: Page, changed: Changed) -> Page:
         while not changed(page):

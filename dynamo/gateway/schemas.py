@@ -76,10 +76,14 @@ class Conflict(Entry, kw_only=True):
 
 
 class Page(Body):
-    """Entries of a listing. Unless `next` is null, pass it as `after` to continue."""
+    """Entries of a listing. Unless `next` is null, pass it as `after` to continue.
+
+    `warning` is set if a bound was read as text although the group has keys of another type.
+    """
 
     entries: list[Entry]
     next: str | None
+    warning: str | UnsetType = UNSET
 
 
 class Operation(Value, kw_only=True):

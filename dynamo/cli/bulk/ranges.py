@@ -7,7 +7,7 @@ from itertools import islice
 import click
 
 from dynamo.cli.bulk.listing import Listing
-from dynamo.cli.common import show, suggest
+from dynamo.cli.common import key_types, show, suggest
 from dynamo.cli.common.shared import BUCKET, Level, Shell, command
 from dynamo.client.api.raw import lenient
 from dynamo.core.base.sort_keys import SortKey
@@ -61,13 +61,16 @@ def range_(
     entries = group.range(
         start, stop, prefix=prefix, after=after, reverse=reverse, limit=limit and limit + 1, r=r
     )
+    selectors = [key for key in (start, stop, after, prefix or None) if key is not None]
     for entry in islice(entries, limit):
         listing.add(entry)
         after = entry.key
     complete = next(entries, None) is None
+    warning = key_types.warn(shell, bucket, selectors)
     if shell.json:
         cursor = None if complete or after is None else show.key_arg(after, grouped=True)
         head = {"bucket": group.name, "group": show.key_json(name)}
+        head |= {"warning": warning} if warning else {}
         shell.emit(head | listing.as_json() | {"cursor": cursor, "complete": complete})
     elif complete:
         shell.say(f"{show.plural(listing.count, 'key')}.")

@@ -39,6 +39,7 @@ else:
 
 INTEGER, TIME = "int:", "time:"
 BASE64, TEXT = "b64:", "text:"
+EXPLICIT_TEXT = "dynamo.explicit_text"  # in click's `Context.meta`: the keys given as text:KEY
 # Tables in a pipe are as wide as their content; on a terminal they are fitted to it.
 PIPE_COLUMNS = 1_000
 VALUE_CHARS_MAX = 2_000
@@ -105,6 +106,8 @@ class KeyText(ParamType):
     ) -> SortKey:
         if not isinstance(value, str):
             return bytes(value)
+        if ctx is not None and value.startswith(TEXT):
+            ctx.meta.setdefault(EXPLICIT_TEXT, []).append(value.removeprefix(TEXT))
         in_group = ctx is not None and isinstance(ctx.params.get("key_group"), str | bytes)
         try:
             return parse_sort_key(value) if self._grouped or in_group else parse_key(value)

@@ -1,0 +1,76 @@
+"""Detect a key or bound whose type differs from that of a group's keys.
+
+A bare 3 is text, so it selects no integer key. It is never converted, because the meaning of an
+argument must not depend on the data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from dynamo.cli.common import show
+from dynamo.core.base.sort_keys import SortKey
+
+if TYPE_CHECKING:
+    from dynamo.cli.common.shared import Shell
+
+INTEGER, DATETIME, TEXT = range(3)  # in sort order
+NAMES = ("integer", "datetime", "text")
+_ADVICE = (
+    "Write an integer as int:17",
+    "Write a datetime as time:2026-12-01T09:30Z",
+    "Write text without int: or time:",
+)
+
+
+def type_of(key: SortKey) -> int:
+    return TEXT if isinstance(key, str | bytes) else INTEGER if isinstance(key, int) else DATETIME
+
+
+def resembles_number(key: SortKey) -> bool:
+    """Whether a key is text that starts like an integer or a date."""
+    return isinstance(key, str) and re.match(r"[-+]?[0-9]", key) is not None
+
+
+def warn_of_keys(shell: Shell) -> None:
+    """Check the running command's keys and prefixes, if it has --group and they may be mistyped."""
+    context = click.get_current_context()
+    keys: list[SortKey] = []
+    for parameter in context.command.params:
+        if isinstance(parameter.type, show.KeyText) and parameter.name != "key_group":
+            given = context.params[parameter.name or ""]
+            keys += filter(resembles_number, given if isinstance(given, tuple) else [given])
+    if shell.group is not None and not shell.json:
+        bucket = shell.bucket_name or context.params.get("name")  # as in `bucket clear NAME`
+        warn(shell, bucket, keys)
+
+
+def warn(shell: Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
+    """Print and return a warning about the first key that has the wrong type, or return ""."""
+    from dynamo.client.api.raw import lenient
+    from dynamo.client.errors import DynamoError
+
+    explicit = click.get_current_context().meta.get(show.EXPLICIT_TEXT, ())
+    if not (keys := [key for key in keys if key not in explicit]):
+        return ""
+    types: list[int] = []  # of the group's first and last key
+    with suppress(DynamoError):  # the command itself reports a failure
+        group = lenient(shell.bucket(bucket))
+        ends = [group.range(reverse=reverse, limit=1) for reverse in (False, True)]
+        types = [type_of(entry.key) for end in ends for entry in end]
+    for key in keys if types else ():
+        lowest, highest = types[0], types[-1]
+        if not lowest <= type_of(key) <= highest or (resembles_number(key) and lowest != TEXT):
+            text = (
+                f"{show.key_text(key, True)} is read as {NAMES[type_of(key)]}, but the group has "
+                f"{NAMES[lowest]} keys. {_ADVICE[lowest]}"
+                f"{'' if lowest == TEXT else '; a prefix selects only text keys'}"
+            )
+            shell.say(f"Warning: {text}.")
+            return text
+    return ""
