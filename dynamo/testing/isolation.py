@@ -43,7 +43,8 @@ def _healthy(ring: Ring) -> Iterator[Client]:
 
 
 def _keys(kv: Client) -> dict[bytes, Held]:
-    raw, keys = Raw(kv), {}
+    raw = Raw(kv)
+    keys: dict[bytes, Held] = {}
     walk = raw.walk(r="quorum")
     while not walk.complete:
         keys |= {found.full: Held.of(found.answer) for found in raw.fetch(walk)}
