@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 import dynamo
+from dynamo.cli.common import exits
 from tests.support.commands import run_json, run_text
 from tests.support.gateway import Api, gateway_for, running
 
@@ -47,6 +48,22 @@ def test_range_warns_of_a_bound_of_another_type(capsys, arguments, advice):
     command = "range", "-b", "b", *arguments.split()
     assert (advice or "") in (message := run_text(capsys, *command)[1])
     assert ("Warning" in message) == ("warning" in run_json(capsys, *command)) == bool(advice)
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        *((f"{name} 3 -b b", exits.ABSENT) for name in ("get", "siblings", "ttl", "explain")),
+        ("touch 3 --persist -b b", exits.ABSENT),
+        ("delete 3 -b b", exits.OK),
+        ("watch 3 --count 1 -b b", exits.OK),
+        ("scan 3 -b b", exits.OK),
+        ("bucket clear b --prefix 3 --yes", exits.OK),
+    ],
+)
+def test_other_commands_warn_of_text_that_resembles_an_integer(capsys, command, code):
+    assert "int:17" in run_text(capsys, *command.split(), "-g", "ints", code=code)[1]
+    assert "int:17" not in run_text(capsys, *command.split(), "-g", "empty", code=code)[1]
 
 
 def test_the_gateway_warns_of_a_text_bound_among_other_keys(ring):

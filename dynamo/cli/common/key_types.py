@@ -38,14 +38,14 @@ def resembles_number(key: SortKey) -> bool:
 
 
 def warn_of_keys(shell: Shell) -> None:
-    """Check the running command's keys and prefixes, if it has --group and they may be mistyped."""
+    """Check the keys and prefixes that resemble numbers, in a command that has --group."""
     context = click.get_current_context()
     keys: list[SortKey] = []
     for parameter in context.command.params:
         if isinstance(parameter.type, show.KeyText) and parameter.name != "key_group":
             given = context.params[parameter.name or ""]
             keys += filter(resembles_number, given if isinstance(given, tuple) else [given])
-    if shell.group is not None and not shell.json:
+    if not shell.json:
         bucket = shell.bucket_name or context.params.get("name")  # as in `bucket clear NAME`
         warn(shell, bucket, keys)
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import click
 
-from dynamo.cli.common import show, suggest
+from dynamo.cli.common import key_types, show, suggest
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
@@ -426,6 +426,8 @@ def command(
                 shell.bucket_name = given.get("bucket")
                 shell.group = given.pop("key_group", None)
                 token = suggest.running.set(shell)
+                if shell.group is not None:
+                    key_types.warn_of_keys(shell)
                 code = function(shell, **given)
                 # After an error, it stays set for the message that `dispatch` prints.
                 suggest.running.reset(token)
