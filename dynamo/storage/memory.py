@@ -207,6 +207,9 @@ class MemoryStore:
     def free_ok(self) -> bool:
         return not self.disk_full
 
+    def directory_error(self) -> str:
+        return ""
+
     def close(self, clean: bool = True) -> None:
         if self._open and clean:
             self._told = 0  # the node cannot have handled these losses in this commit

@@ -98,6 +98,7 @@ class RocksStore:
         self._lagging = False  # committed rows that no sync has covered yet
         self._reserve_bytes = reserve_bytes
         self._free: bool | None = None
+        self._directory_error = ""
         self._failure = ""
         self._compaction: Compaction | None = None
         self._dirty: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
@@ -435,11 +436,17 @@ class RocksStore:
             self._free = self._has_room()
         return self._free
 
+    def directory_error(self) -> str:
+        return self._directory_error
+
     def _has_room(self) -> bool:
         try:
             disk = shutil.disk_usage(self._path)
-        except OSError:
+        except OSError as error:
+            state = "missing" if isinstance(error, FileNotFoundError) else "not accessible"
+            self._directory_error = f"its data directory is {state} ({error.strerror or error})"
             return False
+        self._directory_error = ""
         reserve = self._reserve_bytes
         if reserve is None:
             reserve = min(RESERVE_BYTES, int(disk.total * RESERVE_SHARE))

@@ -744,7 +744,7 @@ def test_free_space_below_the_reserve_is_detected_and_recovers(
     store.close()
 
 
-def test_reserve_scales_down_on_a_small_disk_and_a_missing_disk_is_full(
+def test_reserve_scales_down_on_a_small_disk_and_an_inaccessible_one_is_not_called_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = 51 << 20
@@ -763,6 +763,9 @@ def test_reserve_scales_down_on_a_small_disk_and_a_missing_disk_is_full(
         store.commit()
         found.append(store.free_ok())
     assert found == [True, False, True, False]
+    assert "not accessible" in store.directory_error()
+    free = 0
+    assert (store.free_ok(), store.directory_error()) == (False, "")
     store.close()
 
 

@@ -92,6 +92,10 @@ class Store(Protocol):
         """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...
 
+    def directory_error(self) -> str:
+        """Return why `free_ok` was last False if the cause was not a lack of space, or else ""."""
+        ...
+
     def close(self, clean: bool = True) -> None:
         """Close the store. If `clean`, sync the open batch and record a clean shutdown.
 
