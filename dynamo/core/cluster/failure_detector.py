@@ -203,6 +203,13 @@ class FailureDetector:
                 suspect.append(name)
         return up + suspect
 
+    def round_trip_ms(self, names: Iterable[str]) -> int:
+        """Return the longest round trip to those of `names` that are distant and UP, or 0."""
+        distant = self.links.distant
+        if not distant:
+            return 0
+        return max([distant.get(name, 0) for name in names if self.state(name) is UP], default=0)
+
     def states(self) -> dict[str, str]:
         return {name: peer.state for name, peer in self._peers.items()}
 
@@ -321,7 +328,7 @@ class FailureDetector:
             self._due_ms = min(self._due_ms, timers[0][0])
 
     def _look(self, name: str, peer: _Peer, now_ms: int) -> None:
-        if 0 <= peer.probed_ms <= now_ms - self._config.probe_timeout_ms and peer.state is UP:
+        if 0 <= peer.probed_ms <= now_ms - self._timeout_ms(name) and peer.state is UP:
             self._suspect(name, peer)
         if peer.state is SUSPECT and now_ms >= self._down_ms(peer):
             peer.state = DOWN
@@ -333,7 +340,12 @@ class FailureDetector:
                 self._ask_helpers(name, peer)
         if now_ms >= peer.probe_due_ms:
             self._probe(name, peer, now_ms)
-        self._set_timer(name, peer, self._next_ms(peer))
+        self._set_timer(name, peer, self._next_ms(name, peer))
+
+    def _timeout_ms(self, name: str) -> int:
+        """Return the probe timeout, which a distant peer's round trip can at most double."""
+        timeout_ms = self._config.probe_timeout_ms
+        return timeout_ms + min(self.links.distant.get(name, 0), timeout_ms)
 
     def _down_ms(self, peer: _Peer) -> int:
         """Return when a suspect becomes DOWN if it stays silent."""
@@ -346,12 +358,12 @@ class FailureDetector:
         due_ms = min(max(heard_ms, peer.vouched_ms) + patience_ms, heard_ms + 2 * patience_ms)
         return max(due_ms, peer.probed_ms + 2 * self._config.probe_timeout_ms)  # time for helpers
 
-    def _next_ms(self, peer: _Peer) -> int:
+    def _next_ms(self, name: str, peer: _Peer) -> int:
         due_ms = peer.probe_due_ms
         if peer.state is SUSPECT:
             due_ms = min(due_ms, self._down_ms(peer))
         if peer.state is UP and peer.probed_ms >= 0:
-            due_ms = min(due_ms, peer.probed_ms + self._config.probe_timeout_ms)
+            due_ms = min(due_ms, peer.probed_ms + self._timeout_ms(name))
         if peer.ask_due_ms >= 0:
             due_ms = min(due_ms, peer.ask_due_ms)
         return due_ms
@@ -364,7 +376,7 @@ class FailureDetector:
         if peer.mute_ms < 0:
             peer.mute_ms = now_ms
         if peer.ask_due_ms < 0:
-            peer.ask_due_ms = now_ms + self._config.probe_timeout_ms
+            peer.ask_due_ms = now_ms + self._timeout_ms(name)
         if peer.probed_ms < 0:
             peer.probed_ms = now_ms
         wait_ms = self._config.probe_ms

@@ -1,8 +1,9 @@
 """Link quality: probe latency and loss for each peer, and this node's event loop lag.
 
 `failure_detector` finds silent peers. These statistics reveal degraded ones that still respond,
-such as a machine that stalls repeatedly or a slow or lossy network. They are only reported to
-operators (see `cli/watch/linkchecks`) and do not affect routing.
+such as a machine that stalls repeatedly or a slow or lossy network. They are reported to
+operators (see `cli/watch/linkchecks`) and do not affect routing. Timeouts are extended by a distant
+peer's lowest recent round trip; a median would also extend them for an overloaded peer.
 
     round trip   the median and minimum of the last `ANSWERS` responses, and the all-time minimum. A
                  busy or throttled node is sometimes fast and a slow link never is. A link that has
@@ -26,6 +27,7 @@ PROBES = 30
 RESENT_MS = 200
 PACE_MS = 500
 WAKES = 30
+DISTANT_MS = 20  # the configured timeouts already allow for shorter round trips
 
 _MASK = (1 << PROBES) - 1
 
@@ -52,15 +54,17 @@ class _Link:
 class Links:
     """The link statistics of one node."""
 
-    __slots__ = ("_links", "_wakes")
+    __slots__ = ("_links", "_wakes", "distant")
 
     def __init__(self) -> None:
         self._links: dict[str, _Link] = {}
         self._wakes: deque[int] = deque(maxlen=WAKES)
+        self.distant: dict[str, int] = {}  # peer -> lowest recent round trip, from DISTANT_MS
 
     def keep(self, names: Container[str]) -> None:
         """Drop the statistics of all peers except these."""
         self._links = {name: link for name, link in self._links.items() if name in names}
+        self.distant = {name: ms for name, ms in self.distant.items() if name in names}
 
     def sent(self, name: str, seq: int, now_ms: int) -> None:
         """Record that a probe was sent."""
@@ -84,6 +88,10 @@ class Links:
         link.note(lost=bool(link.answers) and took_ms >= median(link.answers) + RESENT_MS)
         link.answers.append(took_ms)
         link.best_ms = took_ms if link.best_ms < 0 else min(link.best_ms, took_ms)
+        if (lowest_ms := min(link.answers)) >= DISTANT_MS:
+            self.distant[name] = lowest_ms
+        else:
+            self.distant.pop(name, None)
 
     def woke(self, late_ms: int) -> None:
         """Record that a timer fired `late_ms` late."""

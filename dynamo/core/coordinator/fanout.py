@@ -9,6 +9,8 @@
       a -> d       REPLICATE      with home=c; d stores a hint (see `hints`)
       d -> a       REPLICATE_OK   the operation is complete
 
+The wait for a distant node is extended by its round trip, so that a slow link creates no hints.
+
 The response omits values only if the new value has no siblings (D4). Otherwise it lists all
 siblings and adds a second context, covering only this put and what it replaced, for clients that
 keep writing without reading. For example, A puts 1, B blindly puts 2, and A puts 3 over {a:1},
@@ -117,12 +119,14 @@ class Fanout:
         missing = []
         homes = op.homes
         kept = len(homes) > 1 or not op.is_owner
-        doubts = self._detector.doubts
+        doubts, distant = self._detector.doubts, self._detector.links.distant
         message = self._message(op, "")
         for name in op.owners:
             if name == me or (kept and homes.get(name) == name):
                 continue
             op.uncovered[name] = None
+            if name in distant:
+                op.expected_ms[name] = self._due_ms(op, name)
             if not doubts or self._detector.usable(name):
                 op.waiting[name] = ""
                 op.used[name] = None
@@ -135,6 +139,11 @@ class Fanout:
             missing = [name for name in missing if name in op.uncovered]
         if missing:
             self.cover(op, missing, self._within_reach(op))
+
+    def _due_ms(self, op: Put, name: str) -> int:
+        """Return when a REPLICATE that is sent to this node now times out."""
+        round_trip_ms = self._detector.round_trip_ms([name])
+        return op.due_ms(self._turn.now_ms, self._config.replica_timeout_ms, round_trip_ms)
 
     @staticmethod
     def _within_reach(op: Put) -> bool:
@@ -150,6 +159,7 @@ class Fanout:
         """Send the object to a replica, or as a hint for `home`. A `spare` hint is optional."""
         op.waiting[name] = home
         op.used[name] = None
+        op.expected_ms[home or name] = self._due_ms(op, name)
         self.replies.ahead.append((name, self._message(op, home, spare)))
 
     def _message(self, op: Put, home: str, spare: bool = False) -> m.Replicate:
@@ -228,12 +238,13 @@ class Fanout:
 
     def silent(self, op: Put, now_ms: int) -> int:
         """Use fallback nodes for replicas that have not responded."""
-        self._stats["owners_silent"] += 1
         self.cover_spared(op)
-        self.cover(op, list(op.uncovered))
-        if not op.uncovered:
-            return op.deadline_ms  # no replica needs a hint
-        return now_ms + self._config.replica_timeout_ms
+        overdue = [home for home in op.uncovered if op.expected_ms.get(home, 0) <= now_ms]
+        if overdue or not op.uncovered:
+            self._stats["owners_silent"] += 1
+            op.expected_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
+            self.cover(op, overdue)
+        return min([op.expected_ms.get(home, 0) for home in op.uncovered], default=op.deadline_ms)
 
     def again(self, op: Put, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
@@ -268,6 +279,7 @@ class Fanout:
             self.copy.hints.leave(home)  # a fallback node runs no anti-entropy for it
             if not op.done:
                 op.spared[home] = None
+                op.expected_ms.pop(home, None)
                 op.used.pop(sender, None)
             self._finish(op)
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:

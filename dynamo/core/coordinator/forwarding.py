@@ -102,8 +102,11 @@ class Forward(Operation):
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])
-        up = sum(self._detector.state(name) is UP for name in ordered)
+        up = sum(map(self._is_up, ordered))
         self._left = [name for name in ordered[: up + 1] if name not in self.waiting]
+
+    def _is_up(self, name: str) -> bool:
+        return self._detector.state(name) is UP
 
     def silent(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""
@@ -128,7 +131,11 @@ class Forward(Operation):
             if not self.is_put:
                 # The replica may need a hedged read if another one is unresponsive.
                 most_ms += 2 * self._config.hedge_ms_max
-            due_ms = now_ms + self._operations.turn_ms(self, most_ms, len(self._left))
+            wait_ms = self._operations.turn_ms(self, most_ms, len(self._left))
+            # The replica makes a round trip of its own, estimated from this node's links.
+            round_trip_ms = self._detector.round_trip_ms
+            both_ms = round_trip_ms([owner]) + round_trip_ms(self.owners)
+            due_ms = self.due_ms(now_ms, wait_ms, both_ms if self._is_up(owner) else 0)
             if not self.open:
                 self._operations.enter(self, due_ms)
             self._replies.ahead.append(

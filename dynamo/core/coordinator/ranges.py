@@ -48,7 +48,8 @@ class Listing(Operation):
     ranges: Ranges
 
     def silent(self, now_ms: int) -> int:
-        self.ranges.retry(self, [name for name in self.owners if name not in self.acked])
+        missing = [name for name in self.owners if name not in self.acked]
+        self.ranges.retry(self, [x for x in missing if self.expected_ms.get(x, 0) <= now_ms])
         self.patience_ms *= 2
         return now_ms + self.patience_ms
 
@@ -116,7 +117,7 @@ class Ranges:
         op.owners = op.register.readers
         wanted = op.asked.r or properties_of(self._cluster.properties, op.key).r
         op.r = level(wanted, self._config.r, len(op.owners))
-        op.acked, op.pages, op.waiting = [], [], {}
+        op.acked, op.pages, op.waiting, op.expected_ms = [], [], {}, {}
         reachable = [self._me] if self._me in op.owners else []
         reachable += self._routing.detector.in_order(self._table.others(op.arc, self._me))
         if len(reachable) < op.r:
@@ -143,6 +144,8 @@ class Ranges:
         if name == self._me:
             self._count(op, name, self._page(op.skey, op.asked.span))
             return
+        round_trip_ms = self._routing.detector.round_trip_ms([name])
+        op.expected_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
         request = m.ListRange(op.req, left_ms, op.key, *op.register.epoch, op.asked.span)
         self._replies.ahead.append((name, request))

@@ -67,6 +67,7 @@ class Get(Operation):
 
     __slots__ = (
         "answers",
+        "asked_ms",
         "check",
         "hedged",
         "left",
@@ -101,6 +102,7 @@ class Get(Operation):
         self.repair_due_ms = 0  # the end of that wait
         self.result: dvv.Clock = []
         self.started_ms = 0
+        self.asked_ms = 0  # when the latest FETCH was sent
 
     def wait_for(self, names: list[str]) -> None:
         """Replace the set of nodes being waited for."""
@@ -346,6 +348,7 @@ class Reads:
         """Request a node's object if its checksum differs from the local one."""
         register = op.register
         op.waiting[name] = ""
+        op.asked_ms = self._turn.now_ms
         left_ms = self._operations.remaining_ms(op)
         self.replies.ahead.append(
             (name, m.Fetch(op.req, left_ms, op.key, register.ver, register.phase, op.check))
@@ -361,6 +364,8 @@ class Reads:
             self.answer(op)
             self._operations.close(op)
         elif op.done:
+            if now_ms < (due_ms := self._expected_ms(op)):
+                return due_ms
             self._operations.close(op)  # anti-entropy repairs replicas that did not respond
         elif op.left:
             if not op.hedged:
@@ -369,11 +374,22 @@ class Reads:
             self._observe(now_ms - op.started_ms)
             self.ask(op, op.left.pop(0))
         elif not self._look_again(op):
+            if now_ms < (due_ms := self._expected_ms(op)):
+                return due_ms
             self._ask_beyond(op)
         if op.left:
             return now_ms + self._hedge_ms(op)
         op.patience_ms *= 2
         return now_ms + op.patience_ms // 2
+
+    def _expected_ms(self, op: Get) -> int:
+        """Return the time before which a distant node's response cannot be considered lost."""
+        return op.due_ms(op.asked_ms, 0, self._detector.round_trip_ms(op.waiting))
+
+    def _await_repair(self, op: Get, names: list[str]) -> None:
+        op.wait_for(names)
+        timeout_ms, round_trip_ms = self._config.replica_timeout_ms, self._detector.round_trip_ms
+        op.repair_due_ms = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms(names))
 
     def _repair_others(self, op: Get) -> bool:
         """After read repair has timed out, repair the replicas that have not been asked yet.
@@ -386,8 +402,7 @@ class Reads:
             return False
         self._stats["repairs_of_others"] += 1
         op.left = []
-        op.wait_for(self._repair(op, others))
-        op.repair_due_ms = self._turn.now_ms + self._config.replica_timeout_ms
+        self._await_repair(op, self._repair(op, others))
         return True
 
     def _look_again(self, op: Get) -> bool:
@@ -484,9 +499,7 @@ class Reads:
             if stale:
                 self._stats["repairs_awaited"] += 1
                 op.repairing = True
-                op.wait_for(stale)
-                wait_ms = self._config.replica_timeout_ms
-                op.repair_due_ms = self._turn.now_ms + wait_ms
+                self._await_repair(op, stale)
                 self._operations.wake(op, op.repair_due_ms)
                 return
             self.answer(op)

@@ -57,6 +57,7 @@ class Operation:
         "creq",
         "deadline_ms",
         "done",
+        "expected_ms",
         "flags",
         "key",
         "newest",
@@ -101,6 +102,15 @@ class Operation:
         self.step = 0  # the latest step whose writes the response depends on
         self.acked: list[str] = []
         self.waiting: dict[str, str] = {}
+        self.expected_ms: dict[str, int] = {}  # replica -> the earliest time to ask again for it
+
+    def due_ms(self, sent_ms: int, timeout_ms: int, round_trip_ms: int) -> int:
+        """Return when a request times out, allowing for the round trip and its variation.
+
+        The allowance leaves a third of the remaining time for another node.
+        """
+        wait_ms = round_trip_ms + max(timeout_ms, round_trip_ms // 4)
+        return sent_ms + max(timeout_ms, min(wait_ms, (self.deadline_ms - sent_ms) * 2 // 3))
 
     def silent(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""
