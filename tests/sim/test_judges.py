@@ -263,6 +263,25 @@ def test_hint_may_be_deleted_if_its_target_was_wiped_after_delivery(bench: Bench
     assert unbalanced(bench) == []
 
 
+@pytest.mark.parametrize("written_again", [False, True])
+def test_hint_for_the_local_row_covers_the_row_as_of_its_last_write(
+    bench: Bench, written_again: bool
+) -> None:
+    disk = bench.disk()
+    hint = seal_record(SKEY, dvv.encode(([bench.owners[1]], 0, b"")))  # type: ignore[arg-type]
+    for at in (0, 1):
+        bench.store((A, 1, [value("a1")]), at=at)
+    disk.put(HINTS, SKEY, hint)
+    disk.commit()
+    bench.store((A, 2, [value("a2")]))
+    if written_again:
+        disk.put(HINTS, SKEY, hint)
+        disk.commit()
+    disk.delete(HINTS, SKEY)
+    disk.commit()
+    assert len(unbalanced(bench)) == written_again
+
+
 def test_hint_counter_mismatch_is_reported(bench: Bench) -> None:
     node = bench.world.hosts[bench.other].node
     assert node is not None

@@ -5,10 +5,12 @@
       a -> d REPLICATE home=c       d stores a hint and acknowledges for c
       ... c comes back ...
       d -> c REPLICATE              an ordinary merge
-      c -> d REPLICATE_OK           d deletes the hint if it is unchanged
+      c -> d REPLICATE_OK           d deletes the hint unless it was written again
 
 Invariants
-  H1  A hint is deleted only after its target has durably acknowledged exactly that object. With
+  H1  A hint is deleted only after its target has durably acknowledged its object. For a hint that
+      refers to the local row, that is the row when the hint was last written, or a later one: later
+      puts replicate themselves, and waiting for them would keep a hot key's hint indefinitely. With
       durability "interval", delivery requests a sync. Otherwise a power failure on the target could
       cost a durable=True put one of its W synced replicas.
   H5  A hint is rerouted to all current replicas when its target stops owning the partition, and no
@@ -229,6 +231,7 @@ class HintDelivery:
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
         register = self._table.registers[skey_arc(skey)]
         self._sent[req] = Sent(home, skey, obj, now_ms + wait_ms)
+        self._hints.unchanged.add((home, skey))
         self._outbox.append(
             (
                 home,
@@ -249,13 +252,20 @@ class HintDelivery:
         )
         return len(obj)
 
+    def _end(self, req: int) -> bool:
+        """End a delivery, and return whether its hint has not been written since it was sent."""
+        home, skey, _, _ = self._sent.pop(req)
+        unchanged = (home, skey) in self._hints.unchanged
+        self._hints.unchanged.discard((home, skey))
+        return unchanged
+
     def _give_up_lost(self, now_ms: int) -> None:
         # Deliveries expire in sending order, so those behind a large one wait slightly longer.
         while self._sent:
             req, (home, skey, _, due_ms) = next(iter(self._sent.items()))
             if due_ms > now_ms:
                 return
-            del self._sent[req]
+            self._end(req)
             owed = self._hints.owed.get(home, {})
             if skey in owed:  # move it to the back, since it may never succeed
                 owed[skey] = owed.pop(skey)
@@ -273,13 +283,13 @@ class HintDelivery:
             # sent the same hint in a tight loop.
             self.stats["hints_put_off"] += 1
             return
-        del self._sent[message.req]
+        unchanged = self._end(message.req)
         hints.stirred = self._replica.turn.awake = True
         home, skey, obj, _ = sent
         row = hints.row(skey)
         if row is None or home not in row.homes:
             return
-        if obj == (row.obj or self._replica.obj(skey)):  # H1
+        if unchanged or obj == (row.obj or self._replica.obj(skey)):  # H1
             hints.erase(home, skey, row)
         else:
             self.stats["hints_outgrown"] += 1
@@ -288,7 +298,7 @@ class HintDelivery:
         """Clear the deliveries in flight to a peer that has come back, so that they are resent."""
         self._hints.stirred = self._replica.turn.awake = True
         for req in [req for req, sent in self._sent.items() if sent.home == name]:
-            del self._sent[req]
+            self._end(req)
 
     def next_due_ms(self) -> int | None:
         """Return when rerouting or a delivery timeout is next due, or None if there is neither."""

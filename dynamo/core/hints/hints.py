@@ -61,6 +61,7 @@ class Hints:
         "owed",
         "stats",
         "stirred",
+        "unchanged",
     )
 
     def __init__(self, config: Config, table: Table, store: Store, replica: Replica) -> None:
@@ -73,6 +74,9 @@ class Hints:
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.owed: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
         self.arcs: dict[str, dict[int, int]] = {}  # target -> partition -> number of hints
+        # The (target, storage key) of hints in flight that have not been written since they were
+        # sent. Comparing hints would not do, because `keep_own` can write an identical one.
+        self.unchanged: set[tuple[str, bytes]] = set()
         self._bytes: dict[str, int] = {}
         self._oldest: dict[str, int] = {}  # target -> lower bound of its hints' since_wall_ms
         # Partition with hints for a former replica -> the rerouting cursor (H5).
@@ -225,6 +229,7 @@ class Hints:
             self._index(home, skey, row)
 
     def _index(self, home: str, skey: bytes, row: HintRow) -> None:
+        self.unchanged.discard((home, skey))
         owed = self.owed.setdefault(home, {})
         size = len(row.obj) + ROW_OVERHEAD_BYTES
         if skey not in owed:

@@ -321,16 +321,33 @@ def _has_all(host: Host, skey: bytes, clock: dvv.Clock) -> bool:
 class Hints(Judge):
     """Checks that a hint is deleted only once its target has the data (H1) or it was rerouted to
     all current owners (H5), and that every hint is delivered, rerouted or pending.
+
+    The data of a hint that refers to the local row is that row when the hint was last written.
     """
 
     numbers = ("I9",)
-    spaces = (HINTS,)
+    spaces = (HINTS, OBJECTS)
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._since_ms: dict[tuple[str, bytes], int] = {}  # when a hint row last grew
+        # The row as of its hint's last write, for rows that have changed since.
+        self._rows: dict[tuple[str, bytes], bytes] = {}
+
+    def started(self, host: Host) -> None:
+        # A new process sends the current rows, and its disk may have been replaced.
+        self._rows = {at: row for at, row in self._rows.items() if at[0] != host.name}
+
+    def _note_rows(self, host: Host, first: Changes) -> None:
+        for (space, skey), before in first.items():
+            if space == OBJECTS and first.get((HINTS, skey), host.disk.peek(HINTS, skey)):
+                row = self._rows.get((host.name, skey), before)
+                # A row that was quarantined as corrupt can no longer be delivered.
+                kept = row and intact(skey, row) and held_by(host, skey, row)
+                self._rows[host.name, skey] = row if row and kept else b""
 
     def committed(self, host: Host, first: Changes) -> None:
+        self._note_rows(host, first)
         touched = False
         for (space, skey), before in first.items():
             if space != HINTS:
@@ -339,15 +356,16 @@ class Hints(Judge):
             after = host.disk.peek(HINTS, skey)
             left, _, now, _ = decode_hint(after[CHECK_BYTES:]) if after else NO_ROW
             obj = None
+            gone: list[str] = []
             if before is not None and intact(skey, before):
                 homes, _, obj, _ = decode_hint(before[CHECK_BYTES:])
                 gone = [home for home in homes if home not in left]
                 if gone and not _set_aside(first, skey):
-                    # An empty obj refers to the local row. That may have grown in the same step, or
-                    # been quarantined as corrupt, in which case nothing is left to deliver.
-                    own = first.get((OBJECTS, skey), host.disk.peek(OBJECTS, skey)) or b""
+                    own = self._rows.get((host.name, skey), host.disk.peek(OBJECTS, skey)) or b""
                     if obj or own:
                         self._judge(host, skey, gone, obj or own[CHECK_BYTES:])
+            if not (gone and left):  # it was written, not just delivered to some of its targets
+                self._rows.pop((host.name, skey), None)
             if now != obj:
                 self._since_ms[host.name, skey] = self.world.now_ms
         if touched and host.node is not None:

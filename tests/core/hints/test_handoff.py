@@ -10,7 +10,7 @@ from dynamo.core.base.pace import Pace
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, Wish
-from dynamo.core.hints.hint_delivery import REROUTE_ROWS, HintDelivery
+from dynamo.core.hints.hint_delivery import OF_HINTS, REROUTE_ROWS, HintDelivery
 from dynamo.core.values import dvv
 from tests.support.hand import Hand, value_id
 
@@ -127,6 +127,41 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
     monkeypatch.setattr(HintDelivery, "_deliver", erase_on_send)
     hand, spare = lost_acknowledgement()
     assert hand.hints(spare) == 0, "the injected bug deletes the undelivered hint"
+
+
+def own_hint_in_flight() -> tuple[Hand, str, str]:
+    """Return a ring that holds back the acknowledgement of a hint, its holder and its target."""
+    hand = Hand(nodes=3, exchange_ms=1_000_000)
+    a, _, home = hand.owners()
+    hand.kill(home)
+    hand.run(500)
+    hand.put(a, "v1", mode=m.BLIND)
+    hand.hold = lambda src, dst, message: (
+        isinstance(message, m.ReplicateOk) and bool(message.req & OF_HINTS)
+    )
+    hand.start(home)
+    hand.run(150)
+    assert (hand.hints(a), len(hand.held)) == (1, 1)
+    return hand, a, home
+
+
+def test_hint_for_the_local_row_is_deleted_although_later_puts_changed_that_row():
+    """H1: otherwise a key that is written once per round trip would keep its hint."""
+    hand, a, home = own_hint_in_flight()
+    hand.put(a, "v2", mode=m.BLIND)
+    hand.release()
+    hand.run(1)
+    assert (hand.hints(a), hand.values(home)) == (0, ["v1", "v2"])
+
+
+def test_hint_for_the_local_row_is_sent_again_if_a_later_put_needed_it():
+    """H1: the second put writes an identical hint."""
+    hand, a, home = own_hint_in_flight()
+    hand.lose = lambda src, dst, message: dst == home and not isinstance(message, m.Ping)
+    hand.put(a, "v2", mode=m.BLIND, ms=200)
+    hand.release()
+    hand.run(1)
+    assert (hand.hints(a), hand.values(home)) == (1, ["v1"])
 
 
 def test_hint_updated_during_delivery_is_sent_again():
