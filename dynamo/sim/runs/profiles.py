@@ -10,6 +10,7 @@
     conditions  conditional writes and `delete_all`, with crashes and network faults
     groups      range reads of ordered groups, under all faults or during membership changes
     clones      copies of disks are started while the original nodes are up or down
+    wan         hot keys on slow links, under faults and then without; no hint may remain under load
 
 A profile is a function from a seed to a `Draw`. A draw is plain data, so it can be printed, saved
 as JSON, edited with `dataclasses.replace` and run again.
@@ -434,6 +435,43 @@ def clones(seed: int) -> Draw:
     )
 
 
+def wan(seed: int) -> Draw:
+    """Hot keys at a round trip of 160 to 300 ms, with the default timeouts.
+
+    Faults end after six seconds, and the load continues until `Handoff` has checked the ring.
+    """
+    drawn, rng = short(seed), random.Random(f"{seed}/wan")
+    config = Config(
+        partitions=4,
+        timeout_ms_max=3_000,
+        background_timeout_ms=2_000,
+        probe_ms=500,
+        suspicion_ms=1_500,
+        exchange_ms=3_000,
+    )
+    weights = {"read": 1, "modify": 1, "blind": 1, "set": 4, "count": 2}
+    habit = Habit(weights, keys=3, hot=0.7, think_ms=30, timeout_ms=3_000, lanes=8)
+    return replace(
+        drawn,
+        profile="wan",
+        nodes=rng.choice((3, 3, 4, 5)),  # three nodes have no fallback node
+        config=config,
+        weather=Weather(delay_ms=rng.randrange(80, 151), jitter_ms=rng.choice((0, 3, 10))),
+        kinds=("kill", *rng.sample(BESIDE_CLONES[1:], 2)),
+        every_ms=rng.choice((700, 2_000)),
+        longest_ms=rng.choice((500, 2_500)),
+        load_ms=18_000,
+        core_ms=12_000,
+        habits=(habit, habit, replace(habit, wandering=True)),
+        durability="fsync",
+        interval_ms=0,
+        singly=False,
+        drift=(),
+        forced=(),
+        broken=(),
+    )
+
+
 PROFILES: dict[str, Callable[[int], Draw]] = {
     "default": default,
     "short": short,
@@ -445,6 +483,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "returns": returns,
     "conditions": conditions,
     "groups": groups,
+    "wan": wan,
 }
 
 

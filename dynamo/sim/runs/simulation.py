@@ -30,6 +30,7 @@ from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import Forced
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, Weather
+from dynamo.sim.promises.handoff import Handoff
 from dynamo.sim.promises.lasting import establish
 from dynamo.sim.promises.oracle import Enough, Oracle, Violation
 from dynamo.sim.runs import verdict
@@ -103,6 +104,8 @@ def run(
     )
     world.logging, world.tracing = logging, tracing
     world.buries = drawn.buries
+    if drawn.profile == "wan":
+        world.judges = [*world.judges, Handoff(world)]
     rested_ms = -1
     clients: list[Client] = []
     with Recall(), Forced(world, drawn.forced) as forced:

@@ -31,6 +31,7 @@ from dynamo.sim.zoo import (
     overwrites,
     people,
     quorums,
+    slow_links,
     watches,
 )
 from dynamo.sim.zoo.entry import Entry, Plant
@@ -56,6 +57,7 @@ ENTRIES: dict[str, Entry] = {
         conditions,
         groups,
         watches,
+        slow_links,
     )
     for entry in module.mistake.entries
 }
