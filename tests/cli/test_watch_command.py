@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
@@ -47,6 +48,27 @@ def test_a_group_entry_is_printed_as_json(ring, capsys):
         assert (found["group"], found["key"], found["siblings"]) == ("ada", 17, [{"total": 30}])
 
 
-@pytest.mark.parametrize("arguments", [(), ("-g", "ada", "--after", "x"), ("k", "--count", "0")])
+@pytest.mark.parametrize(("flags", "initial"), [((), ["a", "b"]), (("--from-now",), [])])
+def test_a_mark_separates_the_initial_state_from_changes(ring, flags, initial):
+    name, count = f"group{len(initial)}", str(len(initial) + 1)
+    command = [sys.executable, "-m", "dynamo", "watch", "-g", name, "--mark-initial", *flags]
+    command += ["--count", count, "--json", "--url", ring.url]
+    with ring.client(timeout=10) as kv:
+        kv.group(name).put_many({"a": 1, "b": 2})
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as cli:
+            try:
+                lines = map(json.loads, cli.stdout)
+                assert [next(lines)["key"] for _ in initial] == initial
+                assert next(lines) == {"initial_complete": True}
+                kv.group(name)["c"] = 3
+                assert [line["key"] for line in lines] == ["c"]
+            finally:
+                cli.kill()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [(), ("-g", "ada", "--after", "x"), ("k", "--count", "0"), ("k", "--from-now", "--after", "x")],
+)
 def test_invalid_usage_is_rejected(ring, capsys, arguments):
     run_text(capsys, "watch", *arguments, "--url", ring.url, code=exits.USAGE)

@@ -444,3 +444,28 @@ def test_cancellation_at_any_point_loses_no_change():
 def test_invalid_arguments_are_rejected(call, error):
     with pytest.raises(error):
         call(FakeClient())
+
+
+def test_the_initial_state_stays_incomplete_while_a_read_fails():
+    group = FakeClient().group("g")
+    group.put_many({"a": 1, "b": 2})
+    group.fail("b", dynamo.QuorumUnavailable, times=3)
+    watch, delivered = group.watch(), []
+    while not watch.initial_complete:
+        delivered += [entry.key] if (entry := watch.poll(0)) else []
+    assert delivered == ["a", "b"]
+
+    group.fail("b", dynamo.QuorumUnavailable, times=None)
+    with pytest.raises(dynamo.QuorumUnavailable):
+        group.watch(from_now=True)
+    with dynamo.deadline(1), pytest.raises(dynamo.DeadlineExceeded):
+        group.watch(from_now=True)
+
+
+@pytest.mark.parametrize("via", [None, "n2"])
+def test_the_first_polls_of_a_group_return_its_entries_with_a_node_down(ring, via):
+    items = {n: n for n in range(watcher.PAGE_KEYS + 5)}
+    ring.client().group("g").put_many(items, w=3)
+    ring.kill("n1")
+    group = ring.client(via=via).with_session(dynamo.Session()).group("g")
+    assert drain(group.watch(), 0) == list(items.items())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,6 +14,7 @@ from dynamo.cli.common.shared import BUCKET, GROUP, Duration, Shell, command
 from dynamo.cli.values.reading import R, _found
 
 if TYPE_CHECKING:
+    from dynamo.client.api.watch_iterators import Watch
     from dynamo.client.calls.results import Entry
     from dynamo.client.calls.view import Key
     from dynamo.client.options import Level
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     examples="""
     dynamo watch config
     dynamo watch -b devices -g ada      every key of a group
+    dynamo watch -g ada --from-now      only the changes
     dynamo watch config --count 2       exit after the first change
     dynamo watch config --json | jq .siblings
     """
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
 @R
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N states.")
 @click.option("--after", metavar="ETAG", help="Skip the first state if it has this etag.")
+@click.option("--from-now", is_flag=True, help="Print only changes, not the current state.")
+@click.option("--mark-initial", is_flag=True, help="Print a line after the initial state.")
 @click.option(
     "--retry-for",
     type=Duration(),
@@ -47,6 +52,8 @@ def watch(
     r: Level | None,
     count: int | None,
     after: str | None,
+    from_now: bool,
+    mark_initial: bool,
     retry_for: float,
 ) -> int:
     """Print the current state of KEY or of a group, and then a line for each change.
@@ -58,7 +65,12 @@ def watch(
         raise click.UsageError("specify a KEY or a --group: a whole bucket cannot be watched")
     if key is None and after is not None:
         raise click.UsageError("--after requires a KEY")
-    entries = shell.bucket(bucket).watch(key, after=after, r=r, retry_for=retry_for)
+    if from_now and after is not None:
+        raise click.UsageError("--from-now cannot be combined with --after")
+    states = shell.bucket(bucket).watch(
+        key, after=after, r=r, retry_for=retry_for, from_now=from_now
+    )
+    entries = _with_mark(shell, states) if mark_initial else states
     if sys.stderr.isatty():
         shell.say("Watching for changes. Press Ctrl-C to stop.")
     for number, entry in enumerate(entries, 1):
@@ -71,6 +83,19 @@ def watch(
         if number == count:
             break
     return exits.OK
+
+
+def _with_mark(shell: Shell, states: Watch[Any]) -> Iterator[Entry[Any]]:
+    """Yield all states, and print a line once the initial ones have been printed."""
+    while not states.initial_complete:
+        if (entry := states.poll(0)) is not None:
+            yield entry
+    if shell.json:
+        shell.emit({"initial_complete": True})
+    else:
+        shell.print(f"{show.clock(time.time())}  (initial state complete)")
+        sys.stdout.flush()
+    yield from states
 
 
 def _state(entry: Entry[Any]) -> str:

@@ -365,12 +365,16 @@ class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
         after: Entry[Any] | str | None = None,
         r: Level | None = None,
         retry_for: Seconds = RETRY_FOR,
+        from_now: bool = False,
     ) -> AsyncWatch[T]:
         """Iterate with `async for` over the key's current state and each change.
 
         Do not await this call. See `Bucket.watch` for the options and guarantees.
+
+        With `from_now`, changes are reported from the start of an `async with` block on the watch,
+        or else from its first iteration or `poll`, because this call itself cannot read.
         """
-        return AsyncWatch(self, key, after, r, retry_for)
+        return AsyncWatch(self, key, after, r, retry_for, from_now)
 
     def group(self, name: str | bytes) -> AsyncBucket[T]:
         """Return a view of one group of this bucket: keys that are stored together, in order.

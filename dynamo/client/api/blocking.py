@@ -377,6 +377,7 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         after: Entry[Any] | str | None = None,
         r: Level | None = None,
         retry_for: Seconds = RETRY_FOR,
+        from_now: bool = False,
     ) -> Watch[T]:
         """Yield an Entry with the key's current state, and then one for each change.
 
@@ -388,9 +389,11 @@ class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
         its `etag`, the first state is skipped if it is that version. After the first state, failed
         reads are retried for `retry_for` seconds before their error is raised.
 
-        On a group, omit `key` to get every entry in order, and then each one that changes.
+        On a group, omit `key` to get every entry in order, and then each one that changes. The
+        watch's `initial_complete` tells the two apart. With `from_now`, this call reads the current
+        state, and the watch yields only later changes.
         """
-        return Watch(self, key, after, r, retry_for)
+        return Watch(self, key, after, r, retry_for, from_now)._started()
 
     def group(self, name: str | bytes) -> Bucket[T]:
         """Return a view of one group of this bucket: keys that are stored together, in order.

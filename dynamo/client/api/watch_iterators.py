@@ -47,6 +47,7 @@ class _Watch(Generic[T]):
         after: Entry[Any] | str | None,
         r: Level | None,
         retry_for: Seconds,
+        from_now: bool = False,
     ) -> None:
         from dynamo.client.watching.watcher import Watcher  # most programs never need it
 
@@ -59,6 +60,10 @@ class _Watch(Generic[T]):
             raise ConfigurationError("after= applies to the watch of one key, not of a group")
         if not isinstance(after, Entry | str | None):
             raise WrongType(f"after= must be an Entry or its etag, not {type(after).__name__}")
+        if type(from_now) is not bool:
+            raise ConfigurationError(f"from_now must be True or False, not {from_now!r}")
+        if from_now and after is not None:
+            raise ConfigurationError("from_now=True cannot be combined with after=")
         if r is not None:
             level("r", r)
         retry_ms = _duration_ms("retry_for", retry_for)
@@ -69,6 +74,7 @@ class _Watch(Generic[T]):
         self._thread = 0  # the last one that waited
         topic = bucket._group if key is None else bucket._full(key)
         self._watcher = Watcher(bucket, topic, r, retry_ms, partial(_is_busy, bucket))
+        self._watcher.from_now = from_now
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {self._bucket!r}{', closed' if self.closed else ''}>"
@@ -81,6 +87,11 @@ class _Watch(Generic[T]):
         """Whether the watch has been closed."""
         return self._watcher.closed
 
+    @property
+    def initial_complete(self) -> bool:
+        """Whether the initial state has been delivered in full, so that only changes follow."""
+        return self._watcher.initial_complete
+
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
         if self._busy.locked():
@@ -90,6 +101,14 @@ class _Watch(Generic[T]):
         with self._busy:
             self._thread = threading.get_ident()
             yield
+
+    def _start_steps(self) -> Iterator[Steps]:
+        """Yield the flows that read the state from which a `from_now` watch reports changes."""
+        bucket, watcher = self._bucket, self._watcher
+        while watcher.from_now and not (watcher.initial_complete or watcher.closed):
+            if bucket._until(_YEAR_S) <= bucket._now():
+                raise DeadlineExceeded("the deadline passed before the watch started", op="watch")
+            yield self._binding.apply(watcher.fetch(bucket._now()))
 
     def _steps(self, timeout: Seconds | None) -> Iterator[Steps | Entry[T]]:
         """Yield the flows to run, and then the next entry unless there is none in time."""
@@ -116,6 +135,11 @@ class Watch(_Watch[T]):
 
     __slots__ = ()
 
+    def _started(self) -> Self:
+        for step in self._start_steps():
+            self._bucket._core.run_batch(step)
+        return self
+
     def __iter__(self) -> Self:
         return self
 
@@ -128,8 +152,9 @@ class Watch(_Watch[T]):
     def poll(self, timeout: Seconds | None) -> Entry[T] | None:
         """Return the next entry, or None after `timeout` seconds or if the watch is closed.
 
-        A read that is in progress at the timeout is completed first. With a timeout of 0, the call
-        waits only long enough for the replicas to report a change that has already happened.
+        A read that is in progress at the timeout is completed first, and so is the search for the
+        next entry of the initial state. With a timeout of 0, the call otherwise waits only long
+        enough for the replicas to report a change that has already happened.
         """
         with self._exclusive():
             for step in self._steps(timeout):
@@ -189,6 +214,9 @@ class AsyncWatch(_Watch[T]):
                 await self._bucket._core.one(interrupt)
 
     async def __aenter__(self) -> Self:
+        with self._exclusive():
+            for step in self._start_steps():
+                await self._bucket._core.run_batch(step)
         return self
 
     async def __aexit__(self, *_: object) -> None:

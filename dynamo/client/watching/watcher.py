@@ -10,6 +10,8 @@ response's position, so no write is missed. A key also becomes dirty when a valu
 Everything is reread periodically, more often as fewer subscriptions are live. This one rule covers
 older nodes, full waiter tables and fallback nodes, and makes a disconnected watch fail.
 
+The initial state is the first read of a key, or of every key in the first listing of a group.
+
 Nothing is in flight between calls of `fetch`, so a slow consumer accumulates nothing. A flow may be
 abandoned at any yield: the next one repeats its unfinished reads.
 """
@@ -88,6 +90,7 @@ class Watcher:
         self.ready: deque[Found] = deque()  # states to deliver
         self.closed = False
         self.span = span_of()  # the part of a group to follow; set it before the first `fetch`
+        self.from_now = False  # deliver nothing until the initial state is read; also set it first
         self._view = view
         self._topic = topic
         self._r = r
@@ -109,10 +112,18 @@ class Watcher:
         self._failing: dict[bytes, int] = {}  # dirty keys whose reads have failed, and since when
         self._error: Exception | None = None
         self._started = False  # a read has succeeded
+        self._unread = {topic}  # of the initial state
+        self._queued = 0  # states added to `ready` so far
+        self._initial_end = 0  # that number after the last state of the initial ones
         self._refreshed_ms = self._swept_ms = self._read_ms = view._now()
         self._not_before_ms = 0
         self._timer: Timer | None = None
         self._timed_out = False
+
+    @property
+    def initial_complete(self) -> bool:
+        """Whether the whole initial state has been read, and taken from `ready`."""
+        return not self._unread and self._queued - len(self.ready) >= self._initial_end
 
     def close(self) -> Op | None:
         """Stop the watch. If a flow is waiting, return the operation that wakes it."""
@@ -124,7 +135,10 @@ class Watcher:
         return Interrupt(timer)
 
     def fetch(self, until_ms: int | None = None) -> Steps:
-        """Run until a state is ready, the watch is closed, or `until_ms` has passed."""
+        """Run until a state is ready, the watch is closed, or `until_ms` has passed.
+
+        The time limit does not interrupt the initial state, unless its reads are failing.
+        """
         subscriptions = self._subscriptions
         subscriptions.abandon()
         self._timer, self._timed_out = None, False
@@ -143,16 +157,16 @@ class Watcher:
             else:
                 due_ms = self._mark_due(now_ms)
                 if self._dirty and now_ms >= self._not_before_ms:
-                    last = self._timed_out
+                    last = self._timed_out and not self._lists_next()
                     # Subscriptions that lapse during a long reread would cause the next one.
                     backlog = len(self._dirty) > self._listed + PAGE_KEYS
                     waits = [] if backlog else subscriptions.renew(now_ms, hold=False)
                     yield from self._alongside(self._read_dirty(), [*limit, *waits])
                     limit = []
-                    if last and self._error is None:
+                    if last and self._error is None and not self._unread:
                         return
                     continue
-                if self._timed_out:
+                if self._timed_out and (self._failing or not self._unread):
                     return
                 timer = Backoff(self._not_before_ms) if self._dirty else Timer(due_ms)
             ops = [*limit, *subscriptions.renew(now_ms), *self._set(timer)]
@@ -247,16 +261,20 @@ class Watcher:
         except StopIteration:
             return
 
+    def _lists_next(self) -> bool:
+        """Whether the next dirty item is the group's listing, which alone delivers nothing."""
+        return self._is_group and next(iter(self._dirty)) == self._topic
+
     def _read_dirty(self) -> Steps:
         """List the group if that is next, or else read a page of dirty keys."""
         if self._busy():
             yield [Permit()]
         self._read_ms = self._view._now()
         page = dict(islice(self._dirty.items(), min(self._page_keys, affordable(self._largest))))
+        if self._lists_next():
+            yield from self._list()
+            return
         if self._is_group:
-            if next(iter(page)) == self._topic:
-                yield from self._list()
-                return
             page.pop(self._topic, None)
         outcomes: dict[bytes, Found | Exception | None] = {}
 
@@ -286,6 +304,7 @@ class Watcher:
         if not self._started:  # the initial state is delivered in key order
             keys += [full for full in self._dirty if full != self._topic]
             self._dirty = {self._topic: self._dirty[self._topic]}
+            self._unread.update(keys)
         for full in sorted({*keys, *self._versions}):
             self._mark(full)
         self._succeeded(self._topic, event)
@@ -325,8 +344,12 @@ class Watcher:
         offset_ms = self._subscriptions.clock_offset_ms
         ring_ms = op.ended_ms + (offset_ms or 0)
         op.answer = version.without_expired(op.answer, None if offset_ms is None else ring_ms)
-        if version.accept(op.answer) or not self._started:
+        is_change = version.accept(op.answer) or not self._started
+        if is_change and not (self.from_now and self._unread):
             self.ready.append(found)
+            self._queued += 1
+            if full in self._unread:
+                self._initial_end = self._queued
         if version.blank:
             del self._versions[full]
         self._expiries.pop(full, None)
@@ -338,6 +361,7 @@ class Watcher:
     def _succeeded(self, full: bytes, event: int) -> None:
         self._started = True
         self._failing.pop(full, None)
+        self._unread.discard(full)
         if full == self._topic:
             self._refreshed_ms = self._view._now()
         if self._dirty.pop(full) != event:  # it was written again during the read
