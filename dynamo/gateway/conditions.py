@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from dynamo.client.protocol.outcomes import OLD_READ
 from dynamo.web.responses import HttpError
 
 ANY = "*"
@@ -52,6 +53,7 @@ def _tags(name: str, header: str | None) -> tuple[str, ...] | None:
     return tuple(tags)
 
 
-def failed() -> HttpError:
+def failed(has_switched: bool = False) -> HttpError:
+    """`has_switched` means that the gateway has used an earlier ring at the same addresses."""
     message = "the current state does not satisfy If-Match or If-None-Match; nothing was changed"
-    return HttpError(412, message)
+    return HttpError(412, f"{message}. {OLD_READ}" if has_switched else message)

@@ -94,7 +94,7 @@ class Write(NamedTuple):
             if none_match is None and match and len(match) == 1 and match[0].startswith('"'):
                 return await self._send(view, AUTO, match[0].strip('"'))
         except PreconditionFailed:
-            raise conditions.failed() from None
+            raise conditions.failed(view._has_switched()) from None
         with deadline(view._options.timeout_ms / 1000):
             return await self._apply_to_any_match(view)
 
@@ -104,7 +104,7 @@ class Write(NamedTuple):
             entry = await view.read(self.key)
             state = entry.etag, entry.exists
             if not (self.required.is_match(*state) and self.required.is_none_match(*state)):
-                raise conditions.failed()
+                raise conditions.failed(view._has_switched())
             try:
                 return await self._send(view, AUTO, entry.etag)
             except PreconditionFailed:

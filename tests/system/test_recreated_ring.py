@@ -203,8 +203,10 @@ def test_the_gateway_switches_and_rejects_old_contexts_and_etags(site: Site) -> 
         site.create()
         assert cause(api.get("/keys/k")) == (503, "WrongRing")
         assert api.put("/keys/k", "new").status == 204
-        assert cause(api.put("/keys/k", 1, dynamo_context=old["dynamo-context"]))[0] == 400
-        assert cause(api.put("/keys/k", 1, if_match=old["etag"]))[0] == 412
+        stale = {400: {"dynamo_context": old["dynamo-context"]}, 412: {"if_match": old["etag"]}}
+        for status, headers in stale.items():
+            reply = api.put("/keys/k", 1, **headers)
+            assert (reply.status, "recreated" in reply.json()["message"]) == (status, True)
         assert api.get("/keys/k", if_none_match=old["etag"]).json() == "new"
 
 
