@@ -53,6 +53,7 @@ from dynamo.server.connection_limit import CLIENTS_SHARE, PEERS_SHARE, Connectio
 from dynamo.server.guard import Guard, sent_by
 from dynamo.server.hot_keys import HotKeys
 from dynamo.server.keyring import CLIENT, PEER
+from dynamo.server.locked_out import LockedOut
 from dynamo.server.log_events import SENTENCES, LogEvents
 from dynamo.server.logs import Quiet
 from dynamo.server.peers import Peers
@@ -166,6 +167,7 @@ class Server:
             total_bytes_max=CLIENTS_BACKLOG_BYTES,
             hold_ms=settings.config.timeout_ms_max,
         )
+        self._locked_out = LockedOut(node.detector)
         self._tidings = LogEvents(node.cluster)
         self._peers = Peers(
             node.cluster,
@@ -429,6 +431,7 @@ class Server:
         if self._guard is not None:
             messages = self._permitted(self._guard, client, public, messages, now_ms)
         self.hot_keys.sample(messages, now_ms)
+        self._locked_out.note(client, sender)
         for message in messages:
             if type(message) is m.Faults:
                 self._on_faults(client, message)
@@ -530,7 +533,7 @@ class Server:
     def _send_client(self, client: bytes, messages: list[Message], now_ms: int) -> None:
         self._poller.used(self._router)
         self._timing.answered(client, messages, now_ms)
-        for batch in batches(messages):
+        for batch in batches(self._locked_out.hide(client, messages)):
             if self._clients.slow and self._clients.full(client):
                 self._stats["frames_dropped_full"] += 1
                 continue

@@ -35,7 +35,7 @@ class StubNode:
         self.cluster = ClusterState(
             settings.config, settings.me, settings.members, MemoryStore(), self.events, self.stats
         )
-        self.detector: Any = SimpleNamespace(mute_since_ms=lambda name: self.mute_ms)
+        self.detector: Any = SimpleNamespace(locked_out=[], mute_since_ms=lambda name: self.mute_ms)
 
     def prepare(
         self, now_ms: int, inbox: list[tuple[Any, m.Message, int]], wall_ms: int

@@ -22,6 +22,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from dynamo.client.protocol.op import RING_TIMEOUT_MS
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.routing import Node, Ring
 from dynamo.client.protocol.wheel import NEVER_MS
@@ -96,9 +97,18 @@ class Finder:
             self.due_ms = now_ms + ASK_MS
 
     def probe(self, now_ms: int, node: Node) -> None:
-        """Send a RING request to a node, replacing any outstanding one."""
-        node.waiting.pop(node.probe_req, None)
+        """Send a RING request to a node, replacing the previous one.
+
+        The oldest one is kept until it times out, because a round trip can exceed the interval.
+        """
+        first = node.waiting.get(node.first_probe_req)
+        if first is None or not first.sent or now_ms - first.sent_ms >= RING_TIMEOUT_MS:
+            node.waiting.pop(node.first_probe_req, None)
+            node.first_probe_req = 0
+        if node.probe_req != node.first_probe_req:
+            node.waiting.pop(node.probe_req, None)
         node.probe_req = self._outbox.add(None, node).req
+        node.first_probe_req = node.first_probe_req or node.probe_req
         if node.avoided:
             node.failed(now_ms)  # avoid it until it responds, and delay the next probe
 
@@ -174,7 +184,7 @@ class Finder:
             return False
         if self.ring is not None and message.version < self.ring.version:
             return False  # the node's ring is outdated
-        if self._same(message):
+        if self._is_locked_out(node) or self._same(message):
             return False
         try:
             self.ring = Ring(message, self.nodes, self.ring)
@@ -184,6 +194,13 @@ class Finder:
         self._heard = replace(message, req=0)
         self.due_ms = NEVER_MS
         return True
+
+    def _is_locked_out(self, node: Node) -> bool:
+        """Whether a healthy member reports that this node is locked out, which it cannot know."""
+        ring = self.ring
+        if ring is None or node.name not in ring.locked_out:
+            return False
+        return not all(member.avoided for member in ring.nodes)
 
     def _same(self, message: m.RingIs) -> bool:
         """Whether a response without replica lists also has no changes to the members."""

@@ -38,6 +38,7 @@ class Node:
         "cause",
         "denied",
         "failures",
+        "first_probe_req",
         "latency_ms",
         "name",
         "note",
@@ -64,6 +65,7 @@ class Node:
         self.avoided = False
         self.probe_ms = 0  # the earliest time of the next probe
         self.probe_req = 0
+        self.first_probe_req = 0  # of the oldest probe whose response is still awaited
         self.reached = False  # it has been connected at least once
         self.blocked_ms = 0  # no send is attempted before this time
         self.refused_ms = -1  # the first failed send since it was last reachable
@@ -154,6 +156,7 @@ class Ring:
         "by_name",
         "cluster",
         "key_bytes_max",
+        "locked_out",
         "n",
         "nodes",
         "owners",
@@ -191,6 +194,8 @@ class Ring:
         if not self.nodes:
             raise Malformed("a ring in which no node has an address")
         self.by_name = {node.name: node for node in self.nodes}
+        # The members that are too old for the ring's groups (see `server/locked_out`).
+        self.locked_out = [name for name, host, port, *_ in members if host and not port]
         self.owners: list[tuple[Node, ...]]
         if not said.owners and before is not None and before.version == version:
             self.owners = _renamed(before.owners, {node.name: node for node in listed})
@@ -215,6 +220,10 @@ class Ring:
 
     def pinned(self, name: str, nodes: dict[str, Node]) -> Node:
         """The one node that may be asked, by its name or its address."""
+        if name in self.locked_out:
+            raise ConfigurationError(
+                f"this ring has key groups, and {name} runs a version before 0.4.0: upgrade it"
+            )
         node = self.by_name.get(name) or nodes.get(name)
         if node is None and ":" in name:
             node = nodes[name] = Node(name)

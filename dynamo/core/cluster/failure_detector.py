@@ -20,6 +20,9 @@ b, so b stays SUSPECT. After 2 x `suspicion_ms` without direct contact, b become
 indirect probes. Otherwise, a would keep sending writes to b and waiting for them for as long as
 only the link between the two is broken.
 
+A locked-out peer (see `releases`) still sends messages but cannot read any. It is DOWN until it
+responds to a probe.
+
 A paused node receives nothing, so a gap between its own steps, beyond one probe, does not count
 against its peers (L2). Otherwise, it would mark them all DOWN after a pause and have no replicas to
 read from.
@@ -106,6 +109,7 @@ class FailureDetector:
         "clocks",
         "doubts",
         "links",
+        "locked_out",
         "muted",
         "stats",
         "wall_ms",
@@ -146,6 +150,7 @@ class FailureDetector:
         self.clocks = RingTime()
         self.links = Links()
         self.came_up: list[str] = []
+        self.locked_out: list[str] = []
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
         self.doubts = 0  # number of peers that are not UP; 0 allows a fast path
@@ -166,6 +171,7 @@ class FailureDetector:
                 self.doubts -= 1
         self.links.keep(wanted)
         self.came_up = [name for name in self.came_up if name in wanted]
+        self.locked_out = [name for name in self.locked_out if name in wanted]
         self.clocks.follow(wanted)
         new = [name for name in wanted if name not in self._peers and name != self._me]
         for i, name in enumerate(new):
@@ -239,7 +245,7 @@ class FailureDetector:
     def heard(self, name: str, now_ms: int) -> None:
         """Record a message from a peer, which proves that it is alive."""
         peer = self._peers.get(name)
-        if peer is None:
+        if peer is None or name in self.locked_out:
             return
         peer.heard_ms = now_ms
         peer.probed_ms = -1
@@ -252,6 +258,22 @@ class FailureDetector:
                 self._events.append(("up", name))
             if len(self._peers) > PROBES_MAX:  # no longer suspect, so back to round-robin
                 peer.probe_due_ms = self._slot(now_ms + self._config.probe_ms, len(self._peers))
+
+    def lock_out(self, name: str, now_ms: int) -> None:
+        """Mark a peer DOWN because it runs a release that cannot read this node's frames.
+
+        A peer that responds to probes is exempt: the evidence came from an earlier run or a clone.
+        """
+        peer = self._peers.get(name)
+        if peer is None or name in self.locked_out:
+            return
+        if 0 <= peer.mute_ms <= now_ms - self._timeout_ms(name):
+            self.locked_out.append(name)
+            if peer.state is UP:
+                self.doubts += 1
+            if peer.state is not DOWN:
+                peer.state = DOWN
+                self._events.append(("down", name))
 
     def lost(self, name: str) -> None:
         """Suspect a peer immediately, because a send to it failed."""
@@ -269,6 +291,9 @@ class FailureDetector:
         config = self._config
         if (peer := self._peers.get(sender)) is not None:
             peer.mute_ms = -1
+            if sender in self.locked_out:
+                self.locked_out.remove(sender)
+                self.heard(sender, self._turn.now_ms)
             # `born_ms` excludes queueing delay, which belongs in the round-trip time.
             self.links.answered(sender, message.seq, max(born_ms, peer.heard_ms))
             # The send time of a late response, or of one that seems older than its probe, is

@@ -406,6 +406,7 @@ class Gossip:
             if met.life != life:  # once per run of the sender
                 met.life = life
                 self._cluster.events.append(("too old for groups", sender))
+            self._detector.lock_out(sender, self.now_ms)
             return False
         met.promise = []
         met.life = life
