@@ -49,6 +49,12 @@ def test_a_healthy_ring_creates_no_hints_and_repeats_no_requests(round_trip_ms):
         assert [name for name in repeats if counts[name]] == []
 
 
+def test_a_client_connects_to_a_single_distant_seed():
+    with Ring(3) as ring:
+        ring.world.network.slow("n1", 150)
+        assert ring.client(via="n1", timeout=5).get("k", "none") == "none"
+
+
 def test_a_range_asks_each_distant_replica_once(monkeypatch):
     asked, ask = [], Ranges._ask
     monkeypatch.setattr(
