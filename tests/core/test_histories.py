@@ -70,7 +70,7 @@ def test_fallback_uses_a_new_actor_after_deleting_its_hint(monkeypatch):
 def one_actor(monkeypatch) -> None:
     """Break D3: always use the same actor for a partition, even after data is lost."""
 
-    def mint(self, arc, clock, context, value, update=None, apart=False):
+    def mint(self, arc, clock, context, value, update=None, *_):
         actor = self.identity.prefix(arc) + b"always"
         clock, n = dvv.put(clock, context, actor, value)
         return clock, actor, n

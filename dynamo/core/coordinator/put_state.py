@@ -54,6 +54,7 @@ class Put(Operation):
         "n",
         "obj",
         "once",
+        "purged",
         "quorum",
         "spared",
         "stage",
@@ -98,6 +99,8 @@ class Put(Operation):
         self.once = False  # only the node with the first attempt can handle a retry (T4)
         self.maybe = False  # another node may have applied an earlier attempt
         self.asking = 0  # responses to the put id lookup that are still needed
+        # The actors to remove from the context after that lookup; None until they are determined.
+        self.purged: list[bytes] | None = None
         self.homes: dict[str, str] = {}  # replica -> the node that acknowledged for it
         self.stand_ins: list[list[str]] = []
         self.used: dict[str, None] = {}  # nodes that have been asked to store

@@ -21,6 +21,9 @@ replaces only what its context covers.
 A retry first asks R replicas whether they know its put id. D5 handles any duplicate dots that
 remain. Non-idempotent CRDT updates are instead deduplicated by a single node (see `updates`).
 
+A context may name local actors whose rows were purged too long ago to resume them (see
+`retired_actors`). They are removed from it if no replica has them, so that it does not grow.
+
 Source: Dynamo §4.4-4.6.
 """
 
@@ -341,6 +344,7 @@ class Writes:
             self._replica.ids.remember(op.value[dvv.PUT_ID], op.arc)
         if message.known:
             self._stats["ids_found"] += 1
+            op.purged = []
         op.asking = 0 if message.known else op.asking - 1
         if not op.asking:
             op.waiting.clear()
@@ -349,7 +353,7 @@ class Writes:
     def silent(self, op: Put, now_ms: int) -> int:
         """Stop waiting for the put id check and store the put."""
         self._stats["questions_unanswered"] += 1
-        op.asking = 0
+        op.asking, op.purged = 0, []
         op.waiting.clear()
         self._mint(op)
         return now_ms + self._config.replica_timeout_ms
@@ -365,7 +369,7 @@ class Writes:
             return
         self._stats["questions_retargeted"] += 1
         self._operations.close(op)
-        op.asking = 0
+        op.asking, op.purged = 0, []
         op.waiting.clear()
         op.aim(self._routing, self._config.w)
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
@@ -386,6 +390,7 @@ class Writes:
         if op.register is not self._table.registers[op.arc]:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.aim(self._routing, self._config.w)
+            op.purged = []
         try:
             self._store_here(op)
         except Refused as refusal:
@@ -395,7 +400,7 @@ class Writes:
             return
         if op.done:
             self._operations.close(op)
-        else:
+        elif not op.asking:
             self._fanout.begin(op)
 
     def _store_here(self, op: Put) -> None:
@@ -407,6 +412,8 @@ class Writes:
             record = b""
             held = self._copy.obj(op.skey, is_owner=False)
         clock = dvv.decode(held) if held else []
+        if len(op.context) > len(clock) and not self._prune_context(op, clock):
+            return
         context = self._context(op, clock)
         if context is None:
             return
@@ -417,6 +424,28 @@ class Writes:
             op.clock, op.obj = clock, held
         else:
             self._copy.mint(op, record, clock)
+
+    def _prune_context(self, op: Put, clock: dvv.Clock) -> bool:
+        """Remove purged actors from the context. Return False if replicas must be asked first.
+
+        A row that this node lost without noticing looks purged, but another replica returns it.
+        """
+        if op.purged is None:
+            others = [name for name in op.owners if name != self._me]
+            is_stable = op.is_owner and not op.register.next and self._knows(op)
+            if op.flags & UPDATE or not is_stable or not all(map(self._detector.usable, others)):
+                return True
+            op.purged = self._replica.unresumable(op.arc, clock, op.context)
+            if op.purged and others:
+                op.asking = len(others)
+                for name in others:
+                    self._ask(op, name)
+                return False
+        for actor in op.purged:
+            if not dvv.counter(clock, actor):
+                self._stats["actors_pruned"] += 1
+                del op.context[actor]  # in place, because `op.update` may share it
+        return True
 
     def _refuse(self, op: Put, refusal: Refused) -> None:
         # After forwarding the put, this node cannot promise that nothing was done: the replica may

@@ -2,7 +2,8 @@
 
 An actor is a 6-byte prefix derived from (store incarnation, partition, generation), plus 6 random
 bytes. A write continues this store's actor if the row has one, and otherwise draws new random bytes
-(D3). A store that has lost or deleted a row therefore never continues its old counter.
+(D3). A store that has lost or deleted a row therefore never continues its old counter, unless it
+recorded that counter when it purged the row (see `retired_actors`).
 
 For example, fallback node S writes v1 as (s1,1), delivers the hint and deletes it. If its next
 write were (s1,2), it would supersede the unread v1. It uses (s2,1), so v1 remains as a sibling.
@@ -15,7 +16,7 @@ may then be lower than peers have seen. The whole generation is therefore retire
     - the node must serve before enough peers confirm that its disk is current (`rollback`);
     - peers remember a later boot of this node than its disk does;
     - an incoming clock or context has a higher counter for a local actor than the row does;
-    - a record in the partition is corrupt, or rows are lost (see `gaps`).
+    - a record in the partition is corrupt, or rows are lost or have reappeared (see `gaps`).
 
 Sources: riak_kv#679, #1094, #1643 (actor reuse).
 """
@@ -112,7 +113,7 @@ class Identity:
         self.is_new = not self._incarnation and self._store.durability != "memory"
         if not self._incarnation or self._store.unclean:
             self.renew()
-        elif self._store.outrun:
+        elif self._store.outrun or self._store.undeleted:
             self.rename()
         self._synced = bytearray(get(META, b"synced") or bytes(whole))
         assert len(self._synced) == whole, "the number of partitions is fixed for a store's life"

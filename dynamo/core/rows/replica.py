@@ -27,6 +27,7 @@ from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
 from dynamo.core.rows.identity import Identity
 from dynamo.core.rows.kept import keep
 from dynamo.core.rows.put_ids import ARC_BITS, PutIds
+from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import Trees
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, changed, counted, digest, intact, seed
@@ -193,10 +194,7 @@ class Replica:
     def erase(self, skey: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""
         prefix = self.identity.prefix(skey_arc(skey))
-        clock = dvv.decode(record[CHECK_BYTES:])
-        self.identity.retired_actors.add(
-            [actor for actor, _, _ in clock if actor.startswith(prefix)]
-        )
+        self.identity.retired_actors.add(skey, dvv.decode(record[CHECK_BYTES:]), prefix)
         self._remove(skey, record)
         self._store.delete(QUARANTINE, skey)
         self.missing.pop(skey, None)
@@ -216,6 +214,7 @@ class Replica:
             rows += 1
         self.trees.drop(arc)
         self.ids.lose_ids(arc)
+        self.identity.begin_generation(arc)  # the recorded final counters are as old as the rows
         self.identity.resync(arc)
         return rows
 
@@ -266,27 +265,33 @@ class Replica:
         value: dvv.Value,
         update: dvv.Mintable | None = None,
         apart: bool = False,
+        purged_actor: bytes = b"",
     ) -> tuple[dvv.Clock, bytes, int]:
         """Add `value` under a new local dot and return the clock, actor and counter.
 
         An `update` supplies the context and the final value. With `apart`, the actor has no other
-        surviving value, so a context can cover this one alone.
+        surviving value, so a context can cover this one alone. `purged_actor` wrote the key before
+        its last purge, and is resumed if neither the row nor the context has a local actor.
         """
         if update is not None:
             context = update.over(clock)
         if context:
             self.notice_foresight(arc, clock, context)
-        prefix = self.identity.prefix(arc)
-        for actor, n, values in clock:
-            if apart and values and context.get(actor, 0) < n:
-                continue
-            if actor.startswith(prefix) and actor not in self.identity.retired_actors.met:
+        prefix, retired = self.identity.prefix(arc), self.identity.retired_actors
+        taken = {a for a, n, values in clock if apart and values and context.get(a, 0) < n}
+        for actor in (*dvv.context_of(clock), *context, purged_actor):
+            is_free = actor.startswith(prefix) and actor not in taken
+            if is_free and (final := retired.final(actor)) != UNKNOWN:
                 break
         else:
-            actor = prefix + self._rng.randbytes(6)  # D3: no row, no old actor
+            actor, final = prefix + self._rng.randbytes(6), None  # D3: no row, no old actor
+        if final is not None:
+            context = {**context, actor: max(final, context.get(actor, 0))}
         if update is not None:
             n = max(dvv.counter(clock, actor), context.get(actor, 0)) + 1
             value = update.made(value, actor, n)
+        if final is not None:
+            retired.remove(actor)
         clock, n = dvv.put(clock, context, actor, value)
         return clock, actor, n
 
@@ -312,7 +317,8 @@ class Replica:
                     gone.append(lost[dvv.PUT_ID])
             self.ids.remember_all(gone, arc, skey)
         else:
-            new, actor, n = self.mint(arc, clock, context, value, update, apart)
+            purged_actor = self.identity.retired_actors.of_key(skey)
+            new, actor, n = self.mint(arc, clock, context, value, update, apart, purged_actor)
             if clock:
                 new, gone = self.settle(skey, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
@@ -414,9 +420,9 @@ class Replica:
         superseded, because it will get a new dot.
         """
         prefix = self.identity.prefix(arc)
-        for actor, n, _ in theirs:
-            if actor.startswith(prefix) and n > dvv.counter(mine, actor):
-                if self.identity.retired_actors.meet(actor):
+        for actor, n, values in theirs:
+            if actor.startswith(prefix) and n > (held := dvv.counter(mine, actor)):
+                if self.identity.retired_actors.meet(actor, n, _seems_purged(arc, held, values)):
                     continue
                 self.identity.retire(arc, "amnesia")
                 self.stats["amnesia"] += 1
@@ -431,12 +437,25 @@ class Replica:
         """
         prefix = self.identity.prefix(arc)
         for actor, n in context.items():
-            if actor.startswith(prefix) and n > dvv.counter(clock, actor):
-                if self.identity.retired_actors.meet(actor):
+            if actor.startswith(prefix) and n > (held := dvv.counter(clock, actor)):
+                if self.identity.retired_actors.meet(actor, n, _seems_purged(arc, held, [])):
                     continue
                 self.identity.retire(arc, "a context has a higher counter")
                 self.stats["foresight"] += 1
                 return
+
+    def unresumable(self, arc: int, clock: dvv.Clock, context: dvv.Context) -> list[bytes]:
+        """The local actors in `context` that seem purged, but whose final counter is unknown."""
+        prefix, retired = self.identity.prefix(arc), self.identity.retired_actors
+        unknown = (UNKNOWN, None) if retired.overflowed else (UNKNOWN,)
+        counters = dvv.context_of(clock)
+        return [
+            actor
+            for actor in context
+            if actor.startswith(prefix)
+            and actor not in counters
+            and retired.final(actor) in unknown
+        ]
 
     def settle(
         self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock
@@ -506,6 +525,11 @@ class Replica:
         held = self.trees.pack()
         summed = {arc: tree for arc, tree in trees.pack().items() if self.trees.known(arc)}
         assert held == summed, "M1: a tree is the sum of the rows of its arc"
+
+
+def _seems_purged(arc: int, held: int, values: list[dvv.Value]) -> bool:
+    """Whether a local actor has no entry in the row, and no values in an incoming clock."""
+    return not held and not values and arc != HINT_ARC
 
 
 # Names that 0.3.0 had on Replica itself.

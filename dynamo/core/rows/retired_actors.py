@@ -1,63 +1,132 @@
-"""Remembers local actors whose rows were garbage-collected, so that they are never reused.
+"""Remembers the final counters of the actors in purged rows.
 
-A client can rewrite a deleted key with an old context, which brings back actors with outdated
-counters. Continuing one could reuse a dot (D3). For example, a writes (a,1) to (a,5), and the key
-is deleted and collected. A client that saw (a,3) rewrites it through b. If a then issued (a,4), a
-context with (a,5) would supersede that value unread.
+A client can rewrite a purged key with an old context, which brings back an actor with an outdated
+counter. Continuing from there could reuse a dot (D3). For example, a writes (a,1) to (a,5), and the
+key is deleted and purged. A client that saw (a,3) rewrites it through b. If a then issued (a,4), a
+context with (a,5) would supersede that value unread. Using a new actor instead would add an entry
+to the key's version vector after every purge.
 
-Without this record, the node would have to assume a rollback and retire all actors of the
-partition, which lengthens every other key's clock. Actors are recorded in the transaction that
-purges their row. Forgetting one beyond `BURIED_MAX` costs only such a retirement.
+The node therefore resumes the actor after its final counter, here at (a,6). That supersedes only
+purged writes. A key whose row had a single actor resumes it even without a context.
+
+Every replica records every actor of the row, in the transaction that purges it, because the record
+also proves to a session or watch that a version was purged. Beyond `BURIED_MAX`, the oldest record
+is dropped. Such an actor is never resumed; `Writes` removes it from a context instead.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from struct import Struct
 
 from dynamo.core.base.spaces import META
 from dynamo.core.base.store import Store
+from dynamo.core.values import dvv
+from dynamo.core.values.records import digest
 
-BURIED_MAX = 50_000  # actors not seen since their purge; about 150 bytes each
-MET_MAX = 50_000  # actors that have reappeared in a row and must not be continued
-KEY = b"buried/"
+BURIED_MAX = 50_000  # purged actors; up to 300 bytes each
+MET_MAX = 50_000  # local actors that have reappeared in a row and have not been resumed
+UNKNOWN = 0  # the final counter of an actor that must not be resumed
+
+# Keys in META. Releases before 0.5.0 read only KEY, and never continue an actor listed there.
+KEY = b"buried/"  # actor in `met` -> b"1" and its final counter
+_PURGED = b"purged/"  # purged actor -> _RECORD
+_OVERFLOWED = b"purged overflow"
+_RECORD = Struct(">Q8s")  # the final counter, and the key's hash if `of_key` applies
+_NO_KEY = bytes(8)
+
+
+def _hash(skey: bytes) -> bytes:
+    return digest(skey)[:8]
 
 
 class RetiredActors:
-    """The per-key actors that this store must never use again."""
+    """The actors of purged rows. A local one may continue only after its final counter."""
 
-    __slots__ = ("_asleep", "_store", "met")
+    __slots__ = ("_by_key", "_purged", "_store", "met", "overflowed")
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._asleep: OrderedDict[bytes, None] = OrderedDict()
-        self.met: dict[bytes, None] = {}
-        for key, met in store.scan(META, KEY, KEY + b"\xff" * 13):
-            (self.met if met else self._asleep)[key[len(KEY) :]] = None
+        self._purged: OrderedDict[bytes, bytes] = OrderedDict()  # actor -> _RECORD, oldest first
+        self._by_key: dict[bytes, bytes] = {}  # key hash -> actor
+        self.met: dict[bytes, int] = {}  # actor -> final counter; kept while a row has the actor
+        self.overflowed = store.get(META, _OVERFLOWED) is not None  # a record has been dropped
+        for key, record in store.scan(META, _PURGED, _PURGED + b"\xff" * 13):
+            self._index(key[len(_PURGED) :], record)
+        for key, record in list(store.scan(META, KEY, KEY + b"\xff" * 13)):
+            actor = key[len(KEY) :]
+            if record:
+                self.met[actor] = int.from_bytes(record[1:], "big")
+            else:  # purged by a release before 0.5.0
+                store.delete(META, key)
+                self._record(actor, UNKNOWN, _NO_KEY)
 
-    def add(self, actors: Iterable[bytes]) -> None:
-        """Record the actors of a purged row."""
-        for actor in actors:
-            self.met.pop(actor, None)
-            self._asleep[actor] = None
-            self._store.put(META, KEY + actor, b"")
-        while len(self._asleep) > BURIED_MAX:
-            self._store.delete(META, KEY + self._asleep.popitem(last=False)[0])
+    def __len__(self) -> int:
+        return len(self._purged) + len(self.met)
 
-    def meet(self, actor: bytes) -> bool:
-        """Return whether a local actor that is missing from its row was retired by a purge."""
-        if actor in self.met:
-            return True
-        if actor not in self._asleep or len(self.met) >= MET_MAX:
+    def final(self, actor: bytes) -> int | None:
+        """Return an actor's last purged counter, UNKNOWN, or None if there is no record."""
+        record = self._purged.get(actor)
+        return self.met.get(actor) if record is None else _RECORD.unpack(record)[0]
+
+    def of_key(self, skey: bytes) -> bytes:
+        """Return the local actor that was the only one in a key's purged row, or b""."""
+        return self._by_key.get(_hash(skey), b"") if self._by_key else b""
+
+    def add(self, skey: bytes, clock: dvv.Clock, prefix: bytes) -> None:
+        """Record the actors of a purged row. Local ones start with `prefix`."""
+        is_single = len(clock) == 1 and clock[0][dvv.ACTOR].startswith(prefix)
+        key_hash = _hash(skey) if is_single else _NO_KEY
+        for actor, n, _ in clock:
+            known = self.final(actor)
+            self.remove(actor)
+            self._record(actor, UNKNOWN if known == UNKNOWN else max(n, known or 0), key_hash)
+        while len(self._purged) > BURIED_MAX:
+            self.remove(next(iter(self._purged)))
+            if not self.overflowed:
+                self.overflowed = True
+                self._store.put(META, _OVERFLOWED, b"")
+
+    def meet(self, actor: bytes, n: int, may_be_purged: bool) -> bool:
+        """Return whether a purge explains a local actor's counter `n`, which its row lacks.
+
+        If so, the actor is about to reappear in the row, and its record is kept until it is resumed
+        or purged again. `may_be_purged` means that nothing else suggests that the row was lost.
+        """
+        final = self.final(actor)
+        if final is None and self.overflowed and may_be_purged:
+            final = UNKNOWN
+        if final is None or UNKNOWN < final < n:
             return False
-        del self._asleep[actor]
-        self.met[actor] = None
-        self._store.put(META, KEY + actor, b"1")
+        if actor not in self.met:
+            if len(self.met) >= MET_MAX:
+                return False
+            self.remove(actor)
+            self.met[actor] = final
+            self._store.put(META, KEY + actor, b"1" + final.to_bytes(8, "big"))
         return True
 
+    def remove(self, actor: bytes) -> None:
+        """Drop an actor's record, if there is one."""
+        if self.met.pop(actor, None) is not None:
+            self._store.delete(META, KEY + actor)
+        if (record := self._purged.pop(actor, None)) is not None:
+            self._store.delete(META, _PURGED + actor)
+            key_hash = _RECORD.unpack(record)[1]
+            if self._by_key.get(key_hash) == actor:
+                del self._by_key[key_hash]
+
     def forget(self, prefix: bytes) -> None:
-        """Drop the records for a prefix whose whole generation is retired."""
-        for known in (self._asleep, self.met):
-            for actor in [actor for actor in known if actor.startswith(prefix)]:
-                del known[actor]
-                self._store.delete(META, KEY + actor)
+        """Drop the actors in `met` that belong to a retired generation."""
+        for actor in [actor for actor in self.met if actor.startswith(prefix)]:
+            self.remove(actor)
+
+    def _record(self, actor: bytes, final: int, key_hash: bytes) -> None:
+        record = _RECORD.pack(final, key_hash)
+        self._store.put(META, _PURGED + actor, record)
+        self._index(actor, record)
+
+    def _index(self, actor: bytes, record: bytes) -> None:
+        self._purged[actor] = record
+        if (key_hash := _RECORD.unpack(record)[1]) != _NO_KEY:
+            self._by_key[key_hash] = actor

@@ -147,8 +147,5 @@ def removed_node_believed(plant: Plant) -> None:
 @mistake("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
 def old_actor_continued(plant: Plant) -> None:
     """An actor resumes its counter from a stale context."""
-
-    def meet(self: RetiredActors, actor: bytes) -> bool:
-        return actor in self._asleep
-
-    plant.set(RetiredActors, "meet", meet)
+    plant.set(RetiredActors, "meet", lambda self, actor, n, may_be_purged: True)
+    plant.set(RetiredActors, "final", lambda self, actor: None)

@@ -137,8 +137,9 @@ def _never_apart(plant: Plant) -> None:
         value: dvv.Value,
         update: dvv.Mintable | None = None,
         apart: bool = False,
+        purged_actor: bytes = b"",
     ) -> tuple[dvv.Clock, bytes, int]:
-        return real(self, arc, clock, context, value, update)
+        return real(self, arc, clock, context, value, update, False, purged_actor)
 
     plant.set(Replica, "mint", mint)
 

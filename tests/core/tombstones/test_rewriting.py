@@ -1,0 +1,142 @@
+"""Writing a key again after its purge: no dot is reused, and its context does not grow."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import META
+from dynamo.core.rows import retired_actors
+from dynamo.core.values.context import peek
+from tests.support.hand import Hand
+from tests.support.tombstones import delete, ring_in_hand
+
+
+def purge(hand: Hand, *keys: str) -> None:
+    for _ in range(100):
+        if not any(hand.row(name, key) for name in hand.nodes for key in keys or ("k",)):
+            return
+        hand.run(100)
+    pytest.fail("the keys were not purged")
+
+
+def write(hand: Hand, via: str, context: bytes = b"", key: str = "k") -> bytes:
+    """Put a value that expires soon, and return the context of the response."""
+    answer = hand.put(via, f"v{hand.now}", key, m.CAUSAL, context, ttl_ms=100)
+    assert isinstance(answer, m.PutOk)
+    return answer.context
+
+
+def total(hand: Hand, counter: str) -> int:
+    return sum(node.stats[counter] for node in hand.nodes.values())
+
+
+def overflow(hand: Hand, monkeypatch) -> None:
+    """Make every node drop its records of purged actors."""
+    monkeypatch.setattr(retired_actors, "BURIED_MAX", 0)
+    write(hand, hand.owners("other")[0], key="other")
+    purge(hand, "other")
+
+
+@pytest.mark.parametrize("has_context", [True, False])
+def test_one_coordinator_resumes_its_actor(has_context):
+    hand = ring_in_hand(3)
+    context = b""
+    for number in range(1, 4):
+        context = write(hand, "n1", context if has_context else b"")
+        assert list(peek(context).values()) == [number]
+        purge(hand)
+    assert [len(node.replica.identity.retired_actors) for node in hand.nodes.values()] == [1] * 3
+
+
+@pytest.mark.parametrize("records", [retired_actors.BURIED_MAX, 0])
+def test_alternating_coordinators_keep_one_actor_each(records, monkeypatch):
+    monkeypatch.setattr(retired_actors, "BURIED_MAX", records)
+    hand = ring_in_hand(3, partitions=1)
+    context = b""
+    for via in ("n1", "n2") * 3:
+        context = write(hand, via, context)
+        purge(hand)
+    assert len(peek(context)) == 2
+    assert total(hand, "actors_retired") == 0
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_actor_resumes_after_its_final_counter_and_not_after_a_stale_one(restarts):
+    hand = ring_in_hand(3)
+    stale = write(hand, "n1")
+    latest = write(hand, "n1", write(hand, "n1", stale))
+    purge(hand)
+    hand.put("n2", "stale", mode=m.CAUSAL, context=stale)
+    if restarts:
+        hand.kill("n1")
+        hand.start("n1")
+        hand.settle()
+    hand.put("n1", "resumed", mode=m.BLIND)
+    hand.put("n3", "latest", mode=m.CAUSAL, context=latest)
+    assert hand.read("n1") == ["latest", "resumed", "stale"]
+    assert sorted(peek(hand.context("n1")).values()) == [1, 1, 4]
+
+
+def test_a_tombstone_that_missed_the_purge_is_superseded_by_the_resumed_actor():
+    hand = ring_in_hand(3, exchange_ms=100_000)
+    first, _, last = hand.owners()
+    hand.put(first, "old")
+    delete(hand)
+    hand.lose = lambda _, to, message: to == last and isinstance(message, m.Bury) and message.mark
+    while hand.row(first):
+        hand.run(20)
+    assert hand.row(last)
+    hand.put(first, "new", mode=m.BLIND)
+    assert hand.row(last) == hand.row(first)
+    assert hand.values(last) == ["new"]
+
+
+def test_a_forgotten_actor_is_removed_from_the_context(monkeypatch):
+    hand = ring_in_hand(3)
+    overflow(hand, monkeypatch)
+    context = b""
+    for _ in range(3):
+        context = write(hand, "n1", context)
+        assert len(peek(context)) == 1
+        purge(hand)
+    assert (total(hand, "actors_pruned"), total(hand, "actors_retired")) == (2, 0)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_lost_row_is_not_mistaken_for_a_purged_one(is_silent, monkeypatch):
+    hand = ring_in_hand(3, exchange_ms=100_000)
+    overflow(hand, monkeypatch)
+    context = hand.put("n1", "old").context
+    hand.forget_row("n1")
+    hand.forget_row("n2")
+    hand.lose = lambda sender, _, message: is_silent and (sender, type(message)) == ("n3", m.IdIs)
+    assert isinstance(hand.put("n1", "new", mode=m.CAUSAL, context=context, ms=190), m.PutOk)
+    assert [hand.values(name) for name in hand.names] == [["new"]] * 3
+    assert total(hand, "actors_pruned") == 0
+
+
+def test_a_context_that_grew_under_an_earlier_release_shrinks(monkeypatch):
+    hand = ring_in_hand(3)
+
+    def forget_counters() -> None:
+        """Store the records as 0.4.0 does, and restart."""
+        store = hand.stores["n1"]
+        hand.kill("n1")
+        for key, _ in list(store.scan(META, b"purged/", b"purged0")):
+            store.delete(META, key)
+            store.put(META, retired_actors.KEY + key.removeprefix(b"purged/"), b"")
+        store.commit()
+        hand.start("n1")
+        hand.settle()
+
+    context = b""
+    with monkeypatch.context() as patch:
+        patch.setattr("dynamo.core.rows.replica.Replica.unresumable", lambda *_: [])
+        for _ in range(4):
+            context = write(hand, "n1", context)
+            purge(hand)
+            forget_counters()
+    assert len(peek(context)) == 4
+    assert len(peek(write(hand, "n1", context))) == 1
+    assert total(hand, "actors_retired") == 0
