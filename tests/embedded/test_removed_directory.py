@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import dynamo
+from dynamo.cli.main import main
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
@@ -17,6 +18,19 @@ def test_close_stops_the_nodes(tmp_path, temporary):
         ring.pause("n1")
         shutil.rmtree(ring.path)
     assert not Path(f"/proc/{pid}").exists()
+
+
+def test_writes_and_health_name_the_directory_instead_of_a_full_disk(tmp_path, capsys):
+    with dynamo.local(nodes=1, path=tmp_path / "ring") as ring, ring.client(timeout=2) as kv:
+        url, kv["k"] = ring.url, 1
+        shutil.rmtree(ring.path)
+        with pytest.raises(dynamo.QuorumUnavailable, match="data directory is missing"):
+            [kv.put("k", 1) for _ in range(2)]  # a step may still use the previous check
+        assert kv["k"] == 1
+        assert main(["health", "--url", url]) != 0
+        output = " ".join("".join(capsys.readouterr()).split())
+        assert "data directory is missing" in output
+        assert "disk" not in output
 
 
 def test_close_leaves_a_new_ring_at_the_same_path_running(tmp_path):

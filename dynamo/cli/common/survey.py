@@ -185,7 +185,14 @@ class Survey(NamedTuple):
     @property
     def full(self) -> list[str]:
         """Nodes that reject writes because their disks are full."""
-        return [name for name, answer in self.answers.items() if not answer.get("writable", True)]
+        unwritable = [name for name, x in self.answers.items() if not x.get("writable", True)]
+        return [name for name in unwritable if name not in self.directory_errors]
+
+    @property
+    def directory_errors(self) -> dict[str, str]:
+        """Nodes that reject writes because they cannot use their data directories, with reasons."""
+        errors = {name: answer.get("directory_error") for name, answer in self.answers.items()}
+        return {name: error for name, error in errors.items() if error}
 
     def sides(self) -> list[list[str]]:
         """Group responding nodes by connectivity. Several groups indicate a network partition.

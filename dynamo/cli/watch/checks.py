@@ -298,6 +298,13 @@ def transfers(facts: Facts) -> Iterator[Finding]:
 
 
 def disks(facts: Facts) -> Iterator[Finding]:
+    for name, error in facts.found.directory_errors.items():
+        yield Finding(
+            f"{name} is rejecting writes: {error}",
+            f"make the directory available again and restart {name}; with an empty directory, it "
+            "copies its data from the other replicas",
+            level=DEGRADED,
+        )
     for name in facts.found.full:
         yield Finding(
             f"{name} is rejecting writes: its disk is full",

@@ -57,6 +57,13 @@ def keys(facts: Facts) -> Iterator[Finding]:
             f"free disk space on {show.listed(full)}: writes resume immediately",
             level=CRITICAL,
         )
+    elif live - len(full) - len(found.directory_errors) < found.w:
+        name, error = next(iter(found.directory_errors.items()))
+        yield Finding(
+            f"no key can be written: {name} is rejecting writes because {error}",
+            f"make the directory available again and restart {name}",
+            level=CRITICAL,
+        )
     elif live and len(drained) >= live:  # one undrained node can coordinate all requests
         yield Finding(
             f"no key can be read or written: every live node is drained ({show.listed(drained)})",

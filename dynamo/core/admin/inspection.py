@@ -214,6 +214,7 @@ class Inspection:
             },
             "settings": self.settings(),
             "writable": self._store.free_ok(),
+            "directory_error": self._store.directory_error(),
             "peers": self._detector.states(),
             "silent_ms": self._detector.silent_ms(self._turn.now_ms),
             "links": self._detector.links.told(),

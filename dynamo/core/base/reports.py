@@ -128,6 +128,7 @@ class Status(Identity):
     ring: RingSummary
     settings: NotRequired[dict[str, int]]
     writable: bool
+    directory_error: NotRequired[str]  # why it is not writable, unless its disk is full
     peers: dict[str, str]
     silent_ms: dict[str, int]
     links: NotRequired[dict[str, list[int]]]

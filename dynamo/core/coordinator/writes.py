@@ -47,6 +47,7 @@ from dynamo.core.base.messages import (
     IF_SAME,
     INVALID,
     KEEP_TTL,
+    NOT_READY,
     SLOPPY,
     TIMED_OUT,
     TOO_LARGE,
@@ -233,6 +234,8 @@ class Writes:
         if flags & DURABLE and self._store.durability == "memory":
             raise Refused(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
         if not flags & DELETE and not self._store.free_ok():
+            if error := self._store.directory_error():
+                raise Refused(NOT_READY, f"{self._me} cannot write, because {error}")
             raise Refused(
                 DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
             )
