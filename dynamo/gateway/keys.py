@@ -82,6 +82,7 @@ class Write(NamedTuple):
     context: Context | Auto
     required: Conditions
     ttl: float | None
+    keep_ttl: bool = False
 
     async def apply(self, view: AsyncBucket[bytes]) -> Written:
         """Write, replacing the version that met the conditions, or else what `context` covers."""
@@ -115,6 +116,11 @@ class Write(NamedTuple):
     ) -> Written:
         if self.payload is None:
             return await view.delete(self.key, context=context, if_match=etag)
+        if self.keep_ttl:
+            tail = view._put_tail(None, None, None, None, self.ttl)
+            flow = view._put_keeping_expiry(self.key, self.payload, context, etag, tail)
+            written: Written = await view._core.run(flow)
+            return written
         return await view.put(self.key, self.payload, context=context, if_match=etag, ttl=self.ttl)
 
 
@@ -138,7 +144,8 @@ async def delete(call: Call) -> Response:
 
 async def _write(call: Call, payload: bytes | None) -> Response:
     context = parse_context(call.header(b"dynamo-context"))
-    write = Write(call.key(), payload, context, call.conditions(), call.query.get("ttl"))
+    ttl, keep_ttl = call.query.get("ttl"), call.query.get("keep_ttl", False)
+    write = Write(call.key(), payload, context, call.conditions(), ttl, keep_ttl)
     written = await write.apply(call.view)
     if written.context is None:
         return Response(None, 204, {"Dynamo-Siblings": str(len(written.siblings))})

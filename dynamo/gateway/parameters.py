@@ -105,6 +105,7 @@ PARAMETERS = {
     "durable": _flag("Whether nodes must sync the write to disk before they acknowledge it."),
     "timeout": _duration("How long to wait for the nodes, such as `2s`.", limits.WORK_S_MAX),
     "ttl": _duration("The time until the value expires, such as `3600` or `1h`.", limits.TTL_S_MAX),
+    "keep_ttl": _flag("Whether to keep the key's expiry, or its absence, unless `ttl` is given."),
     "wait": _duration(
         "With If-None-Match, how long to wait for a change before responding with 304.",
         limits.WAIT_S_MAX,

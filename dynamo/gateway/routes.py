@@ -49,7 +49,8 @@ _PAGE = ("prefix", "after", "limit", "values", "r", "timeout")
 _COMMON = (
     Operation("GET", "/keys/{key}", "get", "Read or watch a key", keys.get,
               (*_WATCH, "format"), None, VALUE),
-    Operation("PUT", "/keys/{key}", "put", "Store a value", keys.put, _WRITE, VALUE),
+    Operation("PUT", "/keys/{key}", "put", "Store a value", keys.put,
+              (*_WRITE, "keep_ttl"), VALUE),
     Operation("DELETE", "/keys/{key}", "delete", "Delete a key", keys.delete, OPTIONS),
     Operation("POST", "/batch", "batch", "Read, write and delete many keys", batch.post,
               OPTIONS, schemas.Batch, schemas.Outcomes),

@@ -25,6 +25,7 @@ from dynamo.core.coordinator.requests import Refused, as_values
 from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
 from dynamo.core.values import dvv, newest
 from dynamo.core.values.context import seal, unseal
+from dynamo.core.values.expiry import with_expiry
 
 NAMES = ("n1", "n2", "n3")
 ADDRESSES = tuple(f"127.0.0.1:{7001 + i}" for i in range(len(NAMES)))
@@ -134,12 +135,15 @@ class FakeStore:
             raise Refusal(m.BAD_CONTEXT, str(error)) from None
         if put_id in self._applied:
             return self._stored(key, clock, w, given, put_id, wall_ms)
-        expires_ms = self._expires(key, clock, flags, asked.ttl_ms, wall_ms)
+        expires_ms = (asked.expires_ms or wall_ms + asked.ttl_ms) if asked.ttl_ms else 0
+        visible = self._live(key, clock, wall_ms)
+        default_ms = buckets.properties_of(self._properties, key).ttl_ms
         try:
             made = self._maker(key, given, flags, payload, wall_ms)
             kind = dvv.MERGES if flags & m.UPDATE else check_plain(payload, flags)
             value = (put_id, kind, wall_ms, expires_ms, payload)
-            refuse_plain(value, self._live(key, clock, wall_ms))
+            value = with_expiry(value, flags, clock, given, visible, default_ms)
+            refuse_plain(value, visible)
             if made is None:
                 context = self._covered(mode, flags, clock, given, wall_ms)
             elif flags & m.IF_SAME and not dvv.is_covered(clock, given):
@@ -150,12 +154,8 @@ class FakeStore:
         except Refused as error:
             raise Refusal(error.code, error.text) from None
         if context is None:
-            return m.Conflict(
-                0,
-                seal(_SECRET, key, clock),
-                as_values(self._live(key, clock, wall_ms)),
-                int(dvv.are_identical(self._live(key, clock, wall_ms))),
-            )
+            identical = int(dvv.are_identical(visible))
+            return m.Conflict(0, seal(_SECRET, key, clock), as_values(visible), identical)
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
             value = dvv.with_flags(value, dvv.UNREAD)
         clock = _put(clock, context, value)
@@ -185,14 +185,6 @@ class FakeStore:
             [],
             b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
         )
-
-    def _expires(self, key: bytes, clock: dvv.Clock, flags: int, ttl_ms: int, wall_ms: int) -> int:
-        """Return a new value's expiry, inherited or from its TTL, or 0 if it never expires."""
-        held = [value[dvv.EXPIRES_MS] for value in self._live(key, clock, wall_ms)]
-        keeps = flags & m.KEEP_TTL or (flags & m.UPDATE and not ttl_ms)
-        if keeps and held and all(held):
-            return max(held)
-        return wall_ms + ttl_ms if ttl_ms else 0
 
     def _next_id(self) -> bytes:
         self._put_ids += 1

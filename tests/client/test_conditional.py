@@ -184,6 +184,47 @@ def test_a_write_after_the_scan_survives_delete_all(conflicts: str, context: Any
     assert [entry.siblings for entry in kv.scan()] == [["new"]]
 
 
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+@pytest.mark.parametrize("later", ["put", "blind put", "touch"])
+def test_a_later_write_across_a_network_partition_survives_delete_all(
+    conflicts: str, later: str
+) -> None:
+    with Ring(nodes=3, partitions=1) as ring:
+        kv, isolated = ring.client(via="n1"), ring.client(via="n3", r=1, w=1)
+        kv.set_properties(conflicts=conflicts)
+        kv.put_many({"a": "old", "b": "old"}, w="all").check()
+        pending = [[entry.key for entry in kv.scan()][-1]]
+        ring.advance(5)
+
+        def write(_: int) -> None:
+            if pending:
+                ring.partition(["n3"])
+                if later == "touch":
+                    isolated.touch(pending.pop(), 600)
+                else:
+                    isolated.put(
+                        pending.pop(), "new", context=dynamo.AUTO if later == "put" else None
+                    )
+
+        kv.delete_all(rate=1, progress=write)
+        assert list(kv.scan(r=2, partial=True)) == []
+        ring.heal()
+        ring.wait_converged()
+        assert [entry.siblings for entry in kv.scan()] == [["old" if later == "touch" else "new"]]
+
+
+def test_delete_all_reports_the_time_of_the_delete_with_last_write_wins() -> None:
+    with Ring(nodes=1, partitions=1) as ring:
+        kv = ring.client()
+        kv.set_properties(conflicts="newest")
+        kv["k"] = 1
+        written_ms = kv.read("k").stamps[0] * 1000
+        ring.advance(20)
+        assert kv.delete_all() == 1
+        deleted = ring.world.hosts["n1"].node.tombstone_gc.view()
+        assert deleted["since_wall_ms"] - written_ms == pytest.approx(20_000, abs=500)
+
+
 def test_delete_all_retries_and_can_be_repeated_after_an_error() -> None:
     kv = FakeClient()
     kv.put_many({"a": 1, "b": 2})

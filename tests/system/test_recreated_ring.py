@@ -297,3 +297,21 @@ def test_clients_of_earlier_releases_report_the_cause(
         site.create()
         client.communicate("\n", timeout=60)
     assert client.returncode == 0
+
+
+def test_an_import_stops_when_its_ring_is_recreated(site: Site) -> None:
+    site.create()
+    command, pipe = [sys.executable, "-m", "dynamo", "import", "-", "--json"], subprocess.PIPE
+    lines = b"".join(b'{"key": "k%d", "value": 1}\n' % n for n in range(30_000))
+    with (
+        subprocess.Popen([*command, "--url", site.url], stdin=pipe, stdout=pipe) as cli,
+        dynamo.connect(site.url, timeout=10) as kv,
+    ):
+        cli.stdin.write(lines)
+        cli.stdin.flush()
+        until(lambda: "k0" in kv)
+        site.create()
+        report = json.loads(cli.communicate(lines, timeout=120)[0])
+        assert "recreated" in report["stopped"]
+        switch(kv)
+        assert list(kv.scan()) == []

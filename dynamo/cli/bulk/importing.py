@@ -36,6 +36,7 @@ from dynamo.client.errors import (
     OperationError,
     TooManySiblings,
     ValueTooLarge,
+    WrongRing,
 )
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
@@ -133,7 +134,8 @@ class Load:
             self._attempt(list(batch) if may_block else batch, retrying=False)
             give_up_s = time.monotonic() + PATIENCE_S
             while self._left:
-                if time.monotonic() >= give_up_s:
+                is_gone = any(isinstance(error, WrongRing) for error in self._failed.values())
+                if is_gone or time.monotonic() >= give_up_s:
                     raise self._stuck()
                 time.sleep(PAUSE_S)
                 self._attempt(list(self._left.values()), retrying=True)
@@ -185,7 +187,7 @@ class Load:
             except Skipped as error:
                 self.skips.add(str(error), *item.place)
             except Exception as error:
-                if getattr(error, "retryable", False):
+                if getattr(error, "retryable", False) or isinstance(error, WrongRing):
                     self._failed[item.place] = error
                     return
                 self.skips.add(_reason(error), *item.place, str(error))
@@ -299,6 +301,8 @@ class Load:
     ) -> Flow[m.WithValues]:
         record = item.record
         plain, end_ms = record.plain or record.identical, record.ends_ms.get(payload, 0)
+        if not record.plain:  # an exported value without an expiry is permanent
+            flags |= m.NO_TTL
         return self._raw.put(record.full, payload, context, item.ttl_ms, plain, end_ms, flags)
 
 

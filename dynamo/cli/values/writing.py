@@ -191,7 +191,9 @@ def _strict(shell: Shell, bucket: str | None) -> Bucket[Any]:
     metavar="N",
     help="Keep the N-th sibling, with its expiry.",
 )
-@click.option("--value", metavar="VALUE|-", help="Replace all siblings with VALUE.")
+@click.option(
+    "--value", metavar="VALUE|-", help="Replace all siblings with VALUE, keeping their expiry."
+)
 @AS
 @BUCKET
 @GROUP
@@ -228,9 +230,8 @@ def resolve(
         write = partial(Raw(place, **levels).rewrite, key, values[pick - 1], bytes(entry.context))
     else:
         content = parse_value(value or "", kind)
-        write = partial(
-            place.put, key, content, context=context or place.read(key).context, **levels
-        )
+        context = context or place.read(key).context
+        write = partial(Raw(place, **levels).resolve, key, content, context)
     return _write(shell, key, bucket, write, beside=exits.CONFLICT)
 
 

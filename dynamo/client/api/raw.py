@@ -184,6 +184,10 @@ class Raw:
         written = None if siblings else Context(answer.context)
         return Written(written, siblings, answer.acked, dict(answer.stand_ins))
 
+    def resolve(self, key: Any, value: Any, context: Context) -> Written:
+        """Replace the versions in `context` with a new value, and keep their expiry."""
+        return self.run(self._bucket._put_keeping_expiry(key, value, context, None, self._levels))
+
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds."""
         return self._bucket._wall_ms()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,6 +41,19 @@ def left_ms(values: list[Any]) -> int:
     return int(
         max((value[m.VALUE_EXPIRES_MS] - value[m.VALUE_STAMP_MS] for value in values), default=0)
     )
+
+
+class Expiry(NamedTuple):
+    """The flags and TTL with which a put keeps the expiry of the values that it replaces."""
+
+    flags: int = 0
+    ttl_ms: int = 0
+
+    @classmethod
+    def of(cls, values: list[Any]) -> Expiry:
+        """If any value is permanent, so is the result. A new key gets the bucket's default."""
+        ttl_ms = left_ms(values)
+        return cls(m.KEEP_TTL if ttl_ms else m.NO_TTL, ttl_ms) if values else cls()
 
 
 def _merged(siblings: list[Any]) -> list[Any]:

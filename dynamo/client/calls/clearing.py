@@ -1,8 +1,9 @@
 """The flow behind `delete_all`: scan a bucket, and delete the versions that the scan read.
 
-A range delete is impossible because a bucket's keys are hashed over all partitions. Deletes use
-IF_SAME, since in a last-write-wins bucket an ordinary delete also removes newer versions. Values
-are never decoded, so the flow works with any codec.
+A range delete is impossible because a bucket's keys are hashed over all partitions. In a
+last-write-wins bucket, an ordinary delete would also remove newer versions. These deletes therefore
+use IF_SAME and carry the scanned version's timestamp (see `core.values.newest`). Values are never
+decoded, so the flow works with any codec.
 """
 
 from __future__ import annotations
@@ -71,17 +72,18 @@ def delete_scanned(view: Scope, scanned: Found) -> Flow[bool]:
     full, found = scanned.full, scanned.answer
     w, pw, flags, _ = view._put_tail(None, None, None, None)
     tail = w, pw, flags | m.DELETE, 0
+    stamp_ms = max((value[m.VALUE_STAMP_MS] for value in found.values), default=0)
     maybe_applied = False
     for _ in range(ATTEMPTS):
-        until = view._until(None)
+        target = Target(full, tail, view._until(None), stamp_ms)
         old = [value in scanned.answer.values for value in found.values]
         if not any(old):
             return maybe_applied and not found.values
         if all(old):
-            op = yield from put_if_same(view, Target(full, tail, until), b"", found.context, None)
+            op = yield from put_if_same(view, target, b"", found.context, None)
         else:  # a new sibling has appeared, which the scan's context does not cover
             context, tries = scanned.answer.context, view._options.tries
-            op = Op(m.Put, full, until, (*tail, b""), context=context, tries=tries)
+            op = Op(m.Put, full, target.until, target.fields(b""), context=context, tries=tries)
             yield op
         if isinstance(op.answer, m.PutOk):
             view._memory().wrote(full, own_context(op))

@@ -57,6 +57,13 @@ class Target(NamedTuple):
     full: bytes
     tail: writing.Tail
     until: int
+    stamp_ms: int = 0  # see `Put.stamp_ms`
+
+    def fields(self, payload: bytes, more_flags: int = 0) -> tuple[Any, ...]:
+        """Return the `Op.tail` of a put."""
+        w, pw, flags, ttl_ms = self.tail
+        usual = w, pw, flags | more_flags, ttl_ms, payload
+        return (*usual, 0, self.stamp_ms) if self.stamp_ms else usual
 
 
 def add(
@@ -125,8 +132,7 @@ def touch(
         values = found.values
         if len(values) < 2:
             return next((payload for _, payload, *_ in values), None)
-        siblings, merge = view._decode_all(key, values), view._merge_of(None)
-        merged = view._one(key, siblings, found.context, merge, None, False)
+        merged = view._one(key, values, found.context, view._merge_of(None), None, False)
         return bytes(view._coder.encode(key, merged))
 
     op = yield from _write_if(view, target, current)
@@ -184,8 +190,7 @@ def put_if_same(
     view: Scope, target: Target, payload: bytes, context: bytes, place: Place | None
 ) -> Flow[Op]:
     """Write unless the coordinator holds a version beyond `context`; return the finished put."""
-    w, pw, flags, ttl_ms = target.tail
-    tail, tries = (w, pw, flags | m.IF_SAME, ttl_ms, payload), view._options.tries
+    tail, tries = target.fields(payload, m.IF_SAME), view._options.tries
     op = Op(m.Put, target.full, target.until, tail, mode=m.AUTO, context=context, tries=tries)
     op.place = place
     yield op

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from dynamo.client import merge as merges
 from dynamo.client.calls import clearing, conditional, writing
-from dynamo.client.calls.answers import Identical, answered, left_ms
+from dynamo.client.calls.answers import Expiry, Identical, answered
 from dynamo.client.calls.batch import (
     BATCH_BYTES,
     MISSING,
@@ -104,12 +104,7 @@ class Operations(View[T]):
         return Identical(siblings) if isinstance(values, Identical) else siblings
 
     def _conflict(
-        self,
-        key: Key,
-        siblings: list[Any],
-        context: bytes,
-        maybe_applied: bool = False,
-        ttl_ms: int = 0,
+        self, key: Key, siblings: list[Any], context: bytes, expiry: Expiry, maybe_applied: bool
     ) -> ConflictError:
         seen = Context(context)
         self._core.figures.conflicts += 1
@@ -119,7 +114,7 @@ class Operations(View[T]):
             siblings=siblings,
             context=seen,
             resolve=lambda value, ttl: self._carry_out(
-                writing.resolve(self, key, value, seen, ttl, ttl_ms)
+                writing.resolve(self, key, value, seen, ttl, expiry)
             ),
             hint="Inspect .siblings and call .resolve(value). To prevent conflicts, change "
             "values with modify(key, function); use a CRDT such as kv.set(key) or "
@@ -136,8 +131,8 @@ class Operations(View[T]):
         siblings: list[Any],
         context: bytes,
         merge: Merge,
+        expiry: Expiry,
         maybe_applied: bool = False,
-        ttl_ms: int = 0,
     ) -> Any:
         """Resolve siblings into one value, or raise ConflictError."""
         try:
@@ -145,7 +140,7 @@ class Operations(View[T]):
         except merges.Undecided:
             if isinstance(siblings, Identical):
                 return siblings[0]
-            raise self._conflict(key, siblings, context, maybe_applied, ttl_ms) from None
+            raise self._conflict(key, siblings, context, expiry, maybe_applied) from None
         self._core.figures.merges += 1
         return merged
 
@@ -180,21 +175,20 @@ class Operations(View[T]):
         memory.read(full, began, context, op.ended_ms, len(values))
         if isinstance(siblings, Identical) and self._merge_of(merge) is merges.raise_:
             return siblings[0]  # no write-back: another client's merge function may count them
-        ttl_ms = left_ms(values)
-        merged = self._merged(key, siblings, context, self._merge_of(merge), ttl_ms=ttl_ms)
+        expiry = Expiry.of(values)
+        merged = self._merged(key, siblings, context, self._merge_of(merge), expiry)
         write_back = self._options.write_back
         if merge is None if write_back is None else write_back:
-            yield from self._write_back(key, full, until, context, merged, ttl_ms)
+            yield from self._write_back(key, full, until, context, merged, expiry)
         return merged
 
     def _write_back(
-        self, key: Key, full: bytes, until: int, context: bytes, merged: Any, ttl_ms: int
+        self, key: Key, full: bytes, until: int, context: bytes, merged: Any, expiry: Expiry
     ) -> Flow[None]:
         """Replace siblings with their merged value. A failure does not fail the read."""
         payload = self._coder.encode(key, merged)
         memory = self._memory()
-        w, pw, flags, _ = self._put_tail(None, None, None, None, None, m.KEEP_TTL if ttl_ms else 0)
-        tail = (w, pw, flags, ttl_ms, payload)
+        tail = (*writing.keeping(self._put_tail(None, None, None, None), expiry), payload)
         op = Op(m.Put, full, until, tail, context=context, tries=self._options.tries)
         yield op
         if op.answer is not None:
@@ -234,7 +228,7 @@ class Operations(View[T]):
             [value[m.VALUE_STAMP_MS] / 1000 for value in values],
             Context(context),
             summary(op, answer.acked),
-            lambda: self._conflict(key, siblings, context, False, left_ms(values)),
+            lambda: self._conflict(key, siblings, context, Expiry.of(values), False),
             expiry_of(op.answer.values),
             None if full[0] else shown_group(full),
         )
@@ -371,6 +365,18 @@ class Operations(View[T]):
                 error.hint = OLD_READ
             raise
 
+    def _put_keeping_expiry(
+        self, key: Key, value: Any, context: Context | Auto, etag: str | None, tail: writing.Tail
+    ) -> Flow[Written]:
+        """A put that keeps the key's expiry, for callers that cannot use `modify` or `resolve`."""
+        full, payload, until = self._full(key), self._coder.encode(key, value), self._until(None)
+        op = self._get_op(full, until, None, None, None)
+        yield op
+        tail = writing.keeping(tail, Expiry.of(answered(op).values))
+        if etag is not None:
+            return (yield from self._replace(key, payload, etag, context, tail, None))
+        return (yield from writing.put(self, key, full, value, payload, context, tail, until))
+
     def _has_switched(self) -> bool:
         """Whether this client has ever switched to a recreated ring."""
         engine = self._core.engine  # a fake client has none
@@ -391,15 +397,17 @@ class Operations(View[T]):
     def _one(
         self,
         key: Key,
-        siblings: list[Any],
+        values: list[Any],
         context: bytes,
         chosen: Merge,
         default: Any,
         applied: bool,
     ) -> Any:
+        """Decode a response's values and merge them into one."""
+        siblings = self._decode_all(key, values)
         if len(siblings) < 2:
             return siblings[0] if siblings else default
-        return self._merged(key, siblings, context, chosen, applied)
+        return self._merged(key, siblings, context, chosen, Expiry.of(values), applied)
 
     # --- many ---------------------------------------------------------------------------------
 

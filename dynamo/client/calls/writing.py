@@ -17,7 +17,7 @@ from copy import deepcopy
 from typing import Any, Protocol
 
 from dynamo.client import merge as merges
-from dynamo.client.calls.answers import Identical, answered, left_ms
+from dynamo.client.calls.answers import Expiry, Identical, answered
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.overwrite import again, further, is_last
 from dynamo.client.calls.results import Written
@@ -26,7 +26,7 @@ from dynamo.client.causality.memory import Memory, moment
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds
-from dynamo.client.protocol.op import PAUSE, TAIL_FLAGS, TAIL_PAYLOAD, TAIL_TTL_MS, Op
+from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Place
 from dynamo.core.base import messages as m
@@ -36,7 +36,8 @@ Key = SortKey
 Tail = tuple[int, int, int, int]  # w, pw, flags and ttl of a put
 CHANGEABLE = (list, dict, set)
 
-# Returns the payload and flags that replace a key's values, or None to leave it unchanged.
+# Takes a response's values and context. Returns the payload and flags that replace the values, or
+# None to leave them unchanged.
 Choose = Callable[[list[Any], bytes], tuple[bytes, int] | None]
 
 
@@ -72,7 +73,7 @@ class Writer(Protocol):
     def _one(
         self,
         key: Key,
-        siblings: list[Any],
+        values: list[Any],
         context: bytes,
         chosen: Merge,
         default: Any,
@@ -80,12 +81,7 @@ class Writer(Protocol):
     ) -> Any: ...
 
     def _conflict(
-        self,
-        key: Key,
-        siblings: list[Any],
-        context: bytes,
-        maybe_applied: bool = False,
-        ttl_ms: int = 0,
+        self, key: Key, siblings: list[Any], context: bytes, expiry: Expiry, maybe_applied: bool
     ) -> ConflictError: ...
 
 
@@ -132,7 +128,7 @@ def put(
     yield op
     answer = _settled(view, op, memory)
     if answer.values and mode != m.BLIND and common.are_own(full, memory, payload, answer.values):
-        over = _causal(view, op, answer.context, payload)
+        over = _causal(view, op, answer.context, tail, payload)
         yield over
         if over.answer is not None:  # otherwise they remain siblings
             op, answer = over, answered(over)
@@ -171,7 +167,7 @@ def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op
         # An explicit `raise_` means that the caller resolves every conflict itself.
         if merge is merges.raise_ and not isinstance(values, Identical):
             siblings = view._decode_all(key, values)
-            raise view._conflict(key, siblings, context, maybe_applied, left_ms(values))
+            raise view._conflict(key, siblings, context, Expiry.of(values), maybe_applied)
         if is_delete:
             return payload
         if merge is None or merge is merges.raise_:
@@ -192,15 +188,18 @@ def _over(view: Writer, key: Key, value: Any, payload: bytes, op: Op) -> Flow[Op
 
 
 def resolve(
-    view: Writer, key: Key, value: Any, context: Context, ttl: Seconds | None, ttl_ms: int
+    view: Writer, key: Key, value: Any, context: Context, ttl: Seconds | None, expiry: Expiry
 ) -> Flow[Written]:
-    """Replace the siblings of a conflict. `ttl_ms` is their TTL, if all of them expire."""
-    w, pw, flags, given_ms = view._put_tail(None, None, None, None, ttl)
-    if not given_ms and ttl_ms:
-        flags, given_ms = flags | m.KEEP_TTL, ttl_ms
+    """Replace the siblings of a conflict, keeping their `expiry` unless there is a `ttl`."""
+    tail = keeping(view._put_tail(None, None, None, None, ttl), expiry)
     full, payload = view._full(key), view._coder.encode(key, value)
-    tail = w, pw, flags, given_ms
     return put(view, key, full, value, payload, context, tail, view._until(None))
+
+
+def keeping(tail: Tail, expiry: Expiry) -> Tail:
+    """Make a put keep an existing expiry, unless it has a TTL of its own or is a delete."""
+    w, pw, flags, ttl_ms = tail
+    return tail if ttl_ms or flags & m.DELETE else (w, pw, flags | expiry.flags, expiry.ttl_ms)
 
 
 def _sent(view: Writer, op: Op, memory: Memory) -> Flow[Any]:
@@ -222,16 +221,10 @@ def _leaving(op: Op) -> Op:
     return leaving
 
 
-def _causal(view: Writer, op: Op, context: bytes, payload: bytes) -> Op:
+def _causal(view: Writer, op: Op, context: bytes, tail: Tail, payload: bytes) -> Op:
     """Build another put for the same call, replacing what `context` covers."""
-    return Op(
-        m.Put,
-        op.key,
-        op.deadline_ms,
-        (*op.tail[:TAIL_PAYLOAD], payload),
-        context=context,
-        tries=view._options.tries,
-    )
+    tries = view._options.tries
+    return Op(m.Put, op.key, op.deadline_ms, (*tail, payload), context=context, tries=tries)
 
 
 def written(
@@ -279,18 +272,18 @@ def modify(
     chosen = view._merge_of(merge)
     made: list[Any] = []
 
-    def choose(siblings: list[Any], context: bytes) -> tuple[bytes, int]:
+    def choose(values: list[Any], context: bytes) -> tuple[bytes, int]:
         # A function that mutates its argument must not change the caller's default.
         start = deepcopy(default) if isinstance(default, CHANGEABLE) else default
-        given = view._one(key, siblings, context, chosen, start, False)
+        given = view._one(key, values, context, chosen, start, False)
         can_change = isinstance(given, CHANGEABLE)
-        before = view._coder.encode(key, given) if can_change and siblings else b""
+        before = view._coder.encode(key, given) if can_change and values else b""
         made[:] = [change(given)]
         # Compare a default directly, because the bucket may be unable to encode it.
         if (
             made[0] is None
             and can_change
-            and (view._coder.encode(key, given) != before if siblings else given != default)
+            and (view._coder.encode(key, given) != before if values else given != default)
         ):
             raise WrongType(
                 f"the function has changed its argument and returned None, so {key!r} would have "
@@ -308,9 +301,9 @@ def modify(
     # further puts would only create new siblings.
     op, answer = beside
     context, values = answer.context, answer.values
-    siblings = view._decode_all(key, values)
-    value = view._one(key, siblings, context, chosen, default, True)
-    over = _causal(view, op, context, view._coder.encode(key, value))
+    value = view._one(key, values, context, chosen, default, True)
+    tail = keeping(tail, Expiry.of(values))
+    over = _causal(view, op, context, tail, view._coder.encode(key, value))
     memory = view._memory()
     yield over
     if over.answer is not None:  # otherwise the change is still stored
@@ -323,9 +316,9 @@ def pop(view: Writer, key: Key, default: Any) -> Flow[Any]:
     chosen = view._merge_of(None)
     found: list[Any] = []
 
-    def choose(siblings: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        found[:] = [view._one(key, siblings, context, chosen, MISSING, False)]
-        return (b"", m.DELETE) if siblings else None
+    def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
+        found[:] = [view._one(key, values, context, chosen, MISSING, False)]
+        return (b"", m.DELETE) if values else None
 
     tail = view._put_tail(None, None, None, None)
     yield from _decide(view, key, choose, tail, view._until(None), False)
@@ -342,17 +335,16 @@ def setdefault(view: Writer, key: Key, value: Any) -> Flow[Any]:
     payload = view._coder.encode(key, value)
     found: list[Any] = []
 
-    def choose(siblings: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        found[:] = [view._one(key, siblings, context, chosen, value, False)]
-        return None if siblings else (payload, 0)
+    def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
+        found[:] = [view._one(key, values, context, chosen, value, False)]
+        return None if values else (payload, 0)
 
     tail = view._put_tail(None, None, None, None)
     beside = yield from _decide(view, key, choose, tail, view._until(None), False)
     if beside is None:
         return found[0]
     _, answer = beside
-    siblings = view._decode_all(key, answer.values)
-    return view._one(key, siblings, answer.context, chosen, value, True)
+    return view._one(key, answer.values, answer.context, chosen, value, True)
 
 
 def _decide(
@@ -376,20 +368,19 @@ def _decide(
         mode, rounds = m.AUTO, 0
         while True:
             memory.read(full, began, context, op.ended_ms)
-            chosen = choose(view._decode_all(key, values), context)
+            chosen = choose(values, context)
             if chosen is None:
                 yield _leaving(op)
                 return None
             payload, flags = chosen
-            ttl_ms = tail[TAIL_TTL_MS]
-            if payload and not ttl_ms and (ttl_ms := left_ms(values)):
-                flags |= m.KEEP_TTL
+            w, pw, usual, ttl_ms = tail
+            options = keeping((w, pw, usual | flags | m.IF_SAME, ttl_ms), Expiry.of(values))
             began, rounds = moment(), rounds + 1
             op = Op(
                 m.Put,
                 full,
                 until,
-                (*tail[:TAIL_FLAGS], tail[TAIL_FLAGS] | flags | m.IF_SAME, ttl_ms, payload),
+                (*options, payload),
                 mode=mode,
                 context=context,
                 tries=view._options.tries,

@@ -116,11 +116,14 @@ class Put(Request, tag=1):
     value: bytes
     # An exact Unix time that overrides a nonzero `ttl_ms`. Nodes before 0.4.0 ignore it.
     expires_ms: int = 0
+    # For a delete in a last-write-wins bucket: the timestamp of the version that it removes, so
+    # that later writes win. Nodes before 0.5.0 ignore it.
+    stamp_ms: int = 0
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-1))[index]
+            return Message.__getitem__(self, slice(-2))[index]
 
 
 class Get(Request, tag=2):
@@ -136,12 +139,15 @@ class Ring(Request, tag=3):
     """Request the cluster's identity, members and ownership table."""
 
     known_version: int
+    node: str = ""  # as in `Scan`; ignored before 0.5.0
 
 
 class Status(Request, tag=4):
     """Request the receiving node's status (see `inspection`)."""
 
     what: str
+    node: str = ""  # as in `Scan`; ignored before 0.5.0
+    actors: list[bytes] = []  # for a key's status: report which of these were purged
 
 
 class Faults(Request, tag=5):
@@ -274,6 +280,7 @@ class RingIs(Answer, tag=20):
 
 class StatusIs(Answer, tag=21):
     body: bytes  # JSON
+    node: str = ""  # echoes `Status.node`
 
 
 class ScanIs(Answer, tag=22):

@@ -85,7 +85,8 @@ from dynamo.core.rows.expiry_index import NEVER_MS
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
-from dynamo.core.values.newest import Latest
+from dynamo.core.values.expiry import with_expiry
+from dynamo.core.values.newest import Backdated, Latest
 from dynamo.core.values.records import CHECK_BYTES
 
 # A put that is this old on arrival, both in ms and as a share of its timeout, may have been retried
@@ -262,9 +263,11 @@ class Writes:
             shown = partial(self._visibility.told, newest=op.newest)
             op.update = Update(payload, op.context, config.value_bytes_max, shown)
             op.once = not op.update.repeatable
+        elif op.newest and flags & DELETE and asked.stamp_ms > 0:
+            op.update = Backdated(op.context, asked.stamp_ms)
         op.value = (
             asked.put_id,
-            dvv.MERGES if op.update else check_plain(payload, flags),
+            dvv.MERGES if flags & UPDATE else check_plain(payload, flags),
             wall_ms,
             (asked.expires_ms or wall_ms + asked.ttl_ms) if asked.ttl_ms else 0,
             payload,
@@ -308,7 +311,8 @@ class Writes:
     @staticmethod
     def _be_latest(op: Put, attempt: int) -> None:
         """In a last-write-wins bucket, make a plain put replace all stored values."""
-        if op.newest and not op.value[dvv.FLAGS] & dvv.MERGES:
+        is_backdated = isinstance(op.update, Backdated)
+        if op.newest and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
             op.update = Latest(op.context, first=not attempt)
 
     def _knows(self, op: Put) -> bool:
@@ -465,8 +469,8 @@ class Writes:
 
     def _context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after responding with CONFLICT."""
-        if op.flags & KEEP_TTL or (op.flags & UPDATE and not op.value[dvv.EXPIRES_MS]):
-            self._keep_ttl(op, clock)
+        if op.value[dvv.EXPIRES_MS] or op.flags & (KEEP_TTL | UPDATE):
+            self._set_expiry(op, clock)
         if clock and not op.flags & UPDATE and dvv.has_merges(clock):
             if self._is_applied(op, clock):
                 return op.context
@@ -508,19 +512,10 @@ class Writes:
             op.value = dvv.with_flags(op.value, dvv.UNREAD)
         return covered
 
-    def _keep_ttl(self, op: Put, clock: dvv.Clock) -> None:
-        """Make a value inherit the expiry of the values that it replaces.
-
-        An expiry that came from the bucket's default TTL is renewed instead.
-        """
-        held = [
-            (ends_ms, ends_ms - stamp_ms)
-            for _, _, stamp_ms, ends_ms, _ in self._visibility.shown(clock)
-        ]
-        own_ms = properties_of(self._cluster.properties, op.key).ttl_ms
-        if held and all(ends_ms and took_ms != own_ms for ends_ms, took_ms in held):
-            put_id, flags, stamp_ms, _, payload = op.value
-            op.value = (put_id, flags, stamp_ms, max(ends_ms for ends_ms, _ in held), payload)
+    def _set_expiry(self, op: Put, clock: dvv.Clock) -> None:
+        visible = self._visibility.told(clock, op.newest) if op.flags & (KEEP_TTL | UPDATE) else []
+        default_ms = properties_of(self._cluster.properties, op.key).ttl_ms
+        op.value = with_expiry(op.value, op.flags, clock, op.context, visible, default_ms)
 
     # --- coordinating as a fallback node --------------------------------------------------------
 

@@ -13,7 +13,7 @@ A *clock* (the object of one key) is a list of entries sorted by actor:
 
 A value is `(put_id, flags, stamp_ms, expires_ms, payload)`: the client's id for the put, bit flags
 such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) and the client's
-bytes.
+bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `newest`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -73,6 +73,7 @@ TOMBSTONE = 1
 MERGES = 2  # the payload is a CRDT state (see `convergent`)
 UNREAD = 4  # written as a sibling by a client that had not read the existing siblings
 PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
+DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL; ignored before 0.5.0
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
@@ -339,7 +340,7 @@ def fading(clock: Clock, dead: Iterable[bytes] = ()) -> tuple[int, int] | None:
                         continue
                     return None
                 ends_ms = max(ends_ms, expires_ms)
-            stamps.append(stamp_ms)
+            stamps.append(max(stamp_ms, expires_ms) if flags & TOMBSTONE else stamp_ms)
     return (ends_ms, max(stamps)) if stamps else None
 
 

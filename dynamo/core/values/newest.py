@@ -13,6 +13,9 @@ always wins, and a fast clock wins only against nodes that have not received its
 A retry replaces only what its client has seen, because it may arrive after that client's later
 writes. It can hide them temporarily, but is dropped as a duplicate when replicas sync (D5).
 
+A delete from `delete_all` removes only the version that its scan read. Its tombstone takes that
+version's timestamp, so that any later write wins, even one that the coordinator has not received.
+
 If the last write is a CRDT value, all CRDT siblings are returned.
 
 Sources: Kulkarni et al., Logical Physical Clocks, 2014.
@@ -58,3 +61,18 @@ class Latest:
         """Return the value with a timestamp above all others in the row."""
         put_id, flags, stamp_ms, expires_ms, payload = value
         return put_id, flags, max(stamp_ms, self._after_ms), expires_ms, payload
+
+
+class Backdated(Latest):
+    """A delete that supersedes only its context, and has a timestamp of at most `read_ms`."""
+
+    __slots__ = ("_read_ms",)
+
+    def __init__(self, context: dvv.Context, read_ms: int) -> None:
+        super().__init__(context, first=False)
+        self._read_ms = read_ms
+
+    def made(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
+        """Return the tombstone. Its expiry field keeps the time of the delete, for reports."""
+        put_id, flags, stamp_ms, _, payload = super().made(value, actor, n)
+        return put_id, flags, min(stamp_ms, self._read_ms), value[dvv.STAMP_MS], payload

@@ -56,6 +56,7 @@ class Habit:
     forgetful: bool = False  # its auto puts behave like those of a newly started client
     wandering: bool = False  # contacts any node instead of the replicas in order
     pinned: str = ""  # talks to this node only
+    via: str = ""  # like `pinned`, but this node also relays requests for the others
     loner: bool = False
     acts: int = 0  # the number of actions before it stops; 0 for no limit
     lanes: int = 1  # maximum concurrent actions

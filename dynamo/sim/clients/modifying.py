@@ -37,7 +37,8 @@ class SimulatedBucket:
 
     def __init__(self, client: Client) -> None:
         self._core = SimpleNamespace(callers=SimpleNamespace(common=Common(nullcontext())))
-        self._options = Options(sloppy=client.habit.sloppy, tries=client.habit.tries)
+        habit = client.habit
+        self._options = Options(sloppy=habit.sloppy, tries=habit.tries, via=habit.via)
         self._coder = self
         self._client = client
         self._own = Memory()
@@ -62,8 +63,8 @@ class SimulatedBucket:
     def _decode_all(self, key: Any, values: list[Any]) -> list[list[str]]:
         return [elements(payload) for _, payload, *_ in values]
 
-    def _one(self, key: Any, siblings: list[Any], *_: Any) -> Any:
-        return union(siblings) if siblings else []
+    def _one(self, key: Any, values: list[Any], *_: Any) -> Any:
+        return union(self._decode_all(key, values)) if values else []
 
     def _merge_of(self, merge: Any) -> Any:
         return union
@@ -91,9 +92,9 @@ class SimulatedBucket:
         return op
 
 
-def add_by_modify(client: Client, key: bytes) -> Lane:
+def add_by_modify(client: Client, key: bytes, view: SimulatedBucket | None = None) -> Lane:
     """Add an element, with as many attempts as it takes."""
-    view = SimulatedBucket(client)
+    view = view or SimulatedBucket(client)
     flow = modify(cast(Any, view), key, view.change, [], None, None, None, None)
     known: Known | None = None  # from the last response
     try:
