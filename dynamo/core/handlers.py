@@ -18,6 +18,7 @@ from dynamo.core.coordinator.epoch_check import EpochCheck
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
+from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.watching import Watching
@@ -99,6 +100,7 @@ class Components(Protocol):
     moves: Moves
     ranges: Ranges
     reads: Reads
+    relay: Relay
     returning: Returning
     row_handover: RowHandover
     scanning: Scanning
@@ -147,8 +149,8 @@ def for_peers(node: Components) -> dict[type[m.Message], Handled]:
             m.Refused: node.epoch_check.on_refused,
             m.Forward: node.dispatch.on_forward,
             m.Forwarded: node.forwarding.on_forwarded,
-            m.RelayScan: node.scanning.on_relay,
-            m.RelayedScan: node.scanning.on_relayed,
+            m.RelayScan: node.relay.on_relay,
+            m.RelayedScan: node.relay.on_relayed,
             m.ListRange: node.ranges.on_list,
             m.RangeListed: node.ranges.on_listed,
             m.Ping: node.detector.on_ping,

@@ -74,6 +74,7 @@ from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.pacing import Pacer
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
+from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations, Requests
 from dynamo.core.coordinator.routing import Routing
@@ -233,7 +234,8 @@ class Node:
             self.reads,
             Pacer(config, cluster, routing, operations, replies, copy),
         )
-        self.scanning = Scanning(config, cluster, replica, replies, visibility, self.hints, store)
+        relay = self.relay = Relay(config, cluster, self.gossip.releases, replies)
+        self.scanning = Scanning(config, cluster, replica, relay, visibility, self.hints, store)
         pages = GroupPages(store, replica, self.scanning)
         self.ranges = Ranges(
             config, cluster, replica, routing, operations, replies, self.dispatch, pages
@@ -337,7 +339,7 @@ class Node:
             replica,
             detector,
             self.operations,
-            self._outbox,
+            self.relay,
             hints,
             exchange,
             self.changes,

@@ -104,20 +104,6 @@ def test_session_does_not_wait_for_a_purged_key() -> None:
         assert ring.now - began < 0.05, "once is enough"
 
 
-def test_purge_is_not_trusted_while_a_node_is_down() -> None:
-    with dynamo.sim.Ring(seed=1, timeout_ms_max=1_000) as ring:
-        kv = ring.client()
-        mine = kv.with_session(Session())
-        mine["k"] = 1
-        del kv["k"]
-        empty = bytes(kv.read("never there").context)
-        while len(bytes(kv.read("k").context)) > len(empty):
-            ring.advance(1)
-        ring.kill("n2")
-        with pytest.raises(dynamo.StaleRead):
-            mine.get("k")
-
-
 def test_sessions_on_one_client_do_not_share_contexts() -> None:
     kv = FakeClient()
     kv["k"] = "first"

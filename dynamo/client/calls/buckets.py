@@ -12,6 +12,7 @@ import msgspec
 
 from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.node_requests import status_request
 from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import seconds_ms
@@ -73,7 +74,7 @@ def _known(view: View[Any], made: Properties, now_ms: int, until: int) -> Flow[N
     yield ring
     for name, *_ in ring.answer.members if ring.answer is not None else ():
         while now_ms < until:
-            op = Op(m.Status, b"", min(until, now_ms + ROUND_MS), ("buckets",), pin=name, tries=1)
+            op = status_request(name, "buckets", min(until, now_ms + ROUND_MS))
             yield op
             now_ms = op.ended_ms
             if op.answer is None or _properties(_held(view, op.answer.body)) == made:

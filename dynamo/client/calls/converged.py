@@ -22,8 +22,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any
 
-import msgspec
-
+from dynamo.client.calls.node_requests import report_of, ring_request, status_request
 from dynamo.client.errors import AccessDenied, ClientClosed, NotConverged
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
@@ -186,7 +185,7 @@ class Convergence:
         """Trigger anti-entropy on every node, and refresh the replica lists (W4)."""
         yield from self._ask(verdict.nodes, NUDGE)
         until_ms = self._round_ms()
-        ops = [Op(m.Ring, b"", until_ms, (0,), pin=name, tries=1) for name in verdict.nodes]
+        ops = [ring_request(name, until_ms) for name in verdict.nodes]
         ended = yield from self._gather(ops)
         rings = [op.answer for op in ended if op.answer is not None]
         if rings:
@@ -197,17 +196,16 @@ class Convergence:
     def _ask(self, names: list[str], what: str) -> Rounds:
         """Request STATUS from these nodes, omitting those that do not respond in time.
 
-        Raises AccessDenied, because waiting would not help. Triggering anti-entropy needs another
-        permission; without it, the nodes sync on their normal schedule.
+        Raises AccessDenied or ConfigurationError, because waiting would not help. Triggering
+        anti-entropy needs another permission; without it, the nodes sync on their normal schedule.
         """
         until_ms = self._round_ms()
-        ops = [Op(m.Status, b"", until_ms, (what,), pin=name, tries=1) for name in names]
+        ops = [status_request(name, what, until_ms) for name in names]
         ended = yield from self._gather(ops)
         for op in ended:
             if isinstance(op.error, AccessDenied) and what != NUDGE:
                 raise op.error
-        told = {op.pin: op.answer.body for op in ended if op.answer is not None}
-        return {name: msgspec.json.decode(body) for name, body in told.items()}
+        return {op.pin: report for op in ended if (report := report_of(op)) is not None}
 
     def _round_ms(self) -> int:
         """Return the deadline of the next round."""

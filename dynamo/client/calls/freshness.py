@@ -1,29 +1,30 @@
 """Repeats a read until it includes a version that a session or a watch has already seen.
 
 Tombstones are eventually purged (see `core.tombstones`), after which a replica responds as if the
-key never existed. If all replicas look stale, the client therefore asks every node for its row and
-hint. If none has the required version, one final read is accepted whatever it returns: a hint that
-was in flight during the check has arrived by then.
+key never existed. If a read stays stale, the client therefore asks the nodes about the missing
+versions. They are gone if a node recorded their purge (see `core.rows.retired_actors`), or else if
+every node responds and none has them in a row or hint. One final read is then accepted without
+them: a hint that was in flight during the check has arrived by then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
-
-import msgspec
+from typing import Any, NamedTuple
 
 from dynamo.client.calls.batch import Flow
-from dynamo.client.errors import StaleRead
+from dynamo.client.calls.node_requests import report_of, status_request
+from dynamo.client.errors import ConfigurationError, StaleRead
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
+from dynamo.core.values.convergent import both
 from dynamo.core.values.dvv import Context as Versions
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 4, 128
 
-Lacks = Callable[[Versions], bool]  # whether a version vector is too old
+Lacks = Callable[[Versions], Versions]  # the required versions that a version vector lacks
 
 
 class Fresh(NamedTuple):
@@ -31,6 +32,11 @@ class Fresh(NamedTuple):
 
     op: Op
     purged: bool = False
+
+
+def uncovered(required: Versions, vector: Versions) -> Versions:
+    """Return the entries of `required` that `vector` does not cover."""
+    return {actor: n for actor, n in required.items() if vector.get(actor, 0) < n}
 
 
 def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow[Fresh]:
@@ -43,9 +49,9 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         return Fresh(op)
     full, tries = op.key, op.tries
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
-    check_until_ms = max(check_until_ms, until_ms)
     as_asked, all_owners = op.tail, (m.ALL, m.ALL, 0)
     tail, pause_ms = all_owners, PAUSE_MS_MIN
+    cause = "the nodes with the newer version are unreachable"
     while now_ms + pause_ms < until_ms:
         # A replica that is down may never respond.
         patience_ms = max(pause_ms, (until_ms - now_ms) // 4)
@@ -54,10 +60,10 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         if op.answer is not None:
             if not lacks(peek(op.answer.context)):
                 return Fresh(op)
-            if tail is all_owners:
-                op, purged = yield from _check_purge(lacks, op, patience_ms, check_until_ms)
-                if purged:
-                    return Fresh(op, purged=True)
+            check = _PurgeCheck(lacks, op, patience_ms, max(check_until_ms, until_ms))
+            if (yield from check.run(ask_all=tail is all_owners)):
+                return Fresh(check.last, purged=True)
+            op, cause = check.last, check.obstacle or cause
         tail = as_asked if tail is all_owners else all_owners
         pause = Op(PAUSE, b"", op.ended_ms + pause_ms, ())
         yield pause
@@ -65,7 +71,7 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
         pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
     raise StaleRead(
         f"{shown_key(full)!r} is older than this {reader}'s version after "
-        f"{until_ms - began_ms:,} ms: the nodes with the newer version are unreachable",
+        f"{until_ms - began_ms:,} ms: {cause}",
         op="get",
         key=shown_key(full),
         elapsed=(now_ms - began_ms) / 1000,
@@ -73,34 +79,77 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
     )
 
 
-def _check_purge(lacks: Lacks, read: Op, patience_ms: int, until_ms: int) -> Flow[Fresh]:
-    """Repeat `read` if no node holds what the reader has seen, as a row or as a hint.
+class _PurgeCheck:
+    """Finds out whether the versions that a read lacks have been purged."""
 
-    Otherwise, or if a node is silent for `patience_ms`, return the last request without `purged`.
-    """
+    def __init__(self, lacks: Lacks, read: Op, patience_ms: int, until_ms: int) -> None:
+        self.last = read  # the latest request
+        self.obstacle = ""  # why a node cannot be asked, if that is permanent
+        self._lacks = lacks
+        self._read = read
+        self._missing = lacks(peek(read.answer.context))
+        self._patience_ms = patience_ms
+        self._until_ms = until_ms
+        self._stored: Versions = {}  # in the rows and hints of the nodes that were asked
+        self._purged: Versions = {}
+        self._is_complete = True  # every node that was asked has reported
 
-    def next_deadline(previous: Op) -> int:
-        return min(previous.ended_ms + patience_ms, until_ms)
+    def run(self, ask_all: bool) -> Flow[bool]:
+        """Return whether they have. If so, `last` is an acceptable read.
 
-    op = ring = Op(m.Ring, b"", next_deadline(read), (0,))
-    yield ring
-    if ring.answer is None:
-        return Fresh(op)
-    known: Versions = {}
-    for name, *_ in ring.answer.members:
-        op = Op(m.Status, b"", next_deadline(op), (f"key {read.key.hex()}",), pin=name, tries=1)
+        The nodes that served the read are asked first, and with `ask_all` every other one.
+        """
+        responders = [name for name in self._read.answer.acked if isinstance(name, str)]
+        for name in responders:
+            if not self._is_proven:
+                yield from self._ask(name)
+        if not self._is_proven and not (ask_all and (yield from self._ask_others(responders))):
+            return False
+        read = self._read
+        final = Op(m.Get, read.key, self._deadline_ms(), read.tail, tries=read.tries)
+        if (yield from self._send(final)) is None:
+            return False
+        still_missing = self._lacks(peek(final.answer.context))
+        return not self._is_proven or not uncovered(still_missing, self._purged)
+
+    @property
+    def _is_proven(self) -> bool:
+        return not uncovered(self._missing, self._purged)
+
+    def _deadline_ms(self) -> int:
+        return min(self.last.ended_ms + self._patience_ms, self._until_ms)
+
+    def _send(self, op: Op) -> Flow[Any]:
+        self.last = op
         yield op
-        if op.answer is None:
-            return Fresh(op)
-        held = msgspec.json.decode(op.answer.body)
-        if held.get("corrupt", True):
-            return Fresh(op)
-        for rows in (held["row"], (held["hint"] or {}).get("obj")):
-            for entry in rows["entries"] if rows else ():
-                actor = bytes.fromhex(entry["actor"])
-                known[actor] = max(known.get(actor, 0), entry["n"])
-    if not lacks(known):
-        return Fresh(op)
-    op = Op(m.Get, read.key, next_deadline(op), read.tail, tries=read.tries)
-    yield op
-    return Fresh(op, purged=op.answer is not None)
+        return op.answer
+
+    def _ask_others(self, asked: list[str]) -> Flow[bool]:
+        """Ask the remaining nodes, and return whether none of them has the missing versions."""
+        ring = yield from self._send(Op(m.Ring, b"", self._deadline_ms(), (0,)))
+        if ring is None:
+            return False
+        for name, *_ in ring.members:
+            if name not in asked and self._is_complete and not self._is_proven:
+                yield from self._ask(name)
+        return self._is_proven or (self._is_complete and bool(self._lacks(self._stored)))
+
+    def _ask(self, node: str) -> Flow[None]:
+        query = f"key {self._read.key.hex()}"
+        yield from self._send(status_request(node, query, self._deadline_ms(), self._missing))
+        try:
+            report = report_of(self.last)
+        except ConfigurationError:
+            self.obstacle = "checking for a purge with via= needs 0.5.0 or later on every node"
+            report = None
+        if report is None or report.get("corrupt", True):
+            self._is_complete = False
+            return
+        for stored in (report["row"], (report["hint"] or {}).get("obj")):
+            entries = stored["entries"] if stored else ()
+            self._stored = both(self._stored, _decoded({x["actor"]: x["n"] for x in entries}))
+        self._purged = both(self._purged, _decoded(report.get("purged", {})))
+
+
+def _decoded(vector: dict[str, int]) -> Versions:
+    return {bytes.fromhex(actor): n for actor, n in vector.items()}

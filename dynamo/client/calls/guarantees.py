@@ -7,7 +7,7 @@ session provides these guarantees without those conditions:
     monotonic reads      a read includes everything the session has read before
     writes follow reads  after a read, a put replaces only what the session has seen
 
-Nodes need no support for this. A context holds the key's version vector, which the client can read
+Nodes keep no state for this. A context holds the key's version vector, which the client can read
 but not forge, so the client can detect a stale response. It then retries, with all replicas if they
 are reachable, and raises StaleRead at the deadline (see `freshness`).
 
@@ -29,7 +29,7 @@ from typing import Any
 import msgspec
 
 from dynamo.client.calls.batch import Flow
-from dynamo.client.calls.freshness import at_least
+from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.causality.context import from_text, to_text
 from dynamo.client.causality.memory import Memory, moment
 from dynamo.client.errors import ConfigurationError
@@ -38,10 +38,12 @@ from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
+from dynamo.core.values.convergent import both
 from dynamo.core.values.dvv import Context as Versions
 
 TOKEN_VERSION = 2  # a context's is 1
 KEYS_MAX = 1_000
+ABSENT_ACTORS_MAX = 16  # beyond this, each new actor of a key displaces one that its response lacks
 RING_PREFIX = b"\xff"  # no full key starts with it; followed by the cluster tag and the ring name
 TAG_BYTES = 8
 
@@ -120,17 +122,18 @@ class Floors(Memory):
     def _raise(self, key: bytes, versions: Versions) -> None:
         with self._lock:
             floor = self.floors.pop(key, {})
-            self.floors[key] = {
-                actor: max(floor.get(actor, 0), versions.get(actor, 0))
-                for actor in {**floor, **versions}
-            }
+            raised = self.floors[key] = both(floor, versions)
+            # A key that is written between purges and never read may get a new actor each time.
+            absent = [actor for actor in floor if actor not in versions]
+            surplus = min(len(absent) - ABSENT_ACTORS_MAX, len(raised) - len(floor))
+            for actor in absent[: max(surplus, 0)]:
+                del raised[actor]
             while len(self.floors) > self._limit:
                 self.floors.pop(next(iter(self.floors)), None)
 
-    def lacks(self, key: bytes, versions: Versions) -> bool:
-        """Whether `versions` is missing something that this session has seen."""
-        floor = self.floors.get(key, {})
-        return any(versions.get(actor, 0) < n for actor, n in floor.items())
+    def lacks(self, key: bytes, versions: Versions) -> Versions:
+        """Return what this session has seen and `versions` does not cover."""
+        return uncovered(self.floors.get(key, {}), versions)
 
     def forget(self, key: bytes) -> None:
         """Drop a key whose versions have been purged from every node."""

@@ -682,7 +682,8 @@ class Engine:
         ring = self.ring
         assert ring is not None, "operations wait until the ring is known"
         if op.pin or self._via:
-            return ring.pinned(op.pin or self._via, self._nodes)
+            name = (self._via or op.pin) if op.relayable else (op.pin or self._via)
+            return ring.pinned(name, self._nodes)
         if op.once and (op.open or op.maybe_applied):
             return ring.pinned(op.home, self._nodes)
         for node in (ring.readers if op.spread else ring.owners)[op.arc]:

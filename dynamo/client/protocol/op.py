@@ -59,7 +59,7 @@ class Op:
 
     `tail` holds the last fields of its message: PUT (w, pw, flags, ttl_ms, value), GET (r, pr,
     flags), RING (known_version,), STATUS (what,), SCAN (arc, ver, phase, match, start, limit,
-    node, groups), RANGE (r, span), CHANGE (verb, json).
+    node, groups), RANGE (r, span), CHANGE (verb, json). Optional fields may follow.
     `pin` names the only node, by name or address, that may be asked.
     """
 
@@ -104,6 +104,7 @@ class Op:
     )
 
     patient = False  # whether it also waits for hosts whose names do not exist yet
+    relayable = False  # whether it goes to the client's `via` node rather than to `pin`
 
     def __init__(
         self,
@@ -214,6 +215,14 @@ class Patient(Op):
     __slots__ = ()
 
     patient = True
+
+
+class Relayable(Op):
+    """An operation whose message names its `pin`, so that a `via` node can relay it."""
+
+    __slots__ = ()
+
+    relayable = True
 
 
 class Try:

@@ -2,8 +2,8 @@
 
 A read must cover the version vector of the last state, as in a session. Two cases need more:
 
-Purged tombstones. A key that is written after a purge starts a new history, with new actors. The
-vector of a deleted state therefore constrains only reads that share an actor with it, and the
+Purged tombstones. A key that is written after a purge may start a new history, with new actors.
+The vector of a deleted state therefore constrains only reads that share an actor with it, and the
 vectors of separate histories are kept apart.
 
 Expiry. It does not change the vector, and node clocks differ slightly. A value that one read showed
@@ -18,6 +18,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
+from dynamo.client.calls.freshness import uncovered
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.core.values.convergent import both
@@ -43,7 +44,7 @@ def _identify(value: list[Any]) -> ValueId:
 
 def covers(vector: Vector, other: Vector) -> bool:
     """Whether `vector` includes every write in `other`."""
-    return all(vector.get(actor, 0) >= n for actor, n in other.items())
+    return not uncovered(other, vector)
 
 
 class Version:
@@ -68,17 +69,16 @@ class Version:
         """The ring time at which the first value expires, or 0 if none does."""
         return min((value.expires_ms for value in self.values if value.expires_ms), default=0)
 
-    def lacks(self, vector: Vector) -> bool:
-        """Whether a read with this vector could be older than an accepted state."""
-        if self.values and not covers(vector, self._vector):
-            return True
-        if sum(map(len, self._deleted)) > DELETED_ACTORS_MAX:
-            return self.lacks_deleted(vector)
-        return not all(x.keys().isdisjoint(vector) or covers(vector, x) for x in self._deleted)
+    def lacks(self, vector: Vector) -> Vector:
+        """Return the accepted versions that a read with this vector must include, but lacks."""
+        required = self._deleted
+        if sum(map(len, required)) <= DELETED_ACTORS_MAX:
+            required = [history for history in required if not history.keys().isdisjoint(vector)]
+        return uncovered(reduce(both, required, self._vector if self.values else {}), vector)
 
-    def lacks_deleted(self, vector: Vector) -> bool:
-        """Whether `vector` is missing part of the deleted history, which may have been purged."""
-        return not all(covers(vector, history) for history in self._deleted)
+    def lacks_deleted(self, vector: Vector) -> Vector:
+        """Return the part of the deleted history that `vector` lacks. It may have been purged."""
+        return uncovered(reduce(both, self._deleted, {}), vector)
 
     def forget_purged(self) -> None:
         """Drop the deleted history, which no node holds any longer."""

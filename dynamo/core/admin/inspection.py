@@ -1,14 +1,15 @@
 """Handle RING and STATUS requests, which report a node's own view as JSON.
 
-Queries contact no other node and have no side effects (in riak#754, polling vnode status prevented
-handoff). STATUS.what is one of:
+Queries have no side effects (in riak#754, polling vnode status prevented handoff), and contact
+another node only if they name it (see `relay`). STATUS.what is one of:
 
 - "status": peers, hints by target replica, key count and counters.
 - "roots": pending hints and the Merkle root of each non-empty partition, for `wait_converged`.
 - "bucket HEX ARC,ARC": a checksum of one bucket per partition, omitting partitions over the row
   limit.
 - "hints": the count, size and age of hints per target replica.
-- "key HEX": a full key's partition and replicas, and this node's row and hint for it.
+- "key HEX": a full key's partition and replicas, this node's row and hint for it, and the
+  purged counters of STATUS.actors.
 - "members": every known node and the staged changes.
 - "tasks": committed changes, with their progress and blockers.
 - "table": current and target ownership of every partition.
@@ -17,6 +18,7 @@ handoff). STATUS.what is one of:
 - "repair": anti-entropy and scrub progress, and keys with no intact replica.
 - "keys": public access keys and their permissions.
 - "buckets": bucket properties.
+- "rights": the caller's own access key. `server/guard` responds, if the ring has authentication.
 - "groups", "groups named": oversized groups, without or with their names.
 - "aside PLACE": a page of the keys held for operator review (see `aside`).
 - "metrics": all metrics (see `server/figures`).
@@ -30,7 +32,7 @@ Any other query returns {}. The reply types are in `base/reports`.
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -51,6 +53,7 @@ from dynamo.core.cluster.buckets import listed as bucket_list
 from dynamo.core.cluster.buckets import properties_of, told
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
@@ -92,7 +95,7 @@ class Inspection:
         replica: Replica,
         detector: FailureDetector,
         operations: Operations,
-        outbox: list[tuple[Any, m.Message]],
+        relay: Relay,
         hints: Hints,
         exchange: Exchange,
         changes: Changes,
@@ -101,7 +104,8 @@ class Inspection:
     ) -> None:
         self._detector = detector
         self._operations = operations
-        self._outbox = outbox
+        self._relay = relay
+        relay.handlers |= {m.Ring: self.on_ring, m.Status: self.on_status}
         self._turn = replica.turn
         self._name = name
         self._ring_name = ring_name
@@ -138,7 +142,9 @@ class Inspection:
             "repair": others.repair,
         }
 
-    def on_ring(self, client: bytes, message: m.Ring, born_ms: int) -> None:
+    def on_ring(self, client: Any, message: m.Ring, born_ms: int) -> None:
+        if self._relay.forward(client, message, born_ms):
+            return
         config, table = self._config, self._table
         if self._packed[0] != table.changes:
             self._packed = (table.changes, *table.packed_owners())
@@ -152,25 +158,23 @@ class Inspection:
         limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
         if message.known_version >= table.version:
             owners = b""  # the client already has this large table
-        self._outbox.append(
-            (
-                client,
-                m.RingIs(
-                    message.req,
-                    self._ring_name,
-                    table.version,
-                    table.n,
-                    table.partitions,
-                    config.r,
-                    config.w,
-                    members,
-                    owners,
-                    limits,
-                ),
-            )
+        response = m.RingIs(
+            message.req,
+            self._ring_name,
+            table.version,
+            table.n,
+            table.partitions,
+            config.r,
+            config.w,
+            members,
+            owners,
+            limits,
         )
+        self._relay.respond(client, response)
 
-    def on_status(self, client: bytes, message: m.Status, born_ms: int) -> None:
+    def on_status(self, client: Any, message: m.Status, born_ms: int) -> None:
+        if self._relay.forward(client, message, born_ms):
+            return
         what = message.what
         answer: object
         name, _, argument = what.partition(" ")
@@ -180,14 +184,15 @@ class Inspection:
             except ValueError as error:
                 answer = reports.Error(error=str(error))
         elif what.startswith("key "):
-            answer = self._named_key(what[4:])
+            answer = self._named_key(what[4:], message.actors)
         elif name == "aside":
             answer = self._others.aside(argument)
         elif what.startswith("bucket "):
             answer = self._bucket(*what.split(" ")[1:3])
         else:
             answer = self.answers.get(what, dict)()
-        self._outbox.append((client, m.StatusIs(message.req, msgspec.json.encode(answer))))
+        body = msgspec.json.encode(answer)
+        self._relay.respond(client, m.StatusIs(message.req, body, message.node))
 
     # --- replies ----------------------------------------------------------------------------------
 
@@ -334,16 +339,16 @@ class Inspection:
 
     # --- one key ----------------------------------------------------------------------------------
 
-    def _named_key(self, text: str) -> reports.Key | reports.Error:
+    def _named_key(self, text: str, actors: list[bytes]) -> reports.Key | reports.Error:
         try:
             full = bytes.fromhex(text)
             ring.split_key(full)
         except ValueError as error:
             return {"error": f"{text[:40]!r} is not a hex-encoded full key: {error}"}
-        return self.key(full)
+        return self.key(full, actors)
 
-    def key(self, full: bytes) -> reports.Key:
-        """Return a key's placement, and this node's row and hint for it."""
+    def key(self, full: bytes, actors: Sequence[bytes] = ()) -> reports.Key:
+        """Return a key's placement, its row and hint here, and which of `actors` were purged."""
         skey = ring.storage_key(full, self._config.partitions)
         arc = skey_arc(skey)
         register = self._table.registers[arc]
@@ -351,6 +356,7 @@ class Inspection:
         # Do not quarantine a corrupt record here: queries have no side effects.
         corrupt = bool(record) and not intact(skey, record)
         held = properties_of(self._cluster.properties, full)
+        clock = [] if corrupt else dvv.decode(record[CHECK_BYTES:])
         return {
             "node": self._name,
             "arc": arc,
@@ -364,6 +370,7 @@ class Inspection:
             "row": self._object(skey, record[CHECK_BYTES:]) if record and not corrupt else None,
             "hint": self._hint(skey),
             "deleted": self._others.deleted_key(skey),
+            "purged": {a.hex(): n for a, n in self._replica.purged(arc, clock, actors).items()},
             "bucket": told(ring.split_key(full)[0].hex(), held),
             "equal_ms": self._exchange.peer_progress.equal_ms(arc, self._turn.now_ms),
         }
@@ -402,7 +409,7 @@ def _value(n: int, value: dvv.Value) -> reports.Value:
         "n": n,
         "put_id": put_id.hex(),
         "stamp_ms": stamp_ms,
-        "expires_ms": expires_ms,
+        "expires_ms": 0 if flags & dvv.TOMBSTONE else expires_ms,
         "tombstone": bool(flags & dvv.TOMBSTONE),
         "bytes": len(payload),
         "payload": b64encode(payload[:PAYLOAD_BYTES_MAX]).decode("ascii"),

@@ -381,13 +381,13 @@ class DeletedAre(Message, tag=76):
 
 
 class RelayScan(Request, tag=77):
-    """A SCAN from a client that can reach only the sender (see `scanning`)."""
+    """A SCAN, STATUS or RING from a client that can reach only the sender (see `relay`)."""
 
     request: msgspec.Raw
 
 
 class RelayedScan(Message, tag=78):
-    """The SCAN_IS or FAILED for that client."""
+    """The response for that client."""
 
     req: int
     answer: msgspec.Raw

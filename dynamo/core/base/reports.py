@@ -564,6 +564,7 @@ class Key(TypedDict):
     row: StoredObject | None
     hint: KeyHint | None
     deleted: KeyTombstone | None
+    purged: NotRequired[dict[str, int]]  # since 0.5.0: queried actor -> its last purged counter
     bucket: Bucket
     equal_ms: dict[str, int]
 

@@ -27,12 +27,13 @@ from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.
 # `SINCE` maps each level to its first release.
-LEVEL = 2
-SINCE = (FIRST_VERSION, "0.2.0", "0.4.0")
+LEVEL = 3
+SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0")
 
 ENDING = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
 GROUPS = 2  # keys can be in ordered groups
+RELAYED_STATUS = 3  # a node serves STATUS and RING requests that another node relays
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

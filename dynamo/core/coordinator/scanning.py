@@ -12,8 +12,7 @@ A corrupt record is quarantined, as on any read, and the same page reports `sync
 node that does not currently serve reads for the partition. As with GET, the request has no epoch to
 check.
 
-A client that can reach only one node (`via=`) names a replica in each SCAN, and that node relays
-the request and the response. It does not retry or time out: the client does both.
+A client that can reach only one node (`via=`) names a replica in each SCAN (see `relay`).
 
 Up to `QUEUE_MAX` pages are queued; further requests get OVERLOADED. After handling requests, a step
 examines about `STEP_ROWS` rows or `PAGE_BYTES` across all scans, which bounds the delay for gets. A
@@ -27,20 +26,18 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import groupby
 from typing import Any
-from zlib import crc32
 
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.base.frames import pack, unpack
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.storage_keys import skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import RETRY_AFTER_MS
+from dynamo.core.coordinator.relay import RELAYS_MAX as RELAYS_MAX
+from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
@@ -52,10 +49,6 @@ STEP_ROWS = 256  # a step starts no further page after examining this many
 PAGE_BYTES = 1 << 20  # of rows examined
 ANSWER_BYTES = 256 << 10  # of keys
 QUEUE_MAX = 256
-RELAYS_MAX = 4_096  # awaiting a response; beyond this, the oldest is forgotten
-
-_SCAN: m.Kinds = frozenset((m.Scan,))
-_RESPONSES: m.Kinds = frozenset((m.ScanIs, m.Failed))
 
 Row = tuple[bytes, int, bytes]  # storage key, space, record
 
@@ -69,10 +62,8 @@ class Scanning:
         "_hints",
         "_me",
         "_queue",
-        "_relay_count",
-        "_relays",
+        "_relay",
         "_replica",
-        "_replies",
         "_stats",
         "_store",
         "_table",
@@ -85,7 +76,7 @@ class Scanning:
         config: Config,
         cluster: ClusterState,
         replica: Replica,
-        replies: Replies,
+        relay: Relay,
         visibility: Visibility,
         hints: Hints,
         store: Store,
@@ -93,7 +84,7 @@ class Scanning:
         self._config = config
         self._cluster = cluster
         self._replica = replica
-        self._replies = replies
+        self._relay = relay
         self._visibility = visibility
         self._turn = replica.turn
         self._stats = replica.stats
@@ -102,65 +93,24 @@ class Scanning:
         self._hints = hints
         self._store = store
         self._queue: deque[tuple[Any, m.Scan, int]] = deque()
-        self._relays: dict[tuple[str, int], Any] = {}  # (replica, request number) -> client
-        self._relay_count = 0
+        relay.handlers[m.Scan] = self.on_scan
 
     def on_scan(self, client: Any, message: m.Scan, born_ms: int) -> None:
         """Queue a scan request or reject it."""
         refusal = self._refusal(message.arc, message.start, message.limit)
         closed = self._cluster.closed
         if closed is not None:
-            self._fail(client, message.req, *closed)
+            self._relay.fail(client, message.req, *closed)
         elif refusal:
-            self._fail(client, message.req, INVALID, refusal)
-        elif message.node not in ("", self._me):
-            self._relay(client, message, born_ms)
+            self._relay.fail(client, message.req, INVALID, refusal)
+        elif self._relay.forward(client, message, born_ms):
+            return
         elif len(self._queue) >= QUEUE_MAX:
             text = f"{self._me} has {QUEUE_MAX} scan pages queued"
-            self._fail(client, message.req, OVERLOADED, text)
+            self._relay.fail(client, message.req, OVERLOADED, text)
         else:
             wait_ms = min(message.timeout_ms, self._config.timeout_ms_max)
             self._queue.append((client, message, born_ms + wait_ms))
-
-    def _relay(self, client: Any, message: m.Scan, born_ms: int) -> None:
-        if message.node not in self._cluster.inside:
-            self._fail(client, message.req, INVALID, f"{message.node[:64]!r} is not a member")
-            return
-        if len(self._relays) >= RELAYS_MAX:
-            del self._relays[next(iter(self._relays))]
-        request = pack(message)
-        self._relay_count = (self._relay_count + 1) % (1 << 28)
-        # The checksum keeps a response from before a restart from matching another request.
-        req = self._relay_count << 32 | crc32(request)
-        self._relays[message.node, req] = client
-        left_ms = born_ms + min(message.timeout_ms, self._config.timeout_ms_max) - self._turn.now_ms
-        self._replies.outbox.append((message.node, m.RelayScan(req, max(left_ms, 1), request)))
-
-    def on_relay(self, sender: str, message: m.RelayScan, born_ms: int) -> None:
-        """Serve a scan that another node relays. It is never relayed a second time."""
-        asked: m.Scan = unpack(message.request, _SCAN)
-        if asked.node == self._me:
-            self.on_scan((sender, message.req), asked, born_ms)
-
-    def on_relayed(self, sender: str, message: m.RelayedScan, born_ms: int) -> None:
-        """Pass a replica's response on to the client."""
-        if (client := self._relays.pop((sender, message.req), None)) is not None:
-            self._respond(client, unpack(message.answer, _RESPONSES))
-
-    def _fail(self, client: Any, req: int, code: int, text: str) -> None:
-        if type(client) is tuple:
-            retry_ms = RETRY_AFTER_MS if code == OVERLOADED else 0
-            # The client would take NOT_READY or NOT_A_MEMBER to describe the relaying node.
-            code = code if code in (INVALID, OVERLOADED) else m.UNAVAILABLE
-            self._respond(client, m.Failed(req, code, text, retry_after_ms=retry_ms))
-        else:
-            self._replies.fail(client, req, code, text)
-
-    def _respond(self, client: Any, answer: m.Message) -> None:
-        if type(client) is tuple:
-            client, req = client
-            answer = m.RelayedScan(req, pack(answer))
-        self._replies.outbox.append((client, answer))
 
     def _refusal(self, arc: int, start: bytes, limit: int) -> str:
         partitions = self._table.partitions
@@ -188,10 +138,10 @@ class Scanning:
             rows += examined
             size += read
             if message.groups or not any(map(groups.is_grouped, answer.keys)):
-                self._respond(client, answer)
+                self._relay.respond(client, answer)
             else:  # an old export must fail rather than omit them
                 text = "the scan includes key groups, which need client 0.4.0 or later"
-                self._fail(client, message.req, INVALID, text)
+                self._relay.fail(client, message.req, INVALID, text)
             self._stats["scan_pages"] += 1
         self._stats["scan_rows"] += rows
 

@@ -12,7 +12,7 @@ Source: Dynamo §4.4.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from dynamo.core.base import groups
@@ -444,18 +444,25 @@ class Replica:
                 self.stats["foresight"] += 1
                 return
 
-    def unresumable(self, arc: int, clock: dvv.Clock, context: dvv.Context) -> list[bytes]:
-        """The local actors in `context` that seem purged, but whose final counter is unknown."""
+    def unresumable(self, arc: int, clock: dvv.Clock, actors: Iterable[bytes]) -> list[bytes]:
+        """The local ones among `actors` that seem purged, but whose final counter is unknown."""
         prefix, retired = self.identity.prefix(arc), self.identity.retired_actors
         unknown = (UNKNOWN, None) if retired.overflowed else (UNKNOWN,)
         counters = dvv.context_of(clock)
         return [
             actor
-            for actor in context
+            for actor in actors
             if actor.startswith(prefix)
             and actor not in counters
             and retired.final(actor) in unknown
         ]
+
+    def purged(self, arc: int, clock: dvv.Clock, actors: Sequence[bytes]) -> dvv.Context:
+        """The counters up to which these actors' writes to the row `clock` have been purged."""
+        retired = self.identity.retired_actors
+        recorded = {actor: final for actor in actors if (final := retired.final(actor))}
+        unrecorded = self.unresumable(arc, clock, actors) if self.identity.counts(arc) else []
+        return recorded | dict.fromkeys(unrecorded, dvv.COUNTER_MAX)
 
     def settle(
         self, skey: bytes, mine: dvv.Clock, merged: dvv.Clock

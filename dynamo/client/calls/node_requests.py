@@ -1,0 +1,40 @@
+"""Requests for the status or ring of one particular node. With `via=`, that node relays them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.protocol.op import Op, Relayable
+from dynamo.core.base import messages as m
+
+
+def ring_request(node: str, deadline_ms: int) -> Op:
+    """Ask a node for its ring. A `via` node before 0.5.0 returns its own instead."""
+    return Relayable(m.Ring, b"", deadline_ms, (0, node), pin=node, tries=1)
+
+
+def status_request(node: str, query: str, deadline_ms: int, actors: Iterable[bytes] = ()) -> Op:
+    """Ask a node for a report."""
+    return Relayable(m.Status, b"", deadline_ms, (query, node, list(actors)), pin=node, tries=1)
+
+
+def report_of(op: Op) -> dict[str, Any] | None:
+    """Return the report of a finished status request, or None if the node did not provide it.
+
+    Raises ConfigurationError if it cannot be relayed, because a node runs an earlier release.
+    """
+    if op.answer is None:
+        if isinstance(op.error, ConfigurationError) and op.failure is not None:
+            raise op.error
+        return None
+    if op.coordinator and op.pin not in (op.coordinator, op.answer.node):
+        raise ConfigurationError(
+            f"a status request with via= needs 0.5.0 or later on {op.coordinator}",
+            hint="Upgrade the nodes, or connect without via=",
+        )
+    report: dict[str, Any] = msgspec.json.decode(op.answer.body)
+    return report
