@@ -21,8 +21,10 @@ extend    add such an element through `kv.modify`; see `modifying`
 count, tag, fill
           update a CRDT counter, set or map; see `updates`
 last      read and write in a last-write-wins bucket; see `updates`
-race, clear
+race, clear, clear_newest
           conditional writes and `delete_all`, see `conditions`
+rewrite, cycle
+          modify keys that expire, and write them again after their purge; see `expiry`
 row, range
           write a key of an ordered group, and read a range of it; see `groups`
 repeat    put the same value twice, as a retry does; see `repeats`
@@ -39,13 +41,15 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
-from dynamo.sim.clients.conditions import clear, race
+from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
+from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
 from dynamo.sim.clients.modifying import add_by_modify, elements
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.updates import count, fill, last, tag
 from dynamo.sim.clients.workload import BLANK, Client, Known, Lane, Put, strict
+from dynamo.sim.promises import lasting
 from dynamo.sim.promises.history import INFO, OK
 
 BUCKET = b"sim"
@@ -343,8 +347,17 @@ ACTS: dict[str, Act] = {
     "repeat": repeat,
     "race": race,
     "clear": clear,
+    "clear_newest": clear_newest,
+    "rewrite": rewrite,
+    "cycle": cycle,
     "row": write_row,
     "range": read_range,
+}
+# The buckets whose properties an action needs.
+BUCKETS = {
+    "last": (lasting.BUCKET, lasting.LAST_WRITE_WINS),
+    "clear_newest": (NEWEST_BUCKET, lasting.LAST_WRITE_WINS),
+    "rewrite": (TTL_BUCKET, WITH_DEFAULT_TTL),
 }
 
 

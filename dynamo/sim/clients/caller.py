@@ -18,13 +18,13 @@ Ended = Callable[[Op], None]
 class Caller:
     """A client session in a world: executes operations and reports their outcomes."""
 
-    def __init__(self, name: str, world: World, rng: random.Random) -> None:
+    def __init__(self, name: str, world: World, rng: random.Random, via: str = "") -> None:
         self.name = name
         self.world = world
         self.rng = rng
         seeds = list(world.addresses)
         rng.shuffle(seeds)
-        self.engine = Engine(seeds, rng)
+        self.engine = Engine(seeds, rng, via=world.address_of.get(via, via))
         self._ended: dict[Op, Ended] = {}
         world.add(self)
 

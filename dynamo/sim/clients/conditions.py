@@ -2,6 +2,7 @@
 
     race   prepare a new key (absent, live, overwritten, deleted or expired), then race calls on it
     clear  fill a prefix, then delete it while some of its keys are written again
+           (`clear_newest` does so in a last-write-wins bucket)
 
 The oracle also sees every read and write, so lost and resurrected values break I1 to I6 as usual.
 """
@@ -18,7 +19,7 @@ from dynamo.client.calls.scan import Walk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.memory import moment
 from dynamo.client.errors import DynamoError, PreconditionFailed
-from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, TAIL_TTL_MS, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.clients.modifying import SimulatedBucket
@@ -27,7 +28,7 @@ from dynamo.sim.promises.history import FAIL, OK, Write
 
 Steps = Generator[list[Op], None, None]
 
-BUCKET = b"race"
+BUCKET, NEWEST_BUCKET = b"race", b"race-newest"
 STRICT = Levels(m.QUORUM, m.QUORUM, m.QUORUM, m.QUORUM)
 STATES = ("absent", "live", "live", "overwritten", "deleted", "expired")
 VERBS = ("add", "put", "delete", "touch")
@@ -99,7 +100,7 @@ class Call(SimulatedBucket):
 
     def _begin(self, op: Op) -> Write:
         client, reads = self._client, self.reads[op.key]
-        *options, ttl_ms, payload = op.tail
+        ttl_ms, payload = op.tail[TAIL_TTL_MS], op.tail[TAIL_PAYLOAD]
         shown = reads[-1].payloads
         if self.verb == "touch" and len(shown) == 1 and [payload] != shown:
             self.accuse(op.key, "changed the value")
@@ -108,7 +109,7 @@ class Call(SimulatedBucket):
         op.waiter = client.new_uid()
         write = client.oracle.begin_write(op.key, op.waiter, seen, self._now(), not payload)
         write.payload = payload and CODEC + write.uid.encode()  # the oracle needs unique values
-        op.tail = (*options, ttl_ms, write.payload)
+        op.tail = (*op.tail[:TAIL_PAYLOAD], write.payload, *op.tail[TAIL_PAYLOAD + 1 :])
         if ttl_ms:
             client.oracle.of(op.key).note_mortal(write)
         return write
@@ -183,13 +184,24 @@ def _check_race(client: Client, key: bytes, entry: Known, calls: list[Call]) -> 
                 winners.append((op.coordinator, op.context))
 
 
-def clear(client: Client) -> Lane:
+def clear_newest(client: Client) -> Lane:
+    """Like `clear`. Every later write has read the key, so the oracle's rules apply unchanged."""
+    return clear(client, NEWEST_BUCKET)
+
+
+def clear(client: Client, bucket: bytes = BUCKET) -> Lane:
     """Delete a prefix, writing some keys again between the scan's read and the delete."""
-    prefix = ring.full_key(BUCKET, f"{client.new_uid()}/".encode())
+    prefix = ring.full_key(bucket, f"{client.new_uid()}/".encode())
     keys = [prefix + b"%d" % number for number in range(4)]
     outside = prefix[:-1]
-    fill = [client.put(key, None, m.BLIND, levels=STRICT) for key in (*keys, outside)]
+    # With last write wins, only a replica that has the first value gives a later one a higher time.
+    levels = STRICT if bucket == BUCKET else STRICT._replace(w=m.ALL, pw=m.ALL)
+    fill = [client.put(key, None, m.BLIND, levels=levels) for key in (*keys, outside)]
     yield from _concurrently(fill)
+    if bucket == NEWEST_BUCKET:
+        writes = [write for key in keys for write in client.oracle.writes_of(key)]
+        if any(write.status != OK or write.attempts > 1 for write in writes):
+            return  # a delayed attempt could beat the later writes
     call = Call(client, "delete_all")
     flow = clearing.delete_all(cast(conditional.Scope, call), prefix, None, None)
     try:
@@ -200,7 +212,8 @@ def clear(client: Client) -> Lane:
                 if op.kind is m.Put and op.key not in keys:
                     call.accuse(op.key, "deleted a key outside its prefix")
                 if op.kind is m.Put and client.rng.random() < 0.3:
-                    known = client.rng.choice((None, call.reads[op.key][0]))
+                    scanned = call.reads[op.key][0]
+                    known = client.rng.choice((None, scanned)) if bucket == BUCKET else scanned
                     yield from client.put(op.key, known, levels=STRICT)
             for op in ops:  # do not charge the time of those writes to delete_all
                 op.deadline_ms += client.world.now_ms - issued_ms

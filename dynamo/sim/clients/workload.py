@@ -104,7 +104,7 @@ class Client(Caller):
     def __init__(
         self, name: str, habit: Habit, world: World, rng: random.Random, until_ms: int
     ) -> None:
-        super().__init__(name, world, rng)
+        super().__init__(name, world, rng, habit.via)
         self.habit = habit
         self.counts = {OK: 0, FAIL: 0, INFO: 0}
         self.oracle = world.oracle
@@ -246,6 +246,7 @@ class Client(Caller):
         oracle, now_ms = self.oracle, self.world.now_ms
         self._serial += 1
         self.pace.begun += op.slot is None
+        op.pin = op.pin or self.habit.via  # where the engine sends it, for the judges
         number = (self.name, self._serial)
         oracle.begin(number, op, op.deadline_ms)
 
@@ -281,7 +282,9 @@ class Client(Caller):
 
     def take_outgoing(self) -> list[tuple[str, list[Message]]]:
         frames = super().take_outgoing()
-        for _, messages in frames:
+        for node, messages in frames:
+            if self.habit.via not in ("", node):
+                self.oracle.accuse("I21", b"", f"{self.name} bypasses its via node to ask {node}")
             for message in messages:
                 if isinstance(message, m.Put):
                     self._note_attempt(message)

@@ -36,7 +36,7 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows import recount, replica
+from dynamo.core.rows import recount, replica, retired_actors
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import Elector
 
@@ -283,6 +283,11 @@ def _few_rows(real: int, roll: Roll) -> int:
     return 1
 
 
+def _few_records(real: int, roll: Roll) -> int:
+    """A node remembers only the latest purged actor."""
+    return 1
+
+
 POINTS: dict[str, Point] = {
     "silence comes early": Point(Operations, "enter", _silence_comes_early, 0.2),
     "hedge at once": Point(Reads, "_hedge_ms", _hedge_at_once, 0.5),
@@ -322,6 +327,10 @@ OF_MOVES: dict[str, Point] = {
     "copies lost": Point(Fanout, "spread", _copies_lost, 0.5),
     "offer lost": Point(RowHandover, "on_offer", _dropped, 0.9),
 }
+# Reached only when rows are purged.
+OF_PURGES: dict[str, Point] = {
+    "purges forgotten": Point(retired_actors, "BURIED_MAX", _few_records, 1.0),
+}
 Chances = Sequence[tuple[str, float]]
 
 
@@ -340,7 +349,7 @@ class Forced:
 
     def __enter__(self) -> Forced:
         for name, chance in self._chances:
-            point = {**POINTS, **OF_TREES, **OF_MOVES}[name]
+            point = {**POINTS, **OF_TREES, **OF_MOVES, **OF_PURGES}[name]
             real = getattr(point.owner, point.method)
             self._replace(point.owner, point.method, point.wrap(real, self._roll(name, chance)))
             if point.around:

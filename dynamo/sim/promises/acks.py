@@ -81,6 +81,10 @@ class Acks:
         for actor, n, _ in clock:
             self._collected[skey, actor] = max(n, self._collected.get((skey, actor), 0))
 
+    def purged_up_to(self, skey: bytes, actor: bytes) -> int:
+        """Return an actor's last counter that was validly purged from a key, or 0."""
+        return self._collected.get((skey, actor), 0)
+
     def only_on(self, disk: Disk) -> list[Write]:
         """Return acknowledged writes that this disk has, and that no host has or ever purged."""
         found: dict[str, Write] = {}
@@ -95,7 +99,7 @@ class Acks:
         return list(found.values())
 
     def _was_collected(self, skey: bytes, put_id: bytes) -> bool:
-        return any(self._collected.get((skey, actor), 0) >= n for actor, n in self._dots_of(put_id))
+        return any(self.purged_up_to(skey, actor) >= n for actor, n in self._dots_of(put_id))
 
     def _has(self, disk: Disk, skey: bytes, put_id: bytes, durable: bool) -> bool:
         """Whether this disk has a dot of the put: its value, or one that superseded it."""

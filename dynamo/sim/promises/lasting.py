@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES
+from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.sim.hardware.machine import Host
 from dynamo.sim.promises.history import OK, Seen, Write
 from dynamo.sim.promises.judge import Judge
@@ -28,14 +28,19 @@ if TYPE_CHECKING:
 
 BUCKET = b"last"
 PREFIX = ring.full_key(BUCKET, b"")
+LAST_WRITE_WINS = NO_PROPERTIES._replace(ver=1, conflicts=NEWEST)
 
 
 def establish(world: World) -> None:
-    """Install the bucket's properties on all nodes."""
-    item = NO_PROPERTIES._replace(ver=1, conflicts=NEWEST)
+    """Make the bucket last-write-wins."""
+    install(world, BUCKET, LAST_WRITE_WINS)
+
+
+def install(world: World, bucket: bytes, properties: Properties) -> None:
+    """Install a bucket's properties on all running nodes."""
     for host in world.hosts.values():
         if host.node is not None:
-            host.node.cluster.take(f"p/{BUCKET.hex()}", item)
+            host.node.cluster.take(f"p/{bucket.hex()}", properties)
             # Otherwise the properties would be lost if all nodes crashed before their first write.
             host.disk.commit(sync=True)
 

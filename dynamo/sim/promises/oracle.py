@@ -47,11 +47,13 @@ Violations are reported under these ids, each checked in whole or in part:
                 corrupt at rest
   I15  part     the tables, caches and queues of nodes and clients stay within their limits and are
                 empty at rest; tombstones are purged if deadlines are short enough to wait for
-                (profile `deletes`). Not checked: the size of vector clocks
+                (profile `deletes`); a purge adds no entry to a key's vector clock (`expiry`)
   I16  whole    two runs of a seed are identical; see `simulation`
   I17  whole    conditional writes and `delete_all` report what they did, see `conditions`
   I18  whole    a range read is ordered, bounded and as complete as quorum reads, see `groups`
   I19  whole    a watch is monotonic, reaches the latest state and is never silent, see `watchers`
+  I20  part     `modify` keeps a key's expiry or its absence, see `expiry`
+  I21  part     a session accepts the loss of a version exactly if it was purged, also with `via=`
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

@@ -9,6 +9,7 @@
     returns     isolated nodes are removed and then return with writes that only they have
     conditions  conditional writes and `delete_all`, with crashes and network faults
     groups      range reads of ordered groups, under all faults or during membership changes
+    expiry      keys expire, are purged and are rewritten, with sessions, `via=` and `delete_all`
     clones      copies of disks are started while the original nodes are up or down
     wan         hot keys on slow links, under faults and then without; no hint may remain under load
 
@@ -123,7 +124,7 @@ class Draw:
     @property
     def buries(self) -> bool:
         """Whether all tombstones must be purged at rest. Long deadlines would make that slow."""
-        return self.profile in ("deletes", "turnover", "groups")
+        return self.profile in ("deletes", "turnover", "groups", "expiry")
 
     @property
     def rest_ms(self) -> int:
@@ -326,6 +327,7 @@ def deletes(seed: int) -> Draw:
         longest_ms=min(rng.choice((300, 1_000, 3_000)), _longest_ms(drawn)),
         core_ms=1_000 if drawn.broken else 0,
         habits=tuple(habit and _deleting(rng, habit) for habit in drawn.habits),
+        forced=drawn.forced + force.draw_chances(rng, force.OF_PURGES),
     )
 
 
@@ -388,6 +390,21 @@ def groups(seed: int) -> Draw:
         longest_ms=min(drawn.longest_ms, 1_000),
         broken=(),
         core_ms=0,
+    )
+
+
+def expiry(seed: int) -> Draw:
+    """Expiring keys and purges. Three seeds in four have crashes and network faults."""
+    drawn, rng = conditions(seed), random.Random(f"{seed}/expiry")
+    habit = Habit({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
+    return replace(
+        drawn,
+        profile="expiry",
+        config=replace(_brief(rng, drawn.config), timeout_ms_max=rng.choice((150, 300))),
+        habits=(habit, replace(habit, wandering=True, mixed=True), replace(habit, via="n1")),
+        every_ms=rng.choice((500, 1_500, 3_000)),  # a purge needs a second without faults
+        forced=force.draw_chances(rng, force.OF_PURGES),
+        load_ms=6_000,
     )
 
 
@@ -483,6 +500,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "returns": returns,
     "conditions": conditions,
     "groups": groups,
+    "expiry": expiry,
     "wan": wan,
 }
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from dynamo.core.base.frames import Ages
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Changes
-from dynamo.sim.clients.acts import choose
+from dynamo.sim.clients.acts import BUCKETS, choose
 from dynamo.sim.clients.watchers import Observers
 from dynamo.sim.clients.workload import Client, Pace
 from dynamo.sim.cluster.world import World
@@ -31,7 +31,7 @@ from dynamo.sim.failures.force import Forced
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, Weather
 from dynamo.sim.promises.handoff import Handoff
-from dynamo.sim.promises.lasting import establish
+from dynamo.sim.promises.lasting import install
 from dynamo.sim.promises.oracle import Enough, Oracle, Violation
 from dynamo.sim.runs import verdict
 from dynamo.sim.runs.endure import Endure
@@ -164,8 +164,9 @@ def _load(drawn: Draw, world: World, forced: Forced, clients: list[Client]) -> O
         world.start(name)
     world.network.weather = Weather()
     world.run_until(300)  # let all nodes hear from each other
-    if any(habit and "last" in habit.weights for habit in drawn.habits):
-        establish(world)
+    for action, (bucket, properties) in BUCKETS.items():
+        if any(habit and action in habit.weights for habit in drawn.habits):
+            install(world, bucket, properties)
     world.network.weather = drawn.weather
     began_ms = world.now_ms
     until_ms = began_ms + drawn.load_ms

@@ -23,6 +23,7 @@ from dynamo.sim.zoo import (
     conditions,
     copies,
     dots,
+    expiry,
     groups,
     ids,
     merges,
@@ -57,6 +58,7 @@ ENTRIES: dict[str, Entry] = {
         conditions,
         groups,
         watches,
+        expiry,
         slow_links,
     )
     for entry in module.mistake.entries

@@ -1,0 +1,156 @@
+"""Runs the real client's rewrites and session reads on keys that expire, and checks them.
+
+rewrite  `modify` a permanent or expiring key in a bucket with a default TTL (I20)
+cycle    write a key, let it expire or delete it, wait for its purge, and read it in a session. The
+         context must not grow (I15), and the session must notice exactly the real purges (I21)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from functools import partial
+from typing import Any
+
+from dynamo.client.calls.freshness import at_least, uncovered
+from dynamo.client.errors import StaleRead
+from dynamo.client.protocol.op import PAUSE, TAIL_FLAGS, TAIL_PAYLOAD, Op
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import NO_PROPERTIES
+from dynamo.core.rows.identity import PREFIX_BYTES
+from dynamo.core.values.context import peek
+from dynamo.core.values.dvv import Context as Versions
+from dynamo.sim.clients.conditions import STRICT
+from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify, elements
+from dynamo.sim.clients.workload import Client, Known, Lane, Levels, Put
+from dynamo.sim.promises.history import OK
+
+TTL_BUCKET = b"timed"
+DEFAULT_TTL_MS, EXPLICIT_TTL_MS, SHORT_TTL_MS = 3_600_000, 600_000, 40
+WITH_DEFAULT_TTL = NO_PROPERTIES._replace(ver=1, ttl_ms=DEFAULT_TTL_MS)
+CLOCKS_OFF_MS = 60_000  # a node uses its own wall clock until it has heard from its peers
+# The flags and TTL of the first put, and the bounds on a rewritten value's TTL; 0 if it has none.
+KINDS = {
+    "permanent": (m.NO_TTL, 0, 0, 0),
+    "default": (0, 0, DEFAULT_TTL_MS, DEFAULT_TTL_MS),
+    "explicit": (0, EXPLICIT_TTL_MS, 1, EXPLICIT_TTL_MS + CLOCKS_OFF_MS),
+}
+CYCLES = 3
+
+
+class _StrictBucket(SimulatedBucket):
+    def _get_op(self, full: bytes, until: int, *_: Any) -> Op:
+        return Op(m.Get, full, until, (STRICT.r, STRICT.pr, 0), tries=self._options.tries)
+
+
+def _put(
+    client: Client, key: bytes, known: Known | None, flags: int, ttl_ms: int, levels: Levels
+) -> Generator[list[Op], None, Put]:
+    op, write, strict = client.prepare(key, known, m.CAUSAL, False, b"", levels)
+    op.tail = (*op.tail[:TAIL_FLAGS], op.flags | flags, ttl_ms, op.tail[TAIL_PAYLOAD])
+    if ttl_ms == SHORT_TTL_MS:
+        client.oracle.of(key).note_mortal(write)
+    yield [op]
+    return client.on_written(op, write, strict)
+
+
+def rewrite(client: Client) -> Lane:
+    """Modify a key that has one or two values with the same kind of expiry."""
+    key = ring.full_key(TTL_BUCKET, client.new_uid().encode())
+    kind = client.rng.choice(list(KINDS))
+    flags, ttl_ms, low_ms, high_ms = KINDS[kind]
+    for _ in range(client.rng.choice((1, 1, 2))):
+        if (yield from _put(client, key, None, flags, ttl_ms, STRICT)).status != OK:
+            return
+    yield from add_by_modify(client, key, _StrictBucket(client))
+    read = client.reading(key, STRICT, 0)
+    yield from client.look(read, STRICT)
+    for stamp_ms, payload, *expiry in read.answer.values if read.answer else ():
+        client.world.mark(f"rewritten key is {kind}")
+        ttl_ms = expiry[0] - stamp_ms if expiry else 0
+        if not low_ms <= ttl_ms <= high_ms:
+            text = f"{elements(payload)[0]} has a TTL of {ttl_ms} ms, but the key's was {kind}"
+            client.oracle.accuse("I20", key, text)
+
+
+def cycle(client: Client) -> Lane:
+    """Write a key several times, usually after its purge and with the context from before it."""
+    world, rng = client.world, client.rng
+    key = ring.full_key(b"sim", f"presence-{client.new_uid()}".encode())
+    known = None
+    for _ in range(CYCLES):
+        ending = rng.choice(("expire", "expire", "delete", "keep"))
+        ttl_ms = SHORT_TTL_MS if ending == "expire" else 0
+        put = yield from _put(client, key, known, 0, ttl_ms, client.levels())
+        if put.known is not None:
+            _check_growth(client, key, known, put.known)
+            if ending == "delete":
+                put = yield from client.put(key, put.known, delete=True)
+        if put.known is None:
+            return
+        known = put.known
+        yield 1 if ending == "keep" else rng.randrange(3, 6) * world.config.quiet_ms
+        if world.now_ms >= client.until_ms:
+            return
+        yield from _read_in_session(client, key, peek(known.context))
+
+
+def _unpurged(client: Client, key: bytes, versions: Versions) -> Versions:
+    skey = ring.storage_key(key, client.world.config.partitions)
+    return {a: n for a, n in versions.items() if client.world.acks.purged_up_to(skey, a) < n}
+
+
+def _has_all_records(client: Client) -> bool:
+    """Whether no node has dropped its record of a purge."""
+    nodes = [host.node for host in client.world.hosts.values() if host.node is not None]
+    return not any(node.replica.identity.retired_actors.overflowed for node in nodes)
+
+
+def _check_growth(client: Client, key: bytes, before: Known | None, after: Known) -> None:
+    """Check that a replica continued its actor in the context, instead of adding another."""
+    world, old = client.world, peek(before.context if before else b"")
+    if old and not _unpurged(client, key, old):
+        world.mark("written with a purged context")
+    if any(write.attempts > 1 or write.anew for write in client.oracle.writes_of(key)):
+        return  # a put with two dots may need a second actor
+    arc = ring.arc_of(key, world.config.partitions)
+    current = [x.node.replica.identity.prefix(arc) for x in world.hosts.values() if x.node]
+    for actor in peek(after.context):
+        prefix = actor[:PREFIX_BYTES]
+        is_extra = actor not in old and any(other.startswith(prefix) for other in old)
+        if is_extra and prefix in current and _has_all_records(client):
+            client.oracle.accuse("I15", key, f"a write added the needless actor {actor.hex()}")
+
+
+def _read_in_session(client: Client, key: bytes, required: Versions) -> Lane:
+    world = client.world
+    was_purged = not _unpurged(client, key, required)
+    op = client.reading(key, client.levels(), m.SLOPPY)
+    yield [op]
+    if op.answer is None:
+        return
+    flow, requests = at_least(partial(uncovered, required), op, "session"), []
+    try:
+        while True:
+            requests.append(op := next(flow))
+            yield [op]
+    except StopIteration as stop:
+        missing = uncovered(required, peek(stop.value.op.answer.context))
+        if missing:
+            world.mark("session read a purged key")
+        if lacking := _unpurged(client, key, missing):
+            client.oracle.accuse("I21", key, f"a session accepted a read without {lacking}")
+    except StaleRead as error:
+        world.mark("session raised StaleRead")
+        if was_purged and _has_all_records(client) and _was_served(client, requests):
+            client.oracle.accuse("I21", key, f"the key was purged, but a session raised: {error}")
+
+
+def _was_served(client: Client, requests: list[Op]) -> bool:
+    """Whether a read succeeded, and only requests that need a stopped node failed."""
+    stopped = [name for name, host in client.world.hosts.items() if host.node is None]
+    sent = [op for op in requests if op.kind is not PAUSE]
+    failed = [op for op in sent if op.answer is None]
+    return any(op.kind is m.Get and op.answer for op in sent) and all(
+        op.pin in stopped if op.kind is m.Status else m.ALL in op.levels for op in failed
+    )
