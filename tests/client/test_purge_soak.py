@@ -93,6 +93,18 @@ def soak(rounds):
         return samples
 
 
+def test_concurrent_writers_with_old_contexts_reuse_their_actors():
+    with dynamo.sim.Ring(nodes=3, **SETTINGS | {"timeout_ms_max": 300}) as ring:
+        clients, actors = [ring.client() for _ in range(20)], []
+        for kv in clients:
+            kv.read("k")  # each put now replaces only that client's own value
+        for _ in range(12):
+            ring.run(*[lambda _, kv=kv: kv.put("k", 1, ttl=0.5) for kv in clients])
+            actors.append(set(peek(bytes(ring.client().read("k").context))))
+            ring.wait(lambda: not any(x.node.replica.keys for x in ring.world.hosts.values()))
+        assert actors[-1] == actors[0]
+
+
 @pytest.mark.parametrize("cycles", [500, pytest.param(10_000, marks=pytest.mark.thorough)])
 def test_rows_contexts_and_memory_stay_flat(cycles):
     early, late = soak(cycles // 10)

@@ -22,7 +22,8 @@ A retry first asks R replicas whether they know its put id. D5 handles any dupli
 remain. Non-idempotent CRDT updates are instead deduplicated by a single node (see `updates`).
 
 A context may name local actors whose rows were purged too long ago to resume them (see
-`retired_actors`). They are removed from it if no replica has them, so that it does not grow.
+`retired_actors`). They are removed from it if no replica has them, so that it does not grow. A
+long context also loses the other actors whose purge this node has recorded.
 
 Source: Dynamo §4.4-4.6.
 """
@@ -93,6 +94,8 @@ from dynamo.core.values.records import CHECK_BYTES
 # elsewhere. That is longer than a busy node's queue, and shorter than a client's first attempt.
 LATE_MS, LATE_SHARE = 10, 20
 ATTEMPTS_MAX = 1 << 16
+# A context keeps this many purged actors, so that sessions and watches need no purge check.
+PURGED_ACTORS_MAX = 8
 
 
 class Writes:
@@ -437,10 +440,12 @@ class Writes:
 
         A row that this node lost without noticing looks purged, but another replica returns it.
         """
+        if op.flags & UPDATE or not op.is_owner:
+            return True
         if op.purged is None:
             others = [name for name in op.owners if name != self._me]
-            is_stable = op.is_owner and not op.register.next and self._knows(op)
-            if op.flags & UPDATE or not is_stable or not all(map(self._detector.usable, others)):
+            is_stable = not op.register.next and self._knows(op)
+            if not is_stable or not all(map(self._detector.usable, others)):
                 return True
             op.purged = self._replica.unresumable(op.arc, clock, op.context)
             if op.purged and others:
@@ -448,10 +453,16 @@ class Writes:
                 for name in others:
                     self._ask(op, name)
                 return False
-        for actor in op.purged:
-            if not dvv.counter(clock, actor):
-                self._stats["actors_pruned"] += 1
-                del op.context[actor]  # in place, because `op.update` may share it
+        purged = set(op.purged)
+        if len(op.context) > len(clock) + PURGED_ACTORS_MAX:
+            identity = self._replica.identity
+            prefix, final = identity.prefix(op.arc), identity.retired_actors.final
+            for actor, n in op.context.items():
+                if not actor.startswith(prefix) and n <= (final(actor) or 0):
+                    purged.add(actor)
+        for actor in sorted(purged.difference(dvv.context_of(clock))):
+            self._stats["actors_pruned"] += 1
+            del op.context[actor]  # in place, because `op.update` may share it
         return True
 
     def _refuse(self, op: Put, refusal: Refused) -> None:

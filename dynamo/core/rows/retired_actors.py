@@ -80,7 +80,8 @@ class RetiredActors:
         for actor, n, _ in clock:
             known = self.final(actor)
             self.remove(actor)
-            self._record(actor, UNKNOWN if known == UNKNOWN else max(n, known or 0), key_hash)
+            is_unknown = known == UNKNOWN and actor.startswith(prefix)
+            self._record(actor, UNKNOWN if is_unknown else max(n, known or 0), key_hash)
         while len(self._purged) > BURIED_MAX:
             self.remove(next(iter(self._purged)))
             if not self.overflowed:

@@ -6,6 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import META
+from dynamo.core.coordinator.writes import PURGED_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.core.values.context import peek
 from tests.support.hand import Hand
@@ -114,6 +115,17 @@ def test_a_lost_row_is_not_mistaken_for_a_purged_one(is_silent, monkeypatch):
     assert isinstance(hand.put("n1", "new", mode=m.CAUSAL, context=context, ms=190), m.PutOk)
     assert [hand.values(name) for name in hand.names] == [["new"]] * 3
     assert total(hand, "actors_pruned") == 0
+
+
+def test_a_context_stays_short_although_every_write_has_a_new_actor():
+    hand = ring_in_hand(3, partitions=1)
+    context, lengths = b"", []
+    for _ in range(PURGED_ACTORS_MAX + 3):
+        hand.nodes["n1"].replica.identity.rename()  # as after a crash
+        context = write(hand, "n1", context)
+        lengths.append(len(peek(context)))
+        purge(hand)
+    assert lengths[-3:] == [PURGED_ACTORS_MAX + 1, 1, 2]
 
 
 def test_a_context_that_grew_under_an_earlier_release_shrinks(monkeypatch):
