@@ -644,6 +644,7 @@ class Node:
             "began_empty": self.rollback.began_empty(self._now_ms),
             "foreign": self.lineage.foreign(self._now_ms),
             "refused_settings": self.gossip.refused_settings(self._now_ms),
+            "locked_out": self.detector.locked_out,
             **self.configured,
         }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import time
@@ -12,6 +13,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import dynamo
+from dynamo.cli.common import exits
+from dynamo.cli.main import main
 from dynamo.embedded import life, processes
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
@@ -80,6 +83,28 @@ def test_the_other_replicas_serve_groups(downgraded):
         check_groups(kv, "routed")
     with ring.client(via=other, timeout=20) as kv:
         check_groups(kv, "via")
+
+
+def test_a_client_whose_seed_is_the_node_uses_the_other_replicas(downgraded):
+    ring, old, _, _ = downgraded
+    with dynamo.connect(ring.url_of(old), timeout=20, tries=1) as kv:
+        assert kv.group("seeded").get(1) is None
+    with dynamo.connect(ring.url_of(old), timeout=3) as kv:
+        check_groups(kv, "seeded")
+
+
+def test_status_health_and_doctor_say_to_upgrade_the_node(downgraded, capsys):
+    ring, old, other, _ = downgraded
+    for seed in (old, other):
+        url = ["--url", ring.url_of(seed)]
+        assert main(["health", "--json", *url]) == exits.UNHEALTHY
+        nodes = json.loads(capsys.readouterr().out)["nodes"]
+        assert [node["name"] for node in nodes if node["state"] == "down"] == [old]
+        for command in ("status", "health", "doctor"):
+            main([command, *url])
+            output = " ".join("".join(capsys.readouterr()).split())
+            assert f"upgrade and restart {old}" in output
+            assert "network partition" not in output
 
 
 def test_clients_of_earlier_releases_avoid_the_node(downgraded, tmp_path):

@@ -92,6 +92,12 @@ class Survey(NamedTuple):
         """Members that did not answer."""
         return [name for name in self.ring.nodes if name not in self.answers]
 
+    @property
+    def locked_out(self) -> list[str]:
+        """Members that run a release without groups in a ring that has them."""
+        reported = {x for answer in self.answers.values() for x in answer.get("locked_out", ())}
+        return [name for name in self.ring.nodes if name in reported]
+
     def state(self, name: str) -> str:
         """Return the majority view of a node: up, suspect or down."""
         votes = Counter(
@@ -100,6 +106,8 @@ class Survey(NamedTuple):
         answered = name in self.answers
         if not votes:
             return "up" if answered else "down"
+        if any(name in answer.get("locked_out", ()) for answer in self.answers.values()):
+            return "down"
         said = max(STATES, key=lambda state: votes[state])
         # It answered nobody here, though its peers have heard it lately.
         return "suspect" if said == "up" and not answered else said
@@ -266,6 +274,9 @@ def survey(shell: Shell) -> Survey:
         found = _with_answers(shell, found, late, shell.ask_s - first)
     # In the order of names, whoever was quickest.
     ordered = {name: found.answers[name] for name in ring.nodes if name in found.answers}
+    for name in found.locked_out:
+        if name in ordered:  # it considers all nodes down, which is not a network partition
+            ordered[name]["peers"] = {}
     return _beside(shell, found._replace(answers=ordered))
 
 

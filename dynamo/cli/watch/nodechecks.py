@@ -100,6 +100,9 @@ def absence(found: Survey, name: str) -> str:
 
 def why_away(found: Survey, name: str) -> str:
     """Explain why a node is not responding; "" if the cause is unknown."""
+    if name in found.locked_out:
+        version = found.version(name) or "an older version"
+        return f"it runs {version}, and this ring's key groups need 0.4.0 or later: upgrade it"
     if refused := _refused_settings(found, name):
         return "other nodes reject it, because it has {} and the ring has {}".format(*refused)
     knock = found.knocks.get(name, "")
@@ -127,6 +130,10 @@ def _refused_settings(found: Survey, name: str) -> tuple[str, str] | None:
     return None
 
 
+def _upgrade(names: list[str]) -> str:
+    return f"upgrade and restart {show.listed(names)}, then {suggest.from_node(WAIT)}"
+
+
 def _bring_back(found: Survey, name: str) -> str:
     """What to do about a node that is down and does not answer."""
     address = found.ring.nodes[name]
@@ -152,6 +159,8 @@ def _start(found: Survey) -> str:
     away = found.away
     if not away:  # the ring has become smaller than what a request needs
         return f"add nodes: {suggest.command('cluster join', 'NODE')}"
+    if found.locked_out:
+        return _upgrade(found.locked_out)
     for name in away:
         if refused := _refused_settings(found, name):
             return f"set {refused[1]} for {name}, and restart it"
@@ -167,7 +176,7 @@ def _start(found: Survey) -> str:
 
 def nodes(facts: Facts) -> Iterator[Finding]:
     found = facts.found
-    sides = found.sides()
+    sides, locked_out = found.sides(), found.locked_out
     if len(sides) > 1:
         yield Finding(
             f"network partition: {show.split(sides)}",
@@ -177,7 +186,7 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             DEGRADED,
         )
     for name in found.ring.nodes:
-        state, answers = found.state(name), name in found.answers
+        state, answers = found.state(name), name in found.answers and name not in locked_out
         if (state == "up" and answers) or (len(sides) > 1 and answers):
             continue
         level = DEGRADED if state == "down" or not answers else RECOVERING
@@ -187,6 +196,8 @@ def nodes(facts: Facts) -> Iterator[Finding]:
             fix = (
                 f"{suggest.command('tasks')} shows the progress of moving the partitions of {name}"
             )
+        elif name in locked_out:
+            fix = _upgrade([name])
         elif refused := _refused_settings(found, name):
             fix = f"set {refused[1]} for {name}, and restart it"
         elif state == "down" and not answers:

@@ -9,10 +9,11 @@ request number. An unanswered attempt stays open: the first successful response 
 are dropped. A broken connection ends its attempts immediately. Unsent attempts do not count.
 
 Timeouts. The remaining time is divided among the remaining attempts, so the next replica is tried
-early. Each request carries the full remaining time, less a margin for the coordinator's timeout
-report to arrive. A read is hedged after 8 times the node's usual latency. To avoid adding to an
-overload, only one read in sixteen is hedged, and only one request in ten is retried after load
-shedding or while the node is serving other requests. Batches wait instead (see `batch`).
+early, but a distant node gets a larger share. Each request carries the full remaining time, less a
+margin for the coordinator's timeout report to arrive. A read is hedged after 8 times the node's
+usual latency. To avoid adding to an overload, only one read in sixteen is hedged, and only one
+request in ten is retried after load shedding or while the node is serving other requests. Batches
+wait instead (see `batch`).
 
 Routing. An operation goes to the first healthy replica in its key's preference list, then to the
 other replicas, then to any node. If one node is first in every list, reads are spread over all
@@ -291,7 +292,9 @@ class Engine:
             if item is None:
                 self.stats["late"] += 1  # CL3
                 continue
-            op = item.op
+            op, took_ms = item.op, now_ms - item.sent_ms
+            if not 0 < node.round_trip_ms <= took_ms:
+                node.round_trip_ms = took_ms or 1
             if op is None:
                 self._learn(now_ms, node, message, tag)
                 continue
@@ -299,7 +302,7 @@ class Engine:
             if op.kind is m.Wait:
                 self._waits.answered(now_ms, op, message)
                 continue
-            node.latency_ms += (now_ms - item.sent_ms - node.latency_ms) / 8
+            node.latency_ms += (took_ms - node.latency_ms) / 8
             if type(message) is m.Failed:
                 if message.code == m.OVERLOADED:
                     self._written.suspend(now_ms)
@@ -319,6 +322,12 @@ class Engine:
 
     def _refused(self, now_ms: int, op: Op, node: Node, failed: m.Failed) -> None:
         op.note(now_ms, node.name, f"refuses: {failed.text}")
+        if outcomes.lacks_groups(op, failed) and self._has_alternative(op, node):
+            op.tries += 1  # the node may be locked out, which only the others know
+            self._finder.refresh(now_ms)
+            if not op.open:
+                self.route(now_ms, op, direct=False)
+            return
         if outcomes.tells_more(failed, op.failure):
             op.failure = (node, failed)
         if failed.maybe_applied:
@@ -341,6 +350,12 @@ class Engine:
         elif failed.code == m.OVERLOADED and op.slot is not None:
             op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
         self._again(now_ms, op, failed.retry_after_ms)
+
+    def _has_alternative(self, op: Op, node: Node) -> bool:
+        """Whether a replica may be left that the operation can use instead of this node."""
+        ring = self.ring
+        is_free = not (op.pin or self._via) and op.asked.count(node) == 1
+        return is_free and ring is not None and len(op.asked) <= ring.n
 
     def _again(self, now_ms: int, op: Op, at_least_ms: int) -> None:
         """Retry on another node after a backoff, unless an attempt is open or none is left."""
@@ -634,7 +649,9 @@ class Engine:
         asked = len(op.asked)
         due_ms = op.deadline_ms
         if asked < op.tries:
-            due_ms = now_ms + ((due_ms - now_ms) // (op.tries - asked + 1) or 1)
+            due_ms = now_ms + node.patience_ms(
+                due_ms - now_ms, op.tries - asked + 1, bool(self._via)
+            )
         op.patience_ms = due_ms
         if op.kind is m.Get and (asked == 1 or op.open[-1].flags):
             self._hedges.asked += 1

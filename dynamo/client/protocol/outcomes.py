@@ -129,11 +129,16 @@ def _elsewhere(op: Op) -> str:
     return f"Try {_lower(op)}again later"
 
 
+def lacks_groups(op: Op, failed: m.Failed) -> bool:
+    """Whether a node rejected a grouped key because its release has no groups."""
+    return groups.is_grouped(op.key) and failed.text.startswith(_NO_GROUPS)
+
+
 def refused(op: Op, node: Node, failed: m.Failed, now_ms: int) -> errors.DynamoError:
     """The error for a FAILED answer."""
     code, text = failed.code, failed.text
     if code == m.INVALID:
-        if groups.is_grouped(op.key) and text.startswith(_NO_GROUPS):
+        if lacks_groups(op, failed):
             text = (
                 f"a key group needs 0.4.0 or later on every node, and {node.name} runs an older "
                 "version: upgrade first"

@@ -49,6 +49,7 @@ class Node:
         "reached",
         "refused_ms",
         "resting",
+        "round_trip_ms",
         "silent_ms",
         "unknown",
         "waiting",
@@ -61,6 +62,7 @@ class Node:
         self.waiting: dict[int, Try] = {}  # by request number
         self.resting: dict[Op, None] = {}  # operations that wait for this node to be reachable
         self.latency_ms = 1.0  # moving average
+        self.round_trip_ms = 0  # the shortest response time so far, or 0
         self.failures = 0  # in a row
         self.avoided = False
         self.probe_ms = 0  # the earliest time of the next probe
@@ -85,6 +87,15 @@ class Node:
     def shown(self) -> str:
         """The node's name, or its address if the name is not known yet."""
         return self.name or self.address
+
+    def patience_ms(self, left_ms: int, tries: int, is_pinned: bool) -> int:
+        """How long to wait for a response when this much time and these attempts are left.
+
+        A distant coordinator gets time for its own round trip to a replica, but no more than two
+        thirds of the time. A pinned node may be close and still forward to distant replicas.
+        """
+        usual_ms = int(self.latency_ms) if is_pinned else self.round_trip_ms
+        return max(1, left_ms // tries, min(usual_ms * 5 // 2, left_ms * 2 // 3))
 
     def failed(self, now_ms: int) -> None:
         """Avoid the node until it recovers, and schedule a probe."""

@@ -107,6 +107,7 @@ class Identity(TypedDict):
     began_empty: NotRequired[bool]
     foreign: NotRequired[list[str]]  # nodes of another ring with the same name and secret
     refused_settings: NotRequired[dict[str, dict[str, int]]]  # of nodes that this one rejects
+    locked_out: NotRequired[list[str]]  # peers whose release is too old for this ring's groups
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
 

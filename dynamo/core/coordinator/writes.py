@@ -335,6 +335,9 @@ class Writes:
     def _ask(self, op: Put, name: str) -> None:
         register = op.register
         op.waiting[name] = ""
+        if round_trip_ms := self._detector.round_trip_ms([name]):
+            timeout_ms = self._config.replica_timeout_ms
+            op.expected_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
         question = m.AskId(
             op.req, left_ms, op.key, register.ver, register.phase, op.value[dvv.PUT_ID]
@@ -362,6 +365,9 @@ class Writes:
 
     def silent(self, op: Put, now_ms: int) -> int:
         """Stop waiting for the put id check and store the put."""
+        due_ms = max([op.expected_ms.get(name, 0) for name in op.waiting], default=0)
+        if now_ms < due_ms:
+            return due_ms
         self._stats["questions_unanswered"] += 1
         op.asking, op.purged = 0, []
         op.waiting.clear()

@@ -55,6 +55,26 @@ def test_a_client_connects_to_a_single_distant_seed():
         assert ring.client(via="n1", timeout=5).get("k", "none") == "none"
 
 
+def test_a_distant_client_does_not_retry_a_put_that_is_on_time():
+    with distant(220) as (ring, _):
+        kv = ring.client()
+        ring.world.network.slow(list(ring.world.clients)[-1], 55)
+        for _ in range(30):  # until it has asked every node for the ring
+            kv.get("k")
+        before = kv.metrics()["retries"]
+        for key in KEYS:
+            kv[key] = 1
+        assert kv.metrics()["retries"] == before
+
+
+def test_a_retried_put_waits_for_distant_replicas_to_look_up_its_id():
+    with distant(200, nodes=3) as (ring, _):
+        ring.client(timeout=0.9, tries=9, via="n1").put("k", 1)
+        ring.advance(1)
+        assert stats(ring)["ids_found"] > 0
+        assert stats(ring)["questions_unanswered"] == 0
+
+
 def test_a_range_asks_each_distant_replica_once(monkeypatch):
     asked, ask = [], Ranges._ask
     monkeypatch.setattr(
