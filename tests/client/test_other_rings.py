@@ -39,6 +39,7 @@ class Network:
         self.rings = dict.fromkeys(ALL, OLD)
         self.stored: list[RingId] = []  # the ring of each put that was applied
         self.frames = 0
+        self.versions: dict[str, int] = {}  # of the ring, at addresses where it is unusual
         self._silent = silent
         assert self.get().error is None
         self.now += 60_000
@@ -76,7 +77,7 @@ class Network:
         ring, tag = self.rings[address], frames.frame_tag(frame)
         *_, requests = frames.decode_frame(frame, b"", m.FROM_CLIENT)
         if tag in (NO_TAG, ring.tag):
-            tag, replies = ring.tag, [self._reply(ring, request) for request in requests]
+            tag, replies = ring.tag, [self._reply(address, request) for request in requests]
         elif self._silent:
             return
         else:
@@ -84,10 +85,12 @@ class Network:
             replies += [m.Failed(x.req, m.NOT_A_MEMBER, "another ring") for x in requests]
         self.engine.receive(self.now, address, frames.encode_frame(tag, "n", 1, 0, replies))
 
-    def _reply(self, ring: RingId, request: Any) -> m.Message:
+    def _reply(self, address: str, request: Any) -> m.Message:
+        ring = self.rings[address]
         if isinstance(request, m.Ring):
             # A new ring has a lower version, and can have another number of partitions.
             version, partitions = (9, 8) if ring is OLD else (1, 16)
+            version = self.versions.get(address, version)
             said = ring_is(request.req, MEMBERS, version=version, partitions=partitions)
             return replace(said, cluster=ring.name)
         if isinstance(request, m.Get):
@@ -193,6 +196,18 @@ def test_a_ring_that_is_recreated_again_before_the_client_has_used_it() -> None:
     network.rings = dict.fromkeys(ALL, THIRD)
     assert isinstance(network.get().error, dynamo.WrongRing)
     assert network.get().answer.context == THIRD.tag
+
+
+@pytest.mark.parametrize(("older", "version"), [((A1, A2), 9), (ALL, 1)])
+def test_an_older_version_is_adopted_only_if_every_node_keeps_reporting_it(
+    older: tuple[str, ...], version: int
+) -> None:
+    network = Network()
+    network.versions = dict.fromkeys(older, 1)  # as if recreated with the same secret
+    for _ in range(30):
+        network.now += 1_000
+        assert network.get().error is None
+    assert (network.engine.ring.version, network.engine.switches) == (version, 0)
 
 
 def test_a_late_rejection_from_before_the_switch_is_ignored() -> None:

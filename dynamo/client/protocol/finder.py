@@ -11,7 +11,8 @@ matters because a blocking client receives only during calls, and a small ring c
 between two of them.
 
 The request carries the known version. A node with nothing newer omits the partition assignments,
-which makes frequent refreshes cheap.
+which makes frequent refreshes cheap. An older version is ignored, unless no node has reported
+anything else for `OLDER_MS`: a ring that is recreated with the same secret starts counting again.
 
 Avoided nodes are probed with the same request, so no user request is risked on them.
 """
@@ -31,6 +32,7 @@ from dynamo.core.base.messages import Malformed, Message
 
 ASK_MS = 100
 REFRESH_MS = 1_000
+OLDER_MS, OLDER_RESPONSES = 10_000, 5  # both are needed before an older version is accepted
 HURRY_MS = 100  # the minimum time between RING requests, however many nodes fail
 
 
@@ -42,6 +44,8 @@ class Finder:
         "_heard",
         "_hurried",
         "_next",
+        "_older",
+        "_older_ms",
         "_outbox",
         "_via",
         "due_ms",
@@ -62,6 +66,7 @@ class Finder:
         self._asked_ms = -NEVER_MS
         self._hurried = False  # a refresh is wanted as soon as possible
         self._next = 0
+        self._older = self._older_ms = 0  # consecutive responses with an older version; since when
 
     def addresses(self) -> list[str]:
         """Every node that may be needed: the members, or the seeds while there is no ring."""
@@ -175,10 +180,25 @@ class Finder:
         if node not in self.seeds:
             self.nodes.pop(node.address, None)
 
+    def _gives_up_version(self, now_ms: int, version: int) -> bool:
+        """Forget the known version, and return True, if the nodes keep reporting older ones."""
+        if self.ring is None or version >= self.ring.version:
+            self._older = 0
+            return False
+        if not self._older:
+            self._older_ms = now_ms
+        self._older += 1
+        if self._older < OLDER_RESPONSES or now_ms - self._older_ms < OLDER_MS:
+            return False
+        self.ring.version, self._heard = 0, None  # the next refresh fetches the whole ring
+        return True
+
     def learn(self, now_ms: int, node: Node, message: Message) -> bool:
         """Process a response. Return True if the ring changed; raise Malformed if it is invalid."""
         if not isinstance(message, m.RingIs):
             self.unanswered(now_ms, node)
+            return False
+        if self._gives_up_version(now_ms, message.version):
             return False
         if replace(message, req=0) == self._heard:
             return False
@@ -206,5 +226,4 @@ class Finder:
         """Whether a response without replica lists also has no changes to the members."""
         if self.ring is None or message.owners or message.version != self.ring.version:
             return False
-        assert self._heard is not None
-        return not message.members or message.members == self._heard.members
+        return not message.members or self._heard is None or message.members == self._heard.members
