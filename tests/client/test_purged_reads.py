@@ -8,6 +8,7 @@ import dynamo
 import dynamo.sim
 from dynamo.client.calls.guarantees import ABSENT_ACTORS_MAX
 from dynamo.core.rows import retired_actors
+from dynamo.sim.hardware.network import Weather
 from tests.support.gateway import until
 
 SETTINGS = {"partitions": 4, "timeout_ms_max": 500, "background_timeout_ms": 300}
@@ -49,6 +50,16 @@ def test_a_session_lists_a_group_with_purged_keys_while_a_node_is_down(ring, via
     ring.kill(nodes[down])
     ring.advance(3)
     assert [entry.key for entry in inbox.range()] == ["kept"]
+
+
+def test_a_session_gets_past_a_purged_key_on_a_slow_link():
+    with dynamo.sim.Ring(nodes=3, timeout_ms_max=1_000, probe_ms=1_000, suspicion_ms=5_000) as ring:
+        mine = ring.client().with_session(dynamo.Session())
+        mine.put("k", 1, ttl=0.1, w="all")
+        ring.wait(lambda: not any(host.node.replica.keys for host in ring.world.hosts.values()))
+        ring.world.network.weather = Weather(delay_ms=80, jitter_ms=3)
+        ring.advance(10)
+        assert mine.get("k") is None
 
 
 def test_the_record_of_a_purge_survives_a_crash(ring):
@@ -114,7 +125,7 @@ def test_wait_converged_with_via_names_a_node_that_the_via_node_cannot_reach(rin
 
 @pytest.mark.net
 @pytest.mark.thorough
-def test_a_real_via_client_gets_past_a_purge(monkeypatch):
+def test_a_real_via_client_gets_past_a_purge():
     settings = SETTINGS | {"timeout_ms_max": 2_000}
     with dynamo.local(nodes=4, **settings) as ring, ring.client(via="n1", timeout=10) as kv:
         kv.bucket("b").set_properties(w=3)

@@ -51,18 +51,19 @@ def at_least(lacks: Lacks, op: Op, reader: str, check_until_ms: int = 0) -> Flow
     began_ms, now_ms, until_ms = op.started_ms, op.ended_ms, op.deadline_ms
     as_asked, all_owners = op.tail, (m.ALL, m.ALL, 0)
     tail, pause_ms = all_owners, PAUSE_MS_MIN
+    round_trips_ms = 3 * (op.ended_ms - op.asked_ms)  # on a slow link, a share may be too short
     cause = "the nodes with the newer version are unreachable"
     while now_ms + pause_ms < until_ms:
         # A replica that is down may never respond.
-        patience_ms = max(pause_ms, (until_ms - now_ms) // 4)
-        op = Op(m.Get, full, now_ms + patience_ms, tail, tries=tries)
+        patience_ms = max(pause_ms, (until_ms - now_ms) // 4, round_trips_ms)
+        op = Op(m.Get, full, min(now_ms + patience_ms, until_ms), tail, tries=tries)
         yield op
         if op.answer is not None:
             if not lacks(peek(op.answer.context)):
                 return Fresh(op)
             check = _PurgeCheck(lacks, op, patience_ms, max(check_until_ms, until_ms))
             if (yield from check.run(ask_all=tail is all_owners)):
-                return Fresh(check.last, purged=True)
+                return Fresh(check.read, purged=True)
             op, cause = check.last, check.obstacle or cause
         tail = as_asked if tail is all_owners else all_owners
         pause = Op(PAUSE, b"", op.ended_ms + pause_ms, ())
@@ -83,10 +84,10 @@ class _PurgeCheck:
     """Finds out whether the versions that a read lacks have been purged."""
 
     def __init__(self, lacks: Lacks, read: Op, patience_ms: int, until_ms: int) -> None:
+        self.read = read  # the latest read
         self.last = read  # the latest request
         self.obstacle = ""  # why a node cannot be asked, if that is permanent
         self._lacks = lacks
-        self._read = read
         self._missing = lacks(peek(read.answer.context))
         self._patience_ms = patience_ms
         self._until_ms = until_ms
@@ -95,21 +96,23 @@ class _PurgeCheck:
         self._is_complete = True  # every node that was asked has reported
 
     def run(self, ask_all: bool) -> Flow[bool]:
-        """Return whether they have. If so, `last` is an acceptable read.
+        """Return whether they have. If so, `read` is an acceptable read.
 
         The nodes that served the read are asked first, and with `ask_all` every other one.
         """
-        responders = [name for name in self._read.answer.acked if isinstance(name, str)]
+        responders = [name for name in self.read.answer.acked if isinstance(name, str)]
         for name in responders:
             if not self._is_proven:
                 yield from self._ask(name)
         if not self._is_proven and not (ask_all and (yield from self._ask_others(responders))):
             return False
-        read = self._read
-        final = Op(m.Get, read.key, self._deadline_ms(), read.tail, tries=read.tries)
-        if (yield from self._send(final)) is None:
+        read = self.read
+        if self._is_proven and not read.answer.values:
+            return True  # even if the read preceded the purge, it shows nothing that is outdated
+        self.read = Op(m.Get, read.key, self._deadline_ms(), read.tail, tries=read.tries)
+        if (yield from self._send(self.read)) is None:
             return False
-        still_missing = self._lacks(peek(final.answer.context))
+        still_missing = self._lacks(peek(self.read.answer.context))
         return not self._is_proven or not uncovered(still_missing, self._purged)
 
     @property
@@ -120,8 +123,10 @@ class _PurgeCheck:
         return min(self.last.ended_ms + self._patience_ms, self._until_ms)
 
     def _send(self, op: Op) -> Flow[Any]:
-        self.last = op
-        yield op
+        """Execute a request if there is time left, and return its response or None."""
+        if op.deadline_ms > self.last.ended_ms:
+            self.last = op
+            yield op
         return op.answer
 
     def _ask_others(self, asked: list[str]) -> Flow[bool]:
@@ -135,10 +140,11 @@ class _PurgeCheck:
         return self._is_proven or (self._is_complete and bool(self._lacks(self._stored)))
 
     def _ask(self, node: str) -> Flow[None]:
-        query = f"key {self._read.key.hex()}"
-        yield from self._send(status_request(node, query, self._deadline_ms(), self._missing))
+        query = f"key {self.read.key.hex()}"
+        op = status_request(node, query, self._deadline_ms(), self._missing)
+        yield from self._send(op)
         try:
-            report = report_of(self.last)
+            report = report_of(op)
         except ConfigurationError:
             self.obstacle = "checking for a purge with via= needs 0.5.0 or later on every node"
             report = None

@@ -211,7 +211,9 @@ def clear(client: Client, bucket: bytes = BUCKET) -> Lane:
             for op in ops:
                 if op.kind is m.Put and op.key not in keys:
                     call.accuse(op.key, "deleted a key outside its prefix")
-                if op.kind is m.Put and client.rng.random() < 0.3:
+                # With last write wins, a second later write would replace the first unread.
+                is_free = bucket == BUCKET or len(client.oracle.writes_of(op.key)) == 1
+                if op.kind is m.Put and is_free and client.rng.random() < 0.3:
                     scanned = call.reads[op.key][0]
                     known = client.rng.choice((None, scanned)) if bucket == BUCKET else scanned
                     yield from client.put(op.key, known, levels=STRICT)

@@ -152,5 +152,6 @@ def _was_served(client: Client, requests: list[Op]) -> bool:
     sent = [op for op in requests if op.kind is not PAUSE]
     failed = [op for op in sent if op.answer is None]
     return any(op.kind is m.Get and op.answer for op in sent) and all(
-        op.pin in stopped if op.kind is m.Status else m.ALL in op.levels for op in failed
+        op.pin in stopped if op.kind is m.Status else stopped and m.ALL in op.levels
+        for op in failed
     )
