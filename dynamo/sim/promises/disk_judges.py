@@ -341,10 +341,12 @@ class Hints(Judge):
     def _note_rows(self, host: Host, first: Changes) -> None:
         for (space, skey), before in first.items():
             if space == OBJECTS and first.get((HINTS, skey), host.disk.peek(HINTS, skey)):
-                row = self._rows.get((host.name, skey), before)
-                # A row that was quarantined as corrupt can no longer be delivered.
-                kept = row and intact(skey, row) and held_by(host, skey, row)
-                self._rows[host.name, skey] = row if row and kept else b""
+                self._rows[host.name, skey] = self._deliverable(host, skey, before)
+
+    def _deliverable(self, host: Host, skey: bytes, default: bytes | None) -> bytes:
+        """The row as of its hint's last write, or b"" if it is corrupt or the disk has lost it."""
+        row = self._rows.get((host.name, skey), default)
+        return row if row and intact(skey, row) and held_by(host, skey, row) else b""
 
     def committed(self, host: Host, first: Changes) -> None:
         self._note_rows(host, first)
@@ -361,7 +363,7 @@ class Hints(Judge):
                 homes, _, obj, _ = decode_hint(before[CHECK_BYTES:])
                 gone = [home for home in homes if home not in left]
                 if gone and not _set_aside(first, skey):
-                    own = self._rows.get((host.name, skey), host.disk.peek(OBJECTS, skey)) or b""
+                    own = self._deliverable(host, skey, host.disk.peek(OBJECTS, skey))
                     if obj or own:
                         self._judge(host, skey, gone, obj or own[CHECK_BYTES:])
             if not (gone and left):  # it was written, not just delivered to some of its targets
