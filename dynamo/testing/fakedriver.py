@@ -175,7 +175,7 @@ class FakeDriver:
 
     def _carry_out(self, op: Op, ended: Callable[[Op], None]) -> None:
         now_ms = op.started_ms = op.asked_ms = self.clock.at_ms
-        op.coordinator = NAMES[0]
+        op.coordinator = op.pin or NAMES[0]
         op.asked.append(self._ring.nodes[0])
         op.note(now_ms, CLIENT, f"asks {NAMES[0]}")
         if op.kind == PAUSE:

@@ -49,7 +49,8 @@ MESSAGES = {
     72: ("PARENTS", "nnnnb"), 73: ("LEAVES", "nnnnl"),
 }  # fmt: skip
 # Fields that later versions appended to messages, with the defaults for senders that omit them.
-ADDED = {"PUT": [0],
+ADDED = {
+    "PUT": [0, 0], "RING": [""], "STATUS": ["", []], "STATUS_IS": [""],
     "PUT_OK": [b""], "GET_OK": [0, b"", 0], "CONFLICT": [0],
     "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
 }  # fmt: skip
