@@ -94,6 +94,7 @@ class Load:
         self._unreadable: Exception | None = None
         self._trend = 0  # not negative while most keys are new
         self._retrying = False
+        self._is_wrong_ring = False  # the ring was recreated, so no further line can be stored
         self.outcomes: Counter[str] = Counter()
         self.skips, self.doubts = Skips(), Skips()
         self.lines = 0
@@ -134,8 +135,7 @@ class Load:
             self._attempt(list(batch) if may_block else batch, retrying=False)
             give_up_s = time.monotonic() + PATIENCE_S
             while self._left:
-                is_gone = any(isinstance(error, WrongRing) for error in self._failed.values())
-                if is_gone or time.monotonic() >= give_up_s:
+                if self._is_wrong_ring or time.monotonic() >= give_up_s:
                     raise self._stuck()
                 time.sleep(PAUSE_S)
                 self._attempt(list(self._left.values()), retrying=True)
@@ -173,6 +173,8 @@ class Load:
                 else:
                     self._queues[full] = deque((item,))
                     yield full, self._drain(full)
+                if self._is_wrong_ring:
+                    return
 
         self._raw.stream(flows(), _nothing_else)
 
@@ -187,6 +189,7 @@ class Load:
             except Skipped as error:
                 self.skips.add(str(error), *item.place)
             except Exception as error:
+                self._is_wrong_ring |= isinstance(error, WrongRing)
                 if getattr(error, "retryable", False) or isinstance(error, WrongRing):
                     self._failed[item.place] = error
                     return
@@ -197,9 +200,10 @@ class Load:
     def _stuck(self) -> Stuck:
         failed = self._failed
         place = min(failed)
+        within = "" if self._is_wrong_ring else f" within {PATIENCE_S:g} s"
         return Stuck(
-            f"could not store line {place.line:,} and {len(failed) - 1:,} more within "
-            f"{PATIENCE_S:g} s: {failed[place]}",
+            f"could not store line {place.line:,} and {len(self._left) - 1:,} more{within}: "
+            f"{failed[place]}",
             maybe_applied=any(getattr(e, "maybe_applied", False) for e in failed.values()),
         )
 
