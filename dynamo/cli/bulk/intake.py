@@ -100,10 +100,11 @@ class Intake:
         self._flush()
         for key, line, record, first in self._scratch.execute(
             """
-            SELECT key, line, record, first_line FROM seen JOIN (
-                SELECT key, min(record) AS first, min(line) AS first_line FROM seen
-                GROUP BY key HAVING count(*) > 1
-            ) USING (key) WHERE record > first ORDER BY record
+            SELECT key, line, record, first_line FROM (
+                SELECT *, min(record) OVER same AS first, min(line) OVER same AS first_line
+                FROM seen WHERE key IN (SELECT key FROM seen GROUP BY key HAVING count(*) > 1)
+                WINDOW same AS (PARTITION BY key)
+            ) WHERE record > first ORDER BY record
             """
         ):
             advice = f"{key_label(key)} is also on line {first:,}; records are applied in order"
