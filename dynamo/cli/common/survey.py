@@ -106,7 +106,7 @@ class Survey(NamedTuple):
         answered = name in self.answers
         if not votes:
             return "up" if answered else "down"
-        if any(name in answer.get("locked_out", ()) for answer in self.answers.values()):
+        if name in self.locked_out:
             return "down"
         said = max(STATES, key=lambda state: votes[state])
         # It answered nobody here, though its peers have heard it lately.

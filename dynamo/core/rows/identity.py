@@ -15,7 +15,8 @@ may then be lower than peers have seen. The whole generation is therefore retire
     - the machine or disk failed during a commit whose objects peers may have received (N1);
     - the node must serve before enough peers confirm that its disk is current (`rollback`);
     - peers remember a later boot of this node than its disk does;
-    - an incoming clock or context has a higher counter for a local actor than the row does;
+    - an incoming clock or context has a higher counter for a local actor than the row does, and
+      no purge can explain that;
     - a record in the partition is corrupt, or rows are lost or have reappeared (see `gaps`).
 
 Sources: riak_kv#679, #1094, #1643 (actor reuse).

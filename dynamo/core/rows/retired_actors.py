@@ -24,7 +24,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
 
-BURIED_MAX = 50_000  # purged actors; up to 300 bytes each
+BURIED_MAX = 50_000  # records of purged actors
 MET_MAX = 50_000  # local actors that have reappeared in a row and have not been resumed
 UNKNOWN = 0  # the final counter of an actor that must not be resumed
 
