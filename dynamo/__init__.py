@@ -31,7 +31,9 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 from importlib import import_module
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -155,7 +157,7 @@ __all__ = [
     "request",
 ]
 
-_HOMES = {
+_MODULES = {
     "AUTO": "dynamo.client.causality.context",
     "AsyncBatch": "dynamo.client.api.together",
     "AsyncBucket": "dynamo.client.api.aio",
@@ -195,33 +197,66 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'dynamo' has no attribute {name!r}")
     if name == "__version__":
-        found: Any = import_module("dynamo.core.version").VERSION
+        value: Any = import_module("dynamo.core.version").VERSION
     elif name == "merge":
-        found = import_module("dynamo.client.merge")
+        value = import_module("dynamo.client.merge")
     else:  # an error, unless it is listed
-        found = getattr(import_module(_HOMES.get(name, "dynamo.client.errors")), name)
-    globals()[name] = found
-    return found
+        value = getattr(import_module(_MODULES.get(name, "dynamo.client.errors")), name)
+    globals()[name] = value
+    return value
 
 
 def __dir__() -> list[str]:
     return sorted(__all__)
 
 
-class _Moved:
-    """An import hook that keeps the module paths of earlier releases working; see `moved`."""
+class _MovedModuleFinder:
+    """An import hook that keeps the module paths of earlier releases working; see `_compat`."""
 
     @staticmethod
     def find_spec(name: str, path: object, target: object = None) -> ModuleSpec | None:
         if not name.startswith("dynamo."):
             return None
-        from dynamo.moved import spec_of
+        from dynamo._compat import moved
 
-        return spec_of(name)
+        return moved.find_module(name)
+
+
+def _moved_name(module: str, name: str) -> Any:
+    """The `__getattr__` of every module: look up a top-level name of an earlier release."""
+    if name.startswith("__"):  # the import system and `inspect` probe for these
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    from dynamo._compat import moved
+
+    return moved.find_name(module, name)
+
+
+class _Package(ModuleType):
+    """A package that gives each of its modules `_moved_name` as its `__getattr__`.
+
+    The import system assigns each loaded module to an attribute of its parent. This is the one step
+    that source, compiled and frozen modules have in common.
+    """
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if type(value) is not ModuleType or value.__name__ != f"{self.__name__}.{name}":
+            return
+        if "__path__" not in vars(value):
+            vars(value).setdefault("__getattr__", partial(_moved_name, value.__name__))
+            return
+        value.__class__ = _Package
+        for child, module in list(vars(value).items()):  # those that its `__init__` imported
+            setattr(value, child, module)
+
+    def __reduce__(self) -> Any:
+        """Pickle by name, as cloudpickle and dill do for ordinary modules."""
+        return import_module, (self.__name__,)
 
 
 # Appended last, so that it only handles modules that no other finder provides.
-sys.meta_path.append(_Moved)
+sys.meta_path.append(_MovedModuleFinder)
+sys.modules[__name__].__class__ = _Package
 
 if os.environ.get("DYNAMO_COMPILED") == "0":
     import_module("dynamo.sources").prefer()

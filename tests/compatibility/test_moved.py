@@ -1,8 +1,9 @@
-"""Modules, functions and classes of earlier releases can be imported by their original paths."""
+"""Modules and top-level names of earlier releases can be imported by their original paths."""
 
 from __future__ import annotations
 
-import ast
+import pickle
+import subprocess
 import sys
 from dataclasses import replace
 from importlib import import_module
@@ -10,76 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from dynamo.moved import CONTENTS
-from dynamo.sim.campaigns.farm import Farm
-from dynamo.sim.campaigns.jobs import Job
-from dynamo.sim.runs.profiles import short
+import dynamo
+from dynamo._compat import moved
+from tests.compatibility import update_moved
+from tests.support import ROOT
 from tests.support.releases import RELEASES, code_of
 
-FIRST_RELEASE = {
-    "dynamo": """
-        collector localring localshape processes ringchange
-    """,
-    "dynamo.cli": """
-        about backup buckets changing checks cluster config data demo doctor draining exits
-        explain exporting firstfiles firstkeys group health importing keys keyview main
-        membership metrics node planview progress records removing repair ring ringpicture
-        ringsvg shared show sim simone simshared status stopping survey tasks transfer
-        transfers writing
-    """,
-    "dynamo.client": """
-        aio batch blocking buckets budget changes codec context converged deadlines errors
-        figures finder guarantees leader memory merge op options origin outbox outcomes raw
-        results routing scan scans session surface together trace turns typed view wheel
-        wires
-    """,
-    "dynamo.core": """
-        access accounts ballots barriers buckets buried changes collecting comparing config
-        context convergent copying driving dvv evidence exchange fading fanout fence gossip
-        handlers handoff hints inspection items liveness lives messages moves newest node
-        orphans pace planner planning preview reads records recount repair replica requests
-        ring ringview roster scanning schedule scrub serving sharing spaces superseded trees
-        updates verbs walks writes
-    """,
-    "dynamo.demo": """
-        keys live play records scene script signals stage traffic view
-    """,
-    "dynamo.examples": """
-        cache cart features limiter websessions
-    """,
-    "dynamo.server": """
-        admin backup config doors exposition figures firstkeys guard intake keyring logs
-        loop main outlets peers scrapes tidings timing web
-    """,
-    "dynamo.sim": """
-        acks acts agenda caller campaign census endpoint endure farm faults force gossiping
-        growth habits history hunt inspector jobs judge judges lasting limits lines losses
-        machine merging nemesis network operators oracle people profiles reach recall
-        regress rest ring ringjudge scans shrink sometimes story tally trace updates verdict
-        wording workload world
-    """,
-    "dynamo.sim.zoo": """
-        burials clients copies dots entry ids merges moves needs people quorums
-    """,
-    "dynamo.storage": """
-        contract directory memory rocks secretfile
-    """,
-    "dynamo.testing": """
-        actors fake fakedriver fakestore laws plugin seeding simring tale virtual
-        virtualloop
-    """,
-}
-# For each renamed module, an attribute that identifies it.
-KNOWN_BY = {
-    "dynamo.cli.simone": "What", "dynamo.cli.transfer": "import_", "dynamo.cli.data": "siblings",
-    "dynamo.client.leader": "Waiter", "dynamo.client.scans": "AsyncScan",
-    "dynamo.client.surface": "refuse_scan", "dynamo.client.turns": "AsyncCore",
-    "dynamo.core.comparing": "read_page", "dynamo.core.walks": "Walk",
-    "dynamo.localring": "local", "dynamo.localshape": "Place", "dynamo.processes": "NodeProcess",
-    "dynamo.ringchange": "Changing", "dynamo.server.outlets": "Backlog",
-    "dynamo.sim.campaign": "run", "dynamo.sim.habits": "Levels", "dynamo.sim.judges": "JUDGES",
-    "dynamo.sim.people": "People", "dynamo.testing.tale": "full",
-}  # fmt: skip
+NO_TABLE = {"modules": {}, "names": {}}
 
 
 @pytest.fixture(autouse=True)
@@ -91,61 +29,120 @@ def _only_this_checkout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "meta_path", finders)
 
 
-@pytest.mark.parametrize("package", FIRST_RELEASE)
-def test_every_module_of_the_first_release_is_found(package: str) -> None:
-    for name in FIRST_RELEASE[package].split():
-        module = import_module(f"{package}.{name}")
-        assert module is import_module(module.__name__)
-        assert module is sys.modules[f"{package}.{name}"]
+def in_new_process(program):
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
 
 
-@pytest.mark.parametrize(("name", "known_by"), KNOWN_BY.items())
-def test_renamed_module_resolves_to_its_successor(name: str, known_by: str) -> None:
-    module = import_module(name)
-    assert hasattr(module, known_by)
-    assert module.__name__ != name
+@pytest.mark.thorough
+def test_the_table_is_current():
+    table, missing = update_moved.updated(
+        moved.table(), update_moved.released(), update_moved.inventory(ROOT), []
+    )
+    assert missing == []
+    assert update_moved.text_of(table) == update_moved.TABLE.read_text("utf-8")
 
 
-@pytest.mark.parametrize("name", ["dynamo.sim.nothing", "dynamo.nothing", "dynamo.cli.common.sim"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp_path):
+    paths = [
+        (module, name)
+        for module, names in update_moved.inventory(code_of(RELEASES[release], tmp_path)).items()
+        for name, source in names.items()
+        if not source and not name.startswith("_")
+    ]
+    assert len(paths) > 1000
+    assert [path for path in paths if not hasattr(import_module(path[0]), path[1])] == []
+
+
+def test_an_old_module_path_returns_the_current_module():
+    for old, path in moved.table()["modules"].items():
+        module, current = import_module(old), import_module(path)
+        if hasattr(current, "__path__"):
+            assert (module.__name__, module.__path__) == (old, [])
+        else:
+            assert module is current
+
+
+def test_an_old_name_returns_its_successor():
+    assert import_module("dynamo.core.roster").Roster.__name__ == "ClusterState"
+    assert import_module("dynamo.core.config").quorum(3) == 2
+    for old, path in moved.table()["names"].items():
+        (module, _, name), (current, _, successor) = old.rpartition("."), path.rpartition(".")
+        if not name.startswith("_") and not hasattr(import_module(module), "__path__"):
+            assert getattr(import_module(module), name) is getattr(
+                import_module(current), successor
+            ), old
+
+
+def test_the_table_is_loaded_only_for_an_old_name():
+    program = """if 1:
+        import sys, dynamo.sim, dynamo.cli.main, dynamo.server.main
+        dynamo.sim.Ring(nodes=1).client().put("k", 1)
+        print("dynamo._compat" in sys.modules)
+        from dynamo.core.cluster.ring import Register
+        print("dynamo._compat" in sys.modules, Register.__name__)
+    """
+    assert in_new_process(program) == ["False", "True", "Ownership"]
+
+
+def test_a_module_of_a_renamed_package_is_loaded_once():
+    program = """if 1:
+        from dynamo.sim.promises import oracle
+        import dynamo.sim.promises.oracle, dynamo.sim.checkers.oracle
+        print(oracle is dynamo.sim.promises.oracle is dynamo.sim.checkers.oracle, oracle.__name__)
+    """
+    assert in_new_process(program) == ["True", "dynamo.sim.checkers.oracle"]
+
+
+@pytest.mark.parametrize("name", ["dynamo.sim.nothing", "dynamo.nothing", "dynamo.sim.zoo.nothing"])
 def test_unknown_module_is_not_found(name: str) -> None:
     with pytest.raises(ModuleNotFoundError, match=name):
         import_module(name)
 
 
+@pytest.mark.parametrize("name", ["dynamo.core.node", "dynamo.core.ring", "dynamo.sim.zoo"])
+def test_unknown_name_is_an_attribute_error(name):
+    with pytest.raises(AttributeError, match="has no attribute 'nothing'"):
+        _ = import_module(name).nothing
+
+
+def test_a_package_is_pickled_by_name():
+    assert pickle.loads(pickle.dumps(dynamo)) is dynamo
+
+
 @pytest.mark.net
 def test_a_module_runs_as_a_program_under_its_old_name() -> None:
-    jobs = [Job(1, draw=replace(short(1), load_ms=300, kinds=()))]
-    with Farm(1, command=["-m", "dynamo.sim.farm"]) as farm:
-        outcomes = [found for found in farm.run(lambda: jobs.pop() if jobs else None) if found]
-    assert [(found.seed, found.failure) for found in outcomes] == [(1, "")]
+    farm, profiles = import_module("dynamo.sim.farm"), import_module("dynamo.sim.profiles")
+    draw = replace(profiles.short(1), load_ms=300, kinds=())
+    jobs = [import_module("dynamo.sim.jobs").Job(1, draw=draw)]
+    with farm.Farm(1, command=["-m", "dynamo.sim.farm"]) as workers:
+        outcomes = list(filter(None, workers.run(lambda: jobs.pop() if jobs else None)))
+    assert [(outcome.seed, outcome.failure) for outcome in outcomes] == [(1, "")]
 
 
-def test_renamed_attributes_are_available_under_their_old_names():
-    for name, contents in CONTENTS.items():
-        module = import_module(name)
-        for thing, now in contents.items():
-            home, _, today = now.rpartition(".")
-            found = getattr(import_module(home) if home else module, today)
-            assert getattr(module, thing) is found, f"{name}.{thing}: something else has this name"
-    assert import_module("dynamo.core.roster").Roster.__name__ == "ClusterState"
-    assert import_module("dynamo.core.config").quorum(3) == 2
+def test_the_script_follows_renames_in_order():
+    old, current = {"dynamo.a": {"X": "", "Y": ""}}, {"dynamo.b": {"Z": "", "Y": ""}}
+    renames = [("dynamo.a", "dynamo.b"), ("dynamo.b.X", "dynamo.b.Z")]
+    assert update_moved.updated(NO_TABLE, old, current, renames) == (
+        {"modules": {"dynamo.a": "dynamo.b"}, "names": {"dynamo.b.X": "dynamo.b.Z"}},
+        [],
+    )
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_every_function_and_class_of_an_earlier_release_can_be_imported(release, tmp_path):
-    missing, checked = [], 0
-    for path in sorted(code_of(RELEASES[release], tmp_path).rglob("*.py")):
-        if path.stem in ("__main__", "builder"):
-            continue
-        name = ".".join(path.relative_to(tmp_path).with_suffix("").parts).removesuffix(".__init__")
-        module = import_module(name)
-        for node in ast.parse(path.read_text("utf-8")).body:
-            if not getattr(node, "name", "_").startswith("_"):
-                checked += 1
-                if not hasattr(module, node.name):
-                    missing.append(f"{name}.{node.name}")
-    assert checked > 500
-    assert missing == []
+def test_the_script_finds_a_moved_definition_unless_its_name_is_ambiguous():
+    old, current = {"dynamo.a": {"X": ""}}, {"dynamo.a": {}, "dynamo.b": {"X": ""}}
+    table, missing = update_moved.updated(NO_TABLE, old, current, [])
+    assert (table["names"], missing) == ({"dynamo.a.X": "dynamo.b.X"}, [])
+    _, missing = update_moved.updated(NO_TABLE, old, current | {"dynamo.c": {"X": ""}}, [])
+    assert missing == ["dynamo.a.X"]
+
+
+def test_the_script_reports_a_removed_module_and_a_reused_name():
+    old, current = {"dynamo.a": {"X": ""}, "dynamo.gone": {}}, {"dynamo.a": {"X": "", "Y": ""}}
+    _, missing = update_moved.updated(NO_TABLE, old, current, [("dynamo.a.X", "dynamo.a.Y")])
+    assert [path.partition(":")[0] for path in missing] == ["dynamo.gone", "dynamo.a.X"]
 
 
 def test_message_helpers_of_the_first_release_keep_their_results():

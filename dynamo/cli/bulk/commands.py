@@ -303,12 +303,3 @@ def _end_export(shell: Shell, counts: Any, file: str, walk: Walk) -> None:
     shell.say(f"{show.plural(counts.keys, 'key')}{siblings}, {show.size(counts.bytes)}{where}.")
     if text := _without(walk.missing, walk.lost):
         shell.say(text)
-
-
-def __getattr__(name: str) -> object:
-    """Provide `import_` at its earlier location, without loading it for scans and exports."""
-    if name != "import_":
-        raise AttributeError(name)
-    from dynamo.cli.bulk.import_command import import_
-
-    return import_

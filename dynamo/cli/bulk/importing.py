@@ -40,8 +40,6 @@ from dynamo.client.errors import (
 )
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
-from dynamo.legacy import count_lines as count_lines
-from dynamo.legacy import numbered as numbered
 
 # A batch is completed, with retries, before the next one is read. The end of a batch leaves the
 # ring idle for a moment: with 4,000 records an import took a fifth longer.

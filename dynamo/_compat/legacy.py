@@ -1,6 +1,6 @@
-"""Functions of earlier releases that have no direct successor.
+"""Definitions of earlier releases that have no direct successor.
 
-Nothing in the package calls them. `moved` makes them importable from their original modules.
+Nothing in the package uses them. `moved.toml` makes them importable from their original modules.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import shutil
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar, get_origin
 
 import msgspec
 
@@ -21,7 +21,25 @@ if TYPE_CHECKING:
     from dynamo.cli.common.survey import Survey
     from dynamo.embedded.processes import NodeProcess
 
-_LINE_BYTES_MAX = 1 << 30
+LINE_BYTES_MAX = 1 << 30
+TOLD_LINES = 500
+RENAMED: dict[str, dict[str, str]] = {}
+CONTENTS: dict[str, dict[str, str]] = {}
+TEMPORARY = b"300"
+CONNECT_MS_MAX = 3_000
+UNREAD_BYTES_MAX = 64 << 10
+MODIFY_PUTS_MAX = 2
+T = TypeVar("T")
+Note = dict[str, Any]
+B, N, S, L = bytes, int, str, list
+SHAPES = {
+    number: tuple(
+        get_origin(field.type) or field.type
+        for field in msgspec.structs.fields(kind)
+        if field.required
+    )
+    for number, kind in messages.KINDS.items()
+}
 NAMES = {
     number: "".join(f"_{x}" if x.isupper() else x for x in kind.__name__)[1:].upper()
     for number, kind in messages.KINDS.items()
@@ -70,10 +88,10 @@ def numbered(file: IO[bytes], first: int) -> Iterator[tuple[int, bytes]]:
 
 def _lines(file: IO[bytes]) -> Iterator[bytes]:
     """Yield lines, truncating any that exceed the size limit."""
-    while line := file.readline(_LINE_BYTES_MAX + 1):
+    while line := file.readline(LINE_BYTES_MAX + 1):
         yield line
-        while len(line) > _LINE_BYTES_MAX and not line.endswith(b"\n"):
-            line = file.readline(_LINE_BYTES_MAX + 1)
+        while len(line) > LINE_BYTES_MAX and not line.endswith(b"\n"):
+            line = file.readline(LINE_BYTES_MAX + 1)
 
 
 def count_lines(file: IO[bytes]) -> int:

@@ -1,0 +1,9 @@
+"""Keeps the module paths and top-level names of earlier releases importable.
+
+    moved.toml   the table of old and current paths
+    moved        resolves an old path, using that table
+    legacy       definitions that have no successor
+
+`dynamo/__init__.py` loads this package only after an import or an attribute lookup has failed.
+Nothing else may import it.
+"""
