@@ -104,10 +104,10 @@ def _dispatch(args: list[str]) -> int:
 def foreseen(error: Exception) -> bool:
     """Whether an error is caused by input or the environment rather than by a bug."""
     from dynamo.client.errors import DynamoError
+    from dynamo.net.key_files import SecretFileError
     from dynamo.server.admin import Denied
     from dynamo.server.config import ConfigError
     from dynamo.storage import StoreError
-    from dynamo.storage.secretfile import SecretFileError
 
     of_nodes = ConfigError | Denied | SecretFileError | StoreError
     return isinstance(error, DynamoError | click.ClickException | OSError | of_nodes)

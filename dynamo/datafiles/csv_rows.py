@@ -15,7 +15,7 @@ from typing import NamedTuple
 from dynamo.datafiles import cells
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field, stop_at, too_long
 from dynamo.datafiles.source import Source, has_invalid_bytes
-from dynamo.storage.textfile import BOM
+from dynamo.textfile import BOM
 
 DELIMITERS = ",\t;|"
 SAMPLE_ROWS = 100

@@ -59,9 +59,9 @@ def settle(path: Path, places: Sequence[Place], partitions: int, n: int) -> None
     Raises ConfigurationError.
     """
     # Imported late, so that the application loads the native storage library only for a copy.
+    from dynamo.net.key_files import SecretFileError
     from dynamo.server import rehome
     from dynamo.storage import StoreDamaged, StoreError
-    from dynamo.storage.secretfile import SecretFileError
 
     try:
         before = rehome.read(path / SECRET)

@@ -16,8 +16,8 @@ from dynamo.client.api.aio import AsyncClient
 from dynamo.client.drivers.wires import read_key
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError
-from dynamo.storage.secretfile import read_secret
-from dynamo.storage.textfile import decode_text
+from dynamo.net.key_files import read_secret
+from dynamo.textfile import decode_text
 from dynamo.web.responses import HttpError
 
 TOKEN_CHARS_MIN = 32

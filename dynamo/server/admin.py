@@ -22,10 +22,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.frames import decode_frame, encode_frame, frame_tag
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
+from dynamo.net.key_files import ClientKey
+from dynamo.net.resolver import is_name, shared
+from dynamo.net.tcp_probe import knock
 from dynamo.server.config import Address
-from dynamo.server.knocking import knock
-from dynamo.storage.names import is_name, shared
-from dynamo.storage.secretfile import ClientKey
 
 REQ = 1
 AGAIN_S, REFUSED_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
@@ -177,7 +177,7 @@ class Admin:
         return {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
 
     def knock(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
-        """Diagnose unresponsive nodes by connecting to their ports (see `knocking`)."""
+        """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
         return knock({name: str(address) for name, address in nodes.items()}, timeout)
 
     def ask(

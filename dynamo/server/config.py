@@ -46,6 +46,7 @@ from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
 from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Cluster
+from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.server.firstkeys import (
     ALL_NODES,
     check_loopback,
@@ -56,8 +57,7 @@ from dynamo.server.firstkeys import (
 )
 from dynamo.server.keyring import make_ring_secret, read_ring_secret
 from dynamo.storage import DURABILITIES
-from dynamo.storage.secretfile import KeyPair, SecretFileError
-from dynamo.storage.textfile import EncodingError, read_text
+from dynamo.textfile import EncodingError, read_text
 
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")

@@ -21,9 +21,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
+from dynamo.net.resolver import is_name
 from dynamo.server.config import ANY, AUTO, Address, Settings
 from dynamo.server.firstkeys import is_loopback
-from dynamo.storage.names import is_name
 
 RETRY_S, REFRESH_S = 0.5, 2.0
 ADDRESSES_MAX = 1_000  # of one name

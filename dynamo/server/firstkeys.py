@@ -12,8 +12,8 @@ from pathlib import Path
 from dynamo.core.cluster.access import ANY_NODE
 from dynamo.core.cluster.items import ADMIN, DELETE, NODE, PUBLIC_CHARS, WRITE, Key
 from dynamo.core.cluster.ring import Member
+from dynamo.net.key_files import KeyPair, read_secret
 from dynamo.server.keyring import check_library, read_key
-from dynamo.storage.secretfile import KeyPair, read_secret
 
 FIRST_ADMIN = "admin"  # the name of a ring's initial admin key
 ALL_NODES = "nodes"  # the name of the key that `dynamo keys init` creates for all nodes

@@ -29,10 +29,10 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import DENIED
 from dynamo.core.cluster.access import Access, Rights, described
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.net.key_files import KeyPair
 from dynamo.server.keyring import CLIENT, PEER, port_pair
 from dynamo.server.logs import AUDIT, Quiet
 from dynamo.server.refusals import PEER_RETRY_MS, Refusals
-from dynamo.storage.secretfile import KeyPair
 
 audit = logging.getLogger(AUDIT)
 

@@ -5,7 +5,7 @@
     n1.key           the key with which n1 authenticates to other nodes
     admin.key        a client's key, and the public key of the client port
 
-The files are written by `storage.secretfile`. Their contents never appear in a log or repr.
+The files are written by `net.key_files`. Their contents never appear in a log or repr.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import NamedTuple
 import zmq
 from zmq.utils import z85
 
-from dynamo.storage.secretfile import (
+from dynamo.net.key_files import (
     KeyPair,
     SecretFileError,
     read_client_key,

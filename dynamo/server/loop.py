@@ -46,6 +46,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS
+from dynamo.net.resolver import is_name
 from dynamo.server.admission import MEASURED_MIN, Admission
 from dynamo.server.backup import Finish, Saver, no_backup
 from dynamo.server.config import Address, Settings
@@ -61,7 +62,6 @@ from dynamo.server.polling import IN as IN
 from dynamo.server.polling import Poller
 from dynamo.server.send_queues import NOW, ClientQueues, batches
 from dynamo.server.timing import Timing
-from dynamo.storage.names import is_name
 
 log = logging.getLogger("dynamo.server")
 

@@ -32,9 +32,9 @@ import zmq
 from dynamo.core.base.frames import IDENT, LIFE_BITS
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NAME
+from dynamo.net.resolver import is_name, shared
 from dynamo.server.config import Address
 from dynamo.server.send_queues import Backlog, PeerQueue
-from dynamo.storage.names import is_name, shared
 
 VISITS_MAX = 16
 VISIT_MS = 10_000

@@ -27,11 +27,11 @@ import msgspec
 from dynamo.core.base.spaces import META, RING
 from dynamo.core.cluster import ownring
 from dynamo.core.cluster.ring import Member
+from dynamo.net.key_files import SecretFileError
 from dynamo.server.config import ConfigError, NodeSection, Settings, parse_address
 from dynamo.server.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
 from dynamo.storage.offline import hand_over, look
-from dynamo.storage.secretfile import SecretFileError
-from dynamo.storage.textfile import read_text
+from dynamo.textfile import read_text
 
 CONNECT_S = 1.0
 CONNECTS_MAX = 32  # concurrent connection attempts

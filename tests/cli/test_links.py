@@ -26,10 +26,10 @@ from dynamo.cli.watch.nodechecks import links, nodes
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import ANSWERS, PACE_MS, PROBES, RESENT_MS, Links
 from dynamo.embedded.ring import local
+from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
 from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from dynamo.server.figures import NAMED_MAX, _links
-from dynamo.server.knocking import NAMELESS, OPEN, REFUSED, SILENT, knock
 from tests.support.fakering import FakeRing
 from tests.support.hand import Hand
 

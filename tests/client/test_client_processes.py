@@ -27,7 +27,7 @@ from dynamo.client import errors
 from dynamo.client.api import arrivals
 from dynamo.client.causality.context import Context
 from dynamo.core.base import messages as m
-from dynamo.storage.secretfile import write_secret
+from dynamo.net.key_files import write_secret
 from tests.support.client_fakes import FakeRing
 
 pytestmark = pytest.mark.net

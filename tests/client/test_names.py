@@ -29,11 +29,11 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import Member
+from dynamo.net import resolver as names
 from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from dynamo.server.loop import Server
 from dynamo.server.peers import Peers
-from dynamo.storage import names
 from tests.support.client_fakes import FakeRing, ring_is
 from tests.support.stalls import ignore_stalls
 

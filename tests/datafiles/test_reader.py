@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
-from dynamo.storage.secretfile import SecretFileError, read_secret
-from dynamo.storage.textfile import EncodingError, decode_text
+from dynamo.net.key_files import SecretFileError, read_secret
+from dynamo.textfile import EncodingError, decode_text
 
 PEOPLE = [{"id": "007", "name": "Zoë, Z"}, {"id": "8", "name": ""}, {"id": "9", "name": "a;b"}]
 CSV = 'id,name\n007,"Zoë, Z"\n8,\n9,a;b\n'

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from dynamo.net.key_files import SecretFileError, write_secret
 from dynamo.server import backup, main
 from dynamo.server.config import ConfigError
 from dynamo.storage import StoreDamaged, StoreError, StoreLocked, StoreMismatch, open_store
 from dynamo.storage.directory import opening_error
-from dynamo.storage.secretfile import SecretFileError, write_secret
 
 
 def disk_full(*args, **options):

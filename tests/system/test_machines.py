@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from dynamo.embedded.pidfile import until
+from dynamo.net.key_files import read_client_key
 from dynamo.server.keyring import new_pair, write_key
-from dynamo.storage.secretfile import read_client_key
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]

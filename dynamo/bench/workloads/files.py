@@ -13,7 +13,7 @@ from dynamo.bench.workloads import ycsb
 from dynamo.bench.workloads.definition import KINDS, VALUE_BYTES_MAX, Workload, WorkloadError
 from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.config import unknown
-from dynamo.storage.textfile import EncodingError, decode_text
+from dynamo.textfile import EncodingError, decode_text
 
 FOLDER = Path(__file__).parent
 FILE_BYTES_MAX = 1 << 20

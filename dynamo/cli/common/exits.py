@@ -91,8 +91,8 @@ def of_error(error: BaseException) -> int:
         if isinstance(error, kind):
             return code
     # Imported here: a command that succeeds needs nothing of the server.
+    from dynamo.net.key_files import SecretFileError
     from dynamo.server.config import ConfigError
-    from dynamo.storage.secretfile import SecretFileError
 
     if isinstance(error, ConfigError | SecretFileError):
         return USAGE

@@ -109,9 +109,9 @@ def find(admin: Admin, key: str, command: str) -> tuple[Near, str] | None:
 
 def _files() -> dict[str, tuple[Address, str, Path]]:
     """Loopback addresses of nodes whose files are here, each with the tag of its ring."""
+    from dynamo.net.key_files import SecretFileError
     from dynamo.server.config import ConfigError, load
     from dynamo.server.firstkeys import is_loopback
-    from dynamo.storage.secretfile import SecretFileError
 
     found: dict[str, tuple[Address, str, Path]] = {}
     files = chain(*(sorted(Path().glob(pattern)) for pattern in ("*.toml", "*/*.toml")))

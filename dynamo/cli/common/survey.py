@@ -75,7 +75,7 @@ class Survey(NamedTuple):
     # How far the wall clock of each is ahead of this machine's, in s, within `asking_s`.
     clocks: dict[str, float] = {}  # noqa: RUF012
     asking_s: float = 0.0
-    # TCP probe results for nodes that did not respond (see `server/knocking`).
+    # TCP probe results for nodes that did not respond (see `net/tcp_probe`).
     knocks: dict[str, str] = {}  # noqa: RUF012
 
     @property

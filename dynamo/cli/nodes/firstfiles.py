@@ -18,7 +18,7 @@ from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes.firstkeys import SECRET, found_keys, join_keys, key_line
 from dynamo.server.firstkeys import FIRST_ADMIN
-from dynamo.storage.textfile import EncodingError, read_text
+from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings

@@ -7,6 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from dynamo.net.key_files import SecretFileError, write_secret
 from dynamo.server.firstkeys import ALL_NODES, FIRST_ADMIN
 from dynamo.server.keyring import (
     CLIENT,
@@ -17,7 +18,6 @@ from dynamo.server.keyring import (
     read_ring_secret,
     write_key,
 )
-from dynamo.storage.secretfile import SecretFileError, write_secret
 
 SECRET = "cluster.secret"
 

@@ -12,7 +12,7 @@ from dynamo.cli.common.changing import change, contact
 from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.drivers.wires import read_key
 from dynamo.core.base import reports
-from dynamo.storage.secretfile import ClientKey
+from dynamo.net.key_files import ClientKey
 
 NAME = click.argument("name", metavar="NAME")
 OUT = click.option(

@@ -279,8 +279,8 @@ def _origin(remains: Mapping[str, Remains]) -> _Origin:
 
 def _secret_of(store: Remains) -> bytes:
     """The secret that seals contexts of a store's ring, if it still lies beside the data."""
+    from dynamo.net.key_files import SecretFileError
     from dynamo.server.keyring import read_ring_secret
-    from dynamo.storage.secretfile import SecretFileError
 
     for folder in store.path.resolve().parents[:2]:
         with suppress(SecretFileError, OSError):

@@ -13,7 +13,7 @@ from dynamo.cli.common import exits, show, suggest
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.simshared import LIMIT, PLANT, PROFILE, Live, Profile, commit
 from dynamo.core.base import groups
-from dynamo.storage.textfile import EncodingError, read_text
+from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
     from dynamo.sim.campaigns.jobs import Job, Outcome

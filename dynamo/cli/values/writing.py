@@ -27,7 +27,7 @@ from dynamo.cli.values.reading import (
     ways_out,
 )
 from dynamo.core.base.sort_keys import SortKey as Key
-from dynamo.storage.textfile import EncodingError, decode_text
+from dynamo.textfile import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket

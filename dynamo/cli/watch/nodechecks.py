@@ -24,7 +24,7 @@ from dynamo.cli.watch.findings import (
 )
 from dynamo.cli.watch.linkchecks import one_way
 from dynamo.cli.watch.membership import GONE
-from dynamo.server.knocking import NAMELESS, OPEN, REFUSED, SILENT
+from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
 SKEW_S = 0.5

@@ -48,7 +48,7 @@ from dynamo.client.protocol.figures import Figures
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
-from dynamo.storage.secretfile import ClientKey
+from dynamo.net.key_files import ClientKey
 
 R = TypeVar("R")
 

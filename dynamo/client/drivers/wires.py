@@ -43,8 +43,8 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import Lineage
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
-from dynamo.storage.names import Lead, is_name, shared
-from dynamo.storage.secretfile import ClientKey, SecretFileError, read_client_key
+from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
+from dynamo.net.resolver import Lead, is_name, shared
 
 log = logging.getLogger("dynamo.client")
 

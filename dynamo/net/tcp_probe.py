@@ -14,7 +14,7 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 
-from dynamo.storage.names import is_name, shared
+from dynamo.net.resolver import is_name, shared
 
 OPEN, REFUSED, SILENT, NAMELESS = "open", "refused", "silent", "nameless"
 

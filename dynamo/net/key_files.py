@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dynamo.storage.textfile import decode_text
+from dynamo.textfile import decode_text
 
 
 class SecretFileError(ValueError):

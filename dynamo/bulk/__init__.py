@@ -1,0 +1,1 @@
+"""Import, export, rollback and salvage."""

@@ -1,0 +1,1 @@
+"""The simulated ring of application tests, with real clients on a virtual clock."""

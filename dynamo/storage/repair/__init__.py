@@ -1,0 +1,1 @@
+"""Repairs corrupt RocksDB files. Start reading at `database`."""
