@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from itertools import chain
 
 from bench.common.machine import memory_mb
+from dynamo.admin.transport import Admin
 from dynamo.bench.results.summary import Json
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.cluster import planner
 from dynamo.embedded.ring import Ring
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
 EVERY_S, ASK_S = 0.5, 2.0

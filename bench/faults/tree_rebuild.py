@@ -11,10 +11,10 @@ import asyncio
 from bench.common.bulk import await_trees, is_rebuilding
 from bench.common.monitor import ASK_S, addresses_of
 from bench.faults.traffic import Traffic
+from dynamo.admin.transport import Admin
 from dynamo.core.admin.repair import RATE_MIN
 from dynamo.core.base.config import Config
 from dynamo.embedded.ring import Ring
-from dynamo.server.admin import Admin
 
 ROUNDS, SETTLE_S, SAMPLE_S = 10, 0.2, 1.0
 RATES = {"growing": Config().exchange_bytes_per_s, "crawling": RATE_MIN}  # by result field

@@ -18,7 +18,7 @@ from dynamo.core.base import frames, messages
 from dynamo.core.cluster.ring import Register
 
 if TYPE_CHECKING:
-    from dynamo.cli.common.survey import Survey
+    from dynamo.admin.survey import Survey
     from dynamo.embedded.processes import NodeProcess
 
 LINE_BYTES_MAX = 1 << 30
@@ -112,9 +112,9 @@ class Verdict(NamedTuple):
 
 def verdict(found: Survey, changes: Sequence[str] = (), closed: Sequence[str] = ()) -> Verdict:
     """Assess a survey, given membership changes in progress and members that refuse requests."""
-    from dynamo.cli.watch import findings
-    from dynamo.cli.watch.membership import Membership
-    from dynamo.cli.watch.verdict import verdict as assess
+    from dynamo.admin.health import findings
+    from dynamo.admin.health.verdict import verdict as assess
+    from dynamo.admin.membership import Membership
 
     class Given(Membership):
         def changes(self) -> list[str]:

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 
 import dynamo
+from dynamo.admin import suggest
 from dynamo.bench import goal
 from dynamo.bench.engine.loops import OPS_MAX
 from dynamo.bench.engine.pool import WorkerFailed
@@ -25,7 +26,7 @@ from dynamo.bench.workloads import files
 from dynamo.bench.workloads.definition import Workload
 from dynamo.bench.workloads.values import Corrupt
 from dynamo.cli import benchview
-from dynamo.cli.common import exits, show, suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.datafiles import DataFileError, ReadOptions

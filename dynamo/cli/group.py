@@ -10,7 +10,8 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import CONTEXT, Verbs, error_json, sentence
 from dynamo.cli.main import COMMANDS, COMPLETE, SECTIONS
 
@@ -103,9 +104,9 @@ def _dispatch(args: list[str]) -> int:
 
 def foreseen(error: Exception) -> bool:
     """Whether an error is caused by input or the environment rather than by a bug."""
+    from dynamo.admin.transport import Denied
     from dynamo.client.errors import DynamoError
     from dynamo.net.key_files import SecretFileError
-    from dynamo.server.admin import Denied
     from dynamo.server.config import ConfigError
     from dynamo.storage import StoreError
 

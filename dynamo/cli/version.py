@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import platform
 
+from dynamo.admin.survey import FIRST_ROUND_S, Survey, runs
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import FIRST_ROUND_S, Survey, runs
 from dynamo.core.base import reports
 
 
@@ -62,8 +62,8 @@ def _format() -> int | None:
 
 def _ring(shell: Shell) -> Survey | None:
     """Query the nodes, or return None if no ring is accessible."""
+    from dynamo.admin.transport import Denied
     from dynamo.client.errors import ConnectionFailed
-    from dynamo.server.admin import Denied
 
     if shell.timeout is None:
         shell.timeout = FIRST_ROUND_S

@@ -19,7 +19,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.transport import Denied
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
 from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.console import keys
@@ -27,7 +29,6 @@ from dynamo.console.buckets import Buckets
 from dynamo.console.history import WINDOWS_S
 from dynamo.console.monitor import Monitor
 from dynamo.console.timeline import Event
-from dynamo.server.admin import Denied
 from dynamo.web.application import application, bearer_token
 from dynamo.web.responses import HttpError, json_response
 from dynamo.web.serving import serve_in_thread

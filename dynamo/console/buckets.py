@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 import time
 
+from dynamo.admin.survey import Survey
+from dynamo.admin.usage import bucket_usage
 from dynamo.cli.bulk.buckets import words
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, sentence
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.common.usage import bucket_usage
 from dynamo.core.base import reports
 
 AUTO_COUNT_ROWS_MAX = 100_000  # over all replicas; a larger ring is counted only on request

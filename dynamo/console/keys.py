@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import time
 
+from dynamo.admin import key_view
+from dynamo.admin.key_view import Holding, KeyView, Value
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.values import explain, keyview
-from dynamo.cli.values.keyview import Holding, KeyView, Value
+from dynamo.cli.values import explain
 from dynamo.cli.watch.ring import full_key
 from dynamo.client.api.blocking import connect
 from dynamo.client.api.raw import Raw
@@ -128,7 +129,7 @@ def inspect(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> d
     replicas = [holding for holding in view.holdings if holding.is_owner]
     return {
         "label": _entry(full)["label"],
-        "headline": keyview.headline(view),
+        "headline": key_view.headline(view),
         "converged": all(holding.current for holding in replicas),
         "partition": view.arc,
         "values": [_value(view, value) for value in view.values],
@@ -146,7 +147,7 @@ def _value(view: KeyView, value: Value) -> dict[str, object]:
         "text": show.value_text(explain.decoded(value)) if shown else None,
         "deleted": value.tombstone,
         "size": show.size(value.size),
-        "dots": [keyview.dot_text(view, dot) for dot in value.dots],
+        "dots": [key_view.dot_text(view, dot) for dot in value.dots],
         "written": value.stamp_ms / 1000,
         "expires": value.expires_ms / 1000,
     }
@@ -162,6 +163,6 @@ def _holding(view: KeyView, holding: Holding) -> dict[str, object]:
         "current": holding.current,
         "has": [view.values.index(value) for value in holding.has],
         "superseded": holding.superseded,
-        "clock": sorted(keyview.dot_text(view, dot) for dot in holding.clock.items()),
+        "clock": sorted(key_view.dot_text(view, dot) for dot in holding.clock.items()),
         "digest": holding.digest[:8],
     }

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from contextvars import copy_context
 from typing import Self
 
-from dynamo.cli.common import suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import Survey
 from dynamo.cli.common.shared import Shell, sentence
-from dynamo.cli.common.survey import Survey
 from dynamo.cli.group import foreseen
 from dynamo.cli.watch.doctor import all_facts
 from dynamo.console.history import History

@@ -8,14 +8,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import islice
 
+from dynamo.admin.health import checks
+from dynamo.admin.health.findings import LEVELS, Facts, Finding
+from dynamo.admin.health.link_checks import SLOW_MS
+from dynamo.admin.health.verdict import verdict
+from dynamo.admin.survey import Survey
 from dynamo.cli.change.transfers import transfer_rows
 from dynamo.cli.common import show
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.watch import checks, status
-from dynamo.cli.watch.findings import LEVELS, Facts, Finding
-from dynamo.cli.watch.linkchecks import SLOW_MS
+from dynamo.cli.watch import status
 from dynamo.cli.watch.links import link_cell
-from dynamo.cli.watch.verdict import verdict
 from dynamo.console.history import RING, Point
 
 MATRIX_NODES_MAX = 64

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
+from dynamo.admin.health.findings import CRITICAL, DEGRADED
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import show
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.watch.findings import CRITICAL, DEGRADED
 from dynamo.console.snapshot import Problem
 
 EVENTS_MAX = 500

@@ -14,13 +14,13 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 import dynamo
+from dynamo.admin.transport import Admin
 from dynamo.client.api.blocking import Client
 from dynamo.client.calls.converged import unpack_owners
 from dynamo.client.calls.results import Written
 from dynamo.client.errors import DynamoError
 from dynamo.demo.records import Records, batches
 from dynamo.demo.traffic import CITIES, Traffic
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
 NODES = 5

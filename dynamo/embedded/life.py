@@ -24,6 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from dynamo.admin.transport import Admin
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import after_atexit
 from dynamo.embedded import copies, shape
@@ -39,7 +40,6 @@ from dynamo.embedded.processes import (
 from dynamo.embedded.shape import HOST, Place
 from dynamo.embedded.sharing import Share, members
 from dynamo.embedded.supervisor import Supervisor, log
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
 ASK_S = 5.0

@@ -21,11 +21,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dynamo.admin.ring_change import Changing
 from dynamo.client.options import Seconds, as_seconds
 from dynamo.embedded.life import ASK_S as ASK_S
 from dynamo.embedded.life import Life
 from dynamo.embedded.processes import NodeFailed, NodeProcess
-from dynamo.embedded.ringchange import Changing
 from dynamo.embedded.shape import Place
 
 if TYPE_CHECKING:

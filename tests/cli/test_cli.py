@@ -19,18 +19,18 @@ from typing import Any
 import click
 import pytest
 
+from dynamo.admin import key_view
+from dynamo.admin.health.findings import Facts
+from dynamo.admin.health.verdict import verdict
+from dynamo.admin.membership import Membership
+from dynamo.admin.survey import Survey
 from dynamo.cli.bulk.buckets import words
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.progress import progress
 from dynamo.cli.common.shared import DURATION, Ring, command
-from dynamo.cli.common.survey import Survey
 from dynamo.cli.group import cli
 from dynamo.cli.main import COMMANDS, SECTIONS, main
-from dynamo.cli.values import keyview
 from dynamo.cli.values.writing import parse_value
-from dynamo.cli.watch.findings import Facts
-from dynamo.cli.watch.membership import Membership
-from dynamo.cli.watch.verdict import verdict
 from dynamo.client import errors
 from dynamo.client.causality.context import Context
 from dynamo.core.cluster.ring import Member, Table, full_key
@@ -583,10 +583,10 @@ def answer(name: str, row: Any = None, hint: Any = None, **more: Any) -> dict[st
     return found | {"corrupt": False, "row": row, "hint": hint} | more
 
 
-def view(*answers: dict[str, Any], **states: str) -> keyview.KeyView:
+def view(*answers: dict[str, Any], **states: str) -> key_view.KeyView:
     everyone = {f"n{i}": states.get(f"n{i}", "up") for i in range(1, 6)}
     peers = dict.fromkeys(everyone, everyone)
-    return keyview.view_of({a["node"]: a for a in answers}, everyone, peers, NOW_MS)
+    return key_view.view_of({a["node"]: a for a in answers}, everyone, peers, NOW_MS)
 
 
 def hint(home: str, row: Any) -> dict[str, Any]:
@@ -596,8 +596,8 @@ def hint(home: str, row: Any) -> dict[str, Any]:
 def test_explain_reports_identical_replicas_as_agreeing() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
-    assert keyview.headline(seen) == "1 value; all 3 replicas agree"
-    assert keyview.reason(seen) == ""
+    assert key_view.headline(seen) == "1 value; all 3 replicas agree"
+    assert key_view.reason(seen) == ""
 
 
 def test_explain_shows_the_expiry_of_a_value_with_a_ttl(
@@ -626,27 +626,27 @@ def test_replica_sync_age_is_that_of_the_least_recently_synced_pair() -> None:
 def test_explain_reports_a_stale_replica_and_its_hint() -> None:
     old, new = obj(entry(A, 1, value(1, "p1"))), obj(entry(A, 2, value(2, "p2")))
     seen = view(answer("n1", new), answer("n2", old), answer("n3", new))
-    assert keyview.headline(seen) == "1 value; n2 has not received the newest value"
+    assert key_view.headline(seen) == "1 value; n2 has not received the newest value"
     assert seen.holdings[1].superseded == 1
     kept = answer("n4", hint=hint("n2", new))
     seen = view(answer("n1", new), answer("n2", old), answer("n3", new), kept)
-    assert keyview.headline(seen).endswith("newest value; n4 holds a hint for it")
+    assert key_view.headline(seen).endswith("newest value; n4 holds a hint for it")
     assert seen.holdings[3].role == "for n2"
 
 
 def test_explain_reports_unresponsive_replicas() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(answer("n1", row), answer("n3", row), n2="down")
-    assert keyview.headline(seen) == "1 value; n2 did not respond"
+    assert key_view.headline(seen) == "1 value; n2 did not respond"
     seen = view(answer("n1", row), n2="down", n3="down")
-    assert keyview.headline(seen) == "1 value; n2 and n3 did not respond"
+    assert key_view.headline(seen) == "1 value; n2 and n3 did not respond"
 
 
 def test_explain_reports_divergent_values_after_a_network_partition() -> None:
     left = obj(entry(A, 1, value(1, "p1"), here=True))
     right = obj(entry(B, 1, value(1, "p2", stamp_ms=NOW_MS), here=True))
     seen = view(answer("n1", left), answer("n2", right), answer("n3", right))
-    assert keyview.headline(seen) == (
+    assert key_view.headline(seen) == (
         "2 concurrent values; n1 has not received value 1; n2 and n3 have not received value 2"
     )
     # In the order that `siblings` uses: newest first.
@@ -657,7 +657,7 @@ def test_sibling_explanation_names_coordinators_dots_and_times() -> None:
     both = obj(entry(A, 5, value(5, "p1"), here=True), entry(B, 2, value(2, "p2")))
     other = obj(entry(A, 5, value(5, "p1")), entry(B, 2, value(2, "p2"), here=True))
     seen = view(answer("n1", both), answer("n2", other), answer("n3", both | {"x": 1}))
-    said = keyview.reason(seen)
+    said = key_view.reason(seen)
     assert "Why 2 values?" in said
     assert "coordinated by n2 as n2:2 at" in said
     assert "neither writer had seen the other" in said
@@ -667,12 +667,12 @@ def test_explain_shows_only_the_winner_in_a_last_write_wins_bucket() -> None:
     bucket = {"bucket": "61", "conflicts": "newest", "type": None, "r": 1, "w": None, "ttl_ms": 500}
     old, new = entry(A, 1, value(1, "p1")), entry(B, 2, value(2, "p2"))
     seen = view(*(answer(name, obj(old, new), bucket=bucket) for name in ("n1", "n2", "n3")))
-    assert keyview.headline(seen).startswith("2 concurrent writes; the last one wins; all")
+    assert key_view.headline(seen).startswith("2 concurrent writes; the last one wins; all")
     assert [v.put_id for v in seen.shown] == ["p2"]
-    assert "the next write replaces them all" in keyview.reason(seen)
+    assert "the next write replaces them all" in key_view.reason(seen)
     gone = entry(B, 2, value(2, "p2", tombstone=True))
     seen = view(answer("n1", obj(old, gone), bucket=bucket))
-    assert "the last one, a delete, wins" in keyview.headline(seen)
+    assert "the last one, a delete, wins" in key_view.headline(seen)
     assert seen.shown == []
     assert words(bucket) == "conflicts newest, r 1, ttl 500ms"
 
@@ -681,28 +681,28 @@ def test_explain_labels_a_fallback_coordinator() -> None:
     stood_in = obj(entry(C, 1, value(1, "p3"), here=True))
     row = obj(entry(A, 1, value(1, "p1"), here=True))
     seen = view(answer("n1", row), answer("n4", hint=hint("n2", stood_in)), n2="down", n3="down")
-    assert "n4 (fallback) as n4:1" in keyview.reason(seen)
+    assert "n4 (fallback) as n4:1" in key_view.reason(seen)
 
 
 def test_explain_recognizes_siblings_from_a_single_coordinator() -> None:
     row = obj(entry(A, 2, value(2, "p2"), value(1, "p1"), here=True))
     seen = view(*(answer(name, row) for name in ("n1", "n2", "n3")))
-    assert "One node coordinated all" in keyview.reason(seen)
+    assert "One node coordinated all" in key_view.reason(seen)
 
 
 def test_unknown_actor_is_attributed_to_the_only_unresponsive_node() -> None:
     row = obj(entry(B, 4, value(4, "p1")))
     answers = [answer(name, row) for name in ("n1", "n3", "n4", "n5")]
     seen = view(*answers, n2="down")
-    assert keyview.dot_text(seen, (B, 4)) == "n2:4"
+    assert key_view.dot_text(seen, (B, 4)) == "n2:4"
     seen = view(*answers[:2], n2="down")
-    assert keyview.dot_text(seen, (B, 4)) == "?bbbb:4"
+    assert key_view.dot_text(seen, (B, 4)) == "?bbbb:4"
 
 
 def test_put_with_two_dots_is_one_value_superseded_with_its_first_dot() -> None:
     twice = obj(entry(A, 1, value(1, "p1")), entry(B, 1, value(1, "p1")))
     seen = view(*(answer(name, twice) for name in ("n1", "n2", "n3")))
-    assert keyview.headline(seen) == "1 value; all 3 replicas agree"
+    assert key_view.headline(seen) == "1 value; all 3 replicas agree"
     assert seen.values[0].dots == [(A, 1), (B, 1)]
     # The second dot is still listed somewhere; the first was superseded.
     after = obj(entry(A, 2, value(2, "p2")))
@@ -714,22 +714,22 @@ def test_explain_distinguishes_deleted_expired_and_never_written() -> None:
     dead = obj(entry(A, 2, value(2, "p2", tombstone=True)))
     three = ("n1", "n2", "n3")
     seen = view(*(answer(name, dead) for name in three))
-    assert keyview.headline(seen) == "deleted; all 3 replicas agree"
+    assert key_view.headline(seen) == "deleted; all 3 replicas agree"
     assert seen.siblings == []
     old = obj(entry(A, 2, value(2, "p2", expires_ms=NOW_MS - 1)))
-    assert keyview.headline(view(*(answer(name, old) for name in three))).startswith("expired;")
-    assert keyview.headline(view(*(answer(name) for name in three))).startswith("never written;")
-    assert keyview.headline(view(answer("n4"))).startswith("no replica responded")
+    assert key_view.headline(view(*(answer(name, old) for name in three))).startswith("expired;")
+    assert key_view.headline(view(*(answer(name) for name in three))).startswith("never written;")
+    assert key_view.headline(view(answer("n4"))).startswith("no replica responded")
 
 
 def test_explain_reports_a_corrupt_record_and_a_hint_held_by_a_replica() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(answer("n1", row), answer("n2", corrupt=True), answer("n3", row))
-    assert "n2 has quarantined a corrupt record" in keyview.headline(seen)
+    assert "n2 has quarantined a corrupt record" in key_view.headline(seen)
     owed = answer("n1", row, hint=hint("n2", None))
     seen = view(owed, answer("n3", row), n2="down")
     assert seen.hints[0].own
-    assert keyview.headline(seen) == "1 value; n2 did not respond; n1 holds a hint for it"
+    assert key_view.headline(seen) == "1 value; n2 did not respond; n1 holds a hint for it"
 
 
 # --- the health verdict, on canned responses ----------------------------------------------------

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.transport import Denied
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
-from dynamo.server.admin import Denied
 from tests.support.fakering import FakeRing
 from tests.support.troubled_ring import TWIN, Troubled, run_twice
 
@@ -22,7 +22,7 @@ Out = pytest.CaptureFixture[str]
 @pytest.fixture
 def ring(monkeypatch: pytest.MonkeyPatch) -> Troubled:
     ring = Troubled()
-    monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: ring)
+    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: ring)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
@@ -176,7 +176,7 @@ def test_node_names_sort_naturally(
     monkeypatch: pytest.MonkeyPatch, ring: Troubled, capsys: Out
 ) -> None:
     many = FakeRing({f"n{number}": "" for number in range(1, 12)})
-    monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: many)
+    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: many)
     names = [node["name"] for node in told(capsys, "status")["nodes"]]
     assert names == [f"n{number}" for number in range(1, 12)]
 

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.health import checks
+from dynamo.admin.health.checks import CHECKS
+from dynamo.admin.health.findings import Facts, Finding
+from dynamo.admin.health.verdict import verdict
+from dynamo.admin.membership import Membership
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Ring
-from dynamo.cli.common.survey import Survey
 from dynamo.cli.main import main
-from dynamo.cli.watch import checks
-from dynamo.cli.watch.checks import CHECKS
-from dynamo.cli.watch.findings import Facts, Finding
-from dynamo.cli.watch.membership import Membership
-from dynamo.cli.watch.verdict import verdict
 from dynamo.embedded.ring import Ring as Local
 from dynamo.embedded.ring import local
 from dynamo.server.config import Address

@@ -15,19 +15,19 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.health.findings import Facts
+from dynamo.admin.health.link_checks import speed
+from dynamo.admin.health.node_checks import links, nodes
+from dynamo.admin.membership import Membership
+from dynamo.admin.survey import Survey
+from dynamo.admin.transport import Admin
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Ring
-from dynamo.cli.common.survey import Survey
 from dynamo.cli.main import main
-from dynamo.cli.watch.findings import Facts
-from dynamo.cli.watch.linkchecks import speed
-from dynamo.cli.watch.membership import Membership
-from dynamo.cli.watch.nodechecks import links, nodes
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import ANSWERS, PACE_MS, PROBES, RESENT_MS, Links
 from dynamo.embedded.ring import local
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from dynamo.server.figures import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
@@ -346,7 +346,7 @@ Show = Callable[..., tuple[Measured, Callable[..., str]]]
 def show(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Show:
     def made(*names: str) -> tuple[Measured, Callable[..., str]]:
         ring = Measured([*names])
-        monkeypatch.setattr("dynamo.server.admin.Admin", lambda key=None: ring)
+        monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: ring)
         monkeypatch.delenv("DYNAMO_URL", raising=False)
         monkeypatch.setenv("COLUMNS", "80")
         monkeypatch.setattr(sys, "stdin", io.StringIO(""))

@@ -13,7 +13,8 @@ from itertools import count
 import pytest
 
 import dynamo
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from tests.support.commands import run_json, run_text
 
 AWKWARD = [

@@ -23,6 +23,7 @@ import pytest
 import zmq
 
 import dynamo
+from dynamo.admin.transport import Admin
 from dynamo.cli.main import main
 from dynamo.client.drivers import wires
 from dynamo.client.protocol.engine import Engine
@@ -30,7 +31,6 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import Member
 from dynamo.net import resolver as names
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from dynamo.server.loop import Server
 from dynamo.server.peers import Peers

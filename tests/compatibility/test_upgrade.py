@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.admin.transport import Admin
 from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from tests.support import ROOT, release1
 from tests.support.release1 import FIRST_RELEASE

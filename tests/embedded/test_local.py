@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.admin.transport import Admin
 from dynamo.client.calls.converged import Verdict, unpack_owners
 from dynamo.core.base import messages as m
 from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from tests.support.client_fakes import FakeRing, failed
 

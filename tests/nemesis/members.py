@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+from dynamo.admin.ring_change import ChangeFailed
 from dynamo.client.errors import DynamoError
-from dynamo.embedded.ringchange import ChangeFailed
 
 from .faults import Fault, Impossible, await_equal
 from .history import Loss, now_us

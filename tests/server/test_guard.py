@@ -20,6 +20,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import dynamo
+from dynamo.admin.transport import Admin, Denied
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
@@ -30,7 +31,6 @@ from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.ring import full_key
 from dynamo.net.key_files import ClientKey, KeyPair, read_client_key
 from dynamo.server import loop
-from dynamo.server.admin import Admin, Denied
 from dynamo.server.config import Address, load
 from dynamo.server.guard import serve
 from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key

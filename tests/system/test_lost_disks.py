@@ -27,9 +27,9 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.admin.transport import Admin
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring, local
-from dynamo.server.admin import Admin
 from dynamo.storage import rocks, runs
 from dynamo.storage.directory import open_database
 

@@ -20,14 +20,14 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.admin.ring_change import ChangeFailed, hashes
+from dynamo.admin.transport import REQ
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.planner import Quota
 from dynamo.core.cluster.ring import arc_of, full_key
 from dynamo.demo import records
 from dynamo.embedded.ring import Ring, local
-from dynamo.embedded.ringchange import ChangeFailed, hashes
-from dynamo.server.admin import REQ
 from tests.support.optimum import least_moves, moved
 from tests.support.ringload import Load, false_siblings, shown
 

@@ -7,10 +7,11 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.usage import bucket_usage
+from dynamo.cli.common import show
 from dynamo.cli.common.changing import YES, change, confirm, contact
 from dynamo.cli.common.shared import DURATION, GROUP, UNITS_S, Level, Shell, command, group
-from dynamo.cli.common.usage import bucket_usage
 from dynamo.client.calls.clearing import RATE
 from dynamo.core.base import reports
 

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dynamo.admin import suggest
 from dynamo.cli.bulk.listing import Listing
-from dynamo.cli.common import exits, show, suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 
 if TYPE_CHECKING:

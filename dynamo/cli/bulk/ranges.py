@@ -6,8 +6,9 @@ from itertools import islice
 
 import click
 
+from dynamo.admin import suggest
 from dynamo.cli.bulk.listing import Listing
-from dynamo.cli.common import key_types, show, suggest
+from dynamo.cli.common import key_types, show
 from dynamo.cli.common.shared import BUCKET, Level, Shell, command
 from dynamo.client.api.raw import lenient
 from dynamo.core.base.sort_keys import SortKey

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from dynamo.cli.common import show, usage
+from dynamo.admin import usage
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.core.admin.usage import TOP_MAX
 from dynamo.core.base import groups, sort_keys

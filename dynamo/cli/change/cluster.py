@@ -11,7 +11,8 @@ from typing import Any, cast
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import (
     DRY_RUN,
     YES,

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from dynamo.cli.common import show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import STATE_STYLES
+from dynamo.cli.common import show
 from dynamo.cli.common.changing import print_staged
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import STATE_STYLES
 from dynamo.core.base import reports
 
 FATES = {

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from dynamo.admin.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import STATE_STYLES, Survey, survey
 
 
 def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:

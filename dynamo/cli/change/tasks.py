@@ -8,7 +8,8 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import DRY_RUN, Contact, change, contact
 from dynamo.cli.common.shared import Shell, command
 from dynamo.core.base import reports

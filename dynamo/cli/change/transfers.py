@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from dynamo.cli.common import show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.membership import Membership, membership
+from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
-from dynamo.cli.watch.membership import Membership, membership
 from dynamo.core.base import reports
 
 PHASES = ("stable", "copying", "switched", "done")

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import FIRST_ROUND_S
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import FIRST_ROUND_S
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from dynamo.client.options import DEFAULT_PORT
 from dynamo.core.base import messages as m
 
 if TYPE_CHECKING:
-    from dynamo.server.admin import Admin
+    from dynamo.admin.transport import Admin
     from dynamo.server.config import Address
 
 HOST = "127.0.0.1"

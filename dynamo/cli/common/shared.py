@@ -22,17 +22,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import click
 
-from dynamo.cli.common import key_types, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import key_types, show
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
+    from dynamo.admin.transport import Admin, Pin
     from dynamo.cli.common.progress import Progress
     from dynamo.client.api.blocking import Bucket, Client
     from dynamo.client.errors import ConnectionFailed
     from dynamo.client.options import Options
     from dynamo.client.protocol.other_rings import RingId
     from dynamo.core.base.messages import RingIs
-    from dynamo.server.admin import Admin, Pin
     from dynamo.server.config import Address
 
 # The default timeout for node queries.
@@ -154,8 +155,8 @@ class Shell:
     def admin(self) -> Admin:
         """The client for administrative requests to individual nodes."""
         if self._admin is None:
+            from dynamo.admin.transport import Admin, Pin
             from dynamo.client.drivers.wires import read_key
-            from dynamo.server.admin import Admin, Pin
 
             self._admin = Admin(read_key(self.options().key))
             self._admin.pin = self._pin = Pin(_wrong_ring)

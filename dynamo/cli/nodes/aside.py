@@ -15,10 +15,11 @@ from typing import NamedTuple
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import Survey, survey
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import Survey, survey
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import storage_key
 from dynamo.server.config import Address

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import survey
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import survey
 from dynamo.cli.nodes.node import CONFIG
 from dynamo.core.base import reports
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import Survey, survey
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Survey, survey
 from dynamo.core.base import reports
 
 WAIT_S, POLL_S, SAY_EVERY_S = 60.0, 0.1, 3.0

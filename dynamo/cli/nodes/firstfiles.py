@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes.firstkeys import SECRET, found_keys, join_keys, key_line

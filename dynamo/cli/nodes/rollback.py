@@ -9,6 +9,7 @@ from itertools import islice
 
 import click
 
+from dynamo.admin import suggest
 from dynamo.cli.bulk import records
 from dynamo.cli.bulk.importing import CALL_S, CALL_TRIES
 from dynamo.cli.bulk.reverting import (
@@ -22,7 +23,7 @@ from dynamo.cli.bulk.reverting import (
     Selection,
 )
 from dynamo.cli.bulk.scratch import scratch_database
-from dynamo.cli.common import exits, show, suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.file_options import MAX_RECORD_MB
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command

@@ -15,9 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.survey import Survey, survey
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Survey, survey
 
 if TYPE_CHECKING:
     from dynamo.server.config import Address, Settings

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.simshared import LIMIT, PLANT, PROFILE, Live, Profile, commit
 from dynamo.core.base import groups

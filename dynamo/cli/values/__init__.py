@@ -1,4 +1,4 @@
 """Single-key commands: `dynamo get`, `put`, `delete`, `siblings`, `resolve` and `explain`.
 
-Start with `reading` and `writing`. `explain` queries every node; `keyview` merges the replies.
+Start with `reading` and `writing`. `explain` queries every node; `key_view` merges the replies.
 """

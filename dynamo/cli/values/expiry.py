@@ -6,7 +6,8 @@ import math
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, DURATION, GROUP, KEY, Shell, command
 from dynamo.client.errors import ConflictError, KeyMissing
 from dynamo.core.base.sort_keys import SortKey

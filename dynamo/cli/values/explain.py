@@ -1,6 +1,6 @@
 """`dynamo explain KEY`: show each replica's version of a key and why they differ.
 
-This module queries the nodes and renders the result that `keyview` computes.
+This module queries the nodes and renders the result that `key_view` computes.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from dynamo.admin import key_view, suggest
+from dynamo.admin.key_view import Hint, Holding, KeyView, Tombstone, Value
+from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.bulk import buckets
-from dynamo.cli.common import exits, show, suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
-from dynamo.cli.common.survey import STATE_STYLES, Survey, ask_those, survey
-from dynamo.cli.values import keyview
-from dynamo.cli.values.keyview import Hint, Holding, KeyView, Tombstone, Value
 from dynamo.cli.watch.ring import full_key, place
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
@@ -59,7 +59,7 @@ def inspect(shell: Shell, found: Survey, full: bytes) -> KeyView:
             "no node returned details for this key; the nodes may be running an older version"
         )
     peers = {name: answer["peers"] for name, answer in found.answers.items()}
-    return keyview.view_of(answers, found.states(), peers, int(time.time() * 1000))
+    return key_view.view_of(answers, found.states(), peers, int(time.time() * 1000))
 
 
 # --- JSON output ----------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any
     """Everything that the screen shows."""
     return {
         "key": show.key_json(key),
-        "headline": keyview.headline(view),
+        "headline": key_view.headline(view),
         **where,
         "values": [_value_json(view, value) for value in view.values],
         "nodes": [_holding_json(view, holding) for holding in view.holdings],
@@ -77,7 +77,7 @@ def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any
             {"held_by": hint.held_by, "for": hint.home, "since_ms": hint.since_ms}
             for hint in view.hints
         ],
-        "reason": keyview.reason(view) or None,
+        "reason": key_view.reason(view) or None,
         "tombstone": _tombstone_json(view),
         "equal_ms": view.equal_ms,
         "bucket": None if view.bucket is None else buckets.as_json(view.bucket),
@@ -134,7 +134,7 @@ def draw(
     calm = all(holding.current for holding in view.holdings if holding.is_owner)
     style = "bold green" if calm and len(view.values) < 2 else "bold yellow"
     shell.print(show.text((show.entry_text(shell.group, key), "bold")))
-    shell.print(show.text((keyview.headline(view), style)))
+    shell.print(show.text((key_view.headline(view), style)))
     shell.print(
         show.text(
             (f"hash {where['hash'][:4]}…{where['hash'][-2:]} → ", "dim"),
@@ -200,9 +200,9 @@ def _holds(view: KeyView, holding: Holding) -> Any:
         return "–"
     parts: list[str | tuple[str, str]] = []
     if holding.has:
-        parts.append((keyview.numbers(holding.has), "green"))
+        parts.append((key_view.numbers(holding.has), "green"))
     if holding.lacks and (holding.is_owner or holding.clock):
-        lacking = keyview.numbers(holding.lacks)
+        lacking = key_view.numbers(holding.lacks)
         parts.append((f"{', ' if parts else ''}not {lacking}", "yellow"))
     if holding.superseded:
         old = show.plural(holding.superseded, "old value")
@@ -217,7 +217,7 @@ def _clock(view: KeyView, holding: Holding) -> str:
         holding.clock.items(),
         key=lambda dot: (latest.index(dot[0]) if dot[0] in latest else len(latest), dot),
     )
-    shown = [keyview.dot_text(view, dot) for dot in ordered[:CLOCK_DOTS_MAX]]
+    shown = [key_view.dot_text(view, dot) for dot in ordered[:CLOCK_DOTS_MAX]]
     more = [f"+{len(ordered) - CLOCK_DOTS_MAX}"] if len(ordered) > CLOCK_DOTS_MAX else []
     return " ".join([*shown, *more]) or "–"
 
@@ -227,7 +227,7 @@ def _values(view: KeyView) -> Any:
     now = time.time()
     ends = any(value.expires_ms for value in view.values)
     for value in view.values:
-        dots = " = ".join(keyview.dot_text(view, dot) for dot in value.dots)
+        dots = " = ".join(key_view.dot_text(view, dot) for dot in value.dots)
         when = value.stamp_ms / 1000
         rows.append(
             (
@@ -281,7 +281,7 @@ def notes(view: KeyView, sides: list[list[str]]) -> list[str]:
         paragraphs.append(
             f"Anti-entropy last found all replicas of this partition in sync {ago} ago."
         )
-    if why := keyview.reason(view):
+    if why := key_view.reason(view):
         paragraphs += ["", why] if paragraphs else [why]
     return paragraphs
 

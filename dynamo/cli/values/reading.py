@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Level, Shell, command
 from dynamo.core.base.sort_keys import SortKey
 

@@ -6,12 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
+from dynamo.admin.health.checks import CHECKS, findings
+from dynamo.admin.health.findings import Facts, Finding
+from dynamo.admin.health.verdict import ask, further
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.watch.checks import CHECKS, findings
-from dynamo.cli.watch.findings import Facts, Finding
-from dynamo.cli.watch.verdict import ask, further
 from dynamo.core.base import reports
 
 SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
@@ -68,7 +68,7 @@ def all_facts(shell: Shell) -> Facts:
 
 def _large_groups(shell: Shell, found: Survey) -> dict[str, reports.LargeGroups]:
     """Ask for oversized groups, with their names if the access key may read data."""
-    from dynamo.server.admin import Denied
+    from dynamo.admin.transport import Denied
 
     replies = further(shell, found, reports.LARGE_GROUPS)
     if any(reply["groups"] for reply in replies.values()):

@@ -6,11 +6,11 @@ import time
 
 import click
 
+from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, Facts
+from dynamo.admin.health.verdict import STYLES, Verdict, ask, verdict
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.cli.watch.findings import CHANGING, HEALTHY, RECOVERING, Facts
 from dynamo.cli.watch.status import as_json, print_verdict
-from dynamo.cli.watch.verdict import STYLES, Verdict, ask, verdict
 
 POLL_S, WATCH_S = 0.25, 1.0
 SAY_EVERY_S = 5.0

@@ -8,14 +8,15 @@ from typing import Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.health.findings import Facts, Finding
+from dynamo.admin.health.link_checks import LOST, SLOW_MS, TIMES, UNANSWERED_MIN, speed, way
+from dynamo.admin.health.node_checks import links as cuts
+from dynamo.admin.health.node_checks import who
+from dynamo.admin.membership import Membership
+from dynamo.admin.survey import Survey, survey
+from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import Survey, survey
-from dynamo.cli.watch.findings import Facts, Finding
-from dynamo.cli.watch.linkchecks import LOST, SLOW_MS, TIMES, UNANSWERED_MIN, speed, way
-from dynamo.cli.watch.membership import Membership
-from dynamo.cli.watch.nodechecks import links as cuts
-from dynamo.cli.watch.nodechecks import who
 
 NODES_MAX = 20  # larger rings show only the outliers
 NAME_CHARS = 24

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo.cli.common import exits, show, suggest
-from dynamo.cli.common.shared import BUCKET, Shell, command
-from dynamo.cli.common.survey import (
+from dynamo.admin import suggest
+from dynamo.admin.survey import (
     ACCEPT,
     Answers,
     Survey,
@@ -19,6 +18,8 @@ from dynamo.cli.common.survey import (
     keys_lost,
     survey,
 )
+from dynamo.cli.common import exits, show
+from dynamo.cli.common.shared import BUCKET, Shell, command
 from dynamo.client.protocol.outcomes import shown_group, shown_key
 from dynamo.core.base import groups, reports
 

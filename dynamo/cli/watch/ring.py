@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
+from dynamo.admin.membership import Membership, membership
+from dynamo.admin.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import BUCKET, GROUP, Ring, Shell, command
-from dynamo.cli.common.survey import STATE_STYLES, Survey, survey
 from dynamo.cli.watch import ringpicture
-from dynamo.cli.watch.membership import Membership, membership
 from dynamo.core.base import groups
 from dynamo.core.base.sort_keys import SortKey
 

@@ -11,10 +11,11 @@ import sys
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from dynamo.cli.common import show, suggest
+from dynamo.admin import suggest
+from dynamo.admin.membership import Membership
+from dynamo.admin.survey import STATE_STYLES, Survey
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Ring, Shell
-from dynamo.cli.common.survey import STATE_STYLES, Survey
-from dynamo.cli.watch.membership import Membership
 
 SIGNS = "123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 # Bright enough for black signs on them, and apart from each other also with red-green blindness.

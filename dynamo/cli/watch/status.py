@@ -7,10 +7,13 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from dynamo.cli.common import show, suggest
-from dynamo.cli.common.changing import words
-from dynamo.cli.common.shared import Shell, command
-from dynamo.cli.common.survey import (
+from dynamo.admin import suggest
+from dynamo.admin.health.findings import HEALTHY
+from dynamo.admin.health.node_checks import settings
+from dynamo.admin.health.verdict import STYLES, Verdict, ask, verdict
+from dynamo.admin.membership import Membership
+from dynamo.admin.membership import as_json as membership_json
+from dynamo.admin.survey import (
     BEGAN_EMPTY,
     STATE_STYLES,
     UNMOUNTED,
@@ -19,11 +22,9 @@ from dynamo.cli.common.survey import (
     runs,
     survey,
 )
-from dynamo.cli.watch.findings import HEALTHY
-from dynamo.cli.watch.membership import Membership
-from dynamo.cli.watch.membership import as_json as membership_json
-from dynamo.cli.watch.nodechecks import settings
-from dynamo.cli.watch.verdict import STYLES, Verdict, ask, verdict
+from dynamo.cli.common import show
+from dynamo.cli.common.changing import words
+from dynamo.cli.common.shared import Shell, command
 from dynamo.core.base import reports
 
 

@@ -2,8 +2,8 @@
 
 `failure_detector` finds silent peers. These statistics reveal degraded ones that still respond,
 such as a machine that stalls repeatedly or a slow or lossy network. They are reported to
-operators (see `cli/watch/linkchecks`) and do not affect routing. Timeouts are extended by a distant
-peer's lowest recent round trip; a median would also extend them for an overloaded peer.
+operators (see `admin/health/link_checks`) and do not affect routing. Timeouts are extended by a
+distant peer's lowest recent round trip; a median would also extend them for an overloaded peer.
 
     round trip   the median and minimum of the last `ANSWERS` responses, and the all-time minimum. A
                  busy or throttled node is sometimes fast and a slow link never is. A link that has

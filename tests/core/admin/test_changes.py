@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.transport import Admin
 from dynamo.core.admin.changes import ROUNDS, ROUNDS_STAGED, Changes
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.base import messages as m
@@ -26,7 +27,6 @@ from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.rows.trees import Trees
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import Hand

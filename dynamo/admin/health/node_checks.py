@@ -6,13 +6,8 @@ from collections.abc import Iterator
 from itertools import combinations
 from typing import Any
 
-from dynamo.cli.common import show, suggest
-from dynamo.cli.common.survey import (
-    BEGAN_EMPTY,
-    UNMOUNTED,
-    Survey,
-)
-from dynamo.cli.watch.findings import (
+from dynamo.admin import suggest
+from dynamo.admin.health.findings import (
     CHANGING,
     CRITICAL,
     DEGRADED,
@@ -22,8 +17,14 @@ from dynamo.cli.watch.findings import (
     Facts,
     Finding,
 )
-from dynamo.cli.watch.linkchecks import one_way
-from dynamo.cli.watch.membership import GONE
+from dynamo.admin.health.link_checks import one_way
+from dynamo.admin.membership import GONE
+from dynamo.admin.survey import (
+    BEGAN_EMPTY,
+    UNMOUNTED,
+    Survey,
+)
+from dynamo.cli.common import show
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.

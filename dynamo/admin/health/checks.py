@@ -16,25 +16,18 @@ from collections.abc import Callable, Iterator, Sized
 from operator import itemgetter
 from typing import NamedTuple
 
-from dynamo.cli.common import show, suggest
-from dynamo.cli.common.survey import (
-    ACCEPT,
-    Answers,
-    gone_keys,
-    kept_aside,
-    keys_lost,
-)
-from dynamo.cli.watch.deploychecks import bootstrap, ignored_settings
-from dynamo.cli.watch.deploychecks import zones as zone_placement
-from dynamo.cli.watch.findings import (
+from dynamo.admin import suggest
+from dynamo.admin.health.deployment_checks import bootstrap, ignored_settings
+from dynamo.admin.health.deployment_checks import zones as zone_placement
+from dynamo.admin.health.findings import (
     DEGRADED,
     RECOVERING,
     WAIT,
     Facts,
     Finding,
 )
-from dynamo.cli.watch.linkchecks import speed
-from dynamo.cli.watch.nodechecks import (
+from dynamo.admin.health.link_checks import speed
+from dynamo.admin.health.node_checks import (
     changes,
     clocks,
     directories,
@@ -47,6 +40,14 @@ from dynamo.cli.watch.nodechecks import (
     settings,
     versions,
 )
+from dynamo.admin.survey import (
+    ACCEPT,
+    Answers,
+    gone_keys,
+    kept_aside,
+    keys_lost,
+)
+from dynamo.cli.common import show
 from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
 
 DISK_FREE_MIN = 0.1

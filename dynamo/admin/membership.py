@@ -8,9 +8,9 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any
 
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Survey
 from dynamo.core.base import reports
 
 COPYING, SWITCHED = 1, 2  # phases of an arc on its way (see `dynamo.core.cluster.ring`)

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from dynamo.cli.common import show, suggest
+from dynamo.admin import suggest
+from dynamo.cli.common import show
 from dynamo.cli.common.shared import Ring, Shell
 from dynamo.core.base import reports
 from dynamo.core.version import FIRST_VERSION

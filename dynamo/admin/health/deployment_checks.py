@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dynamo.cli.common import show, suggest
-from dynamo.cli.watch.findings import CRITICAL, DEGRADED, Facts, Finding
+from dynamo.admin import suggest
+from dynamo.admin.health.findings import CRITICAL, DEGRADED, Facts, Finding
+from dynamo.cli.common import show
 
 SEEDS_SHOWN = 3
 

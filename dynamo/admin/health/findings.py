@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from dynamo.admin.membership import Membership
+from dynamo.admin.survey import Survey
 from dynamo.cli.common import show
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.watch.membership import Membership
 from dynamo.core.base import reports
 
 HEALTHY, CHANGING, RECOVERING = "healthy", "changing", "recovering"

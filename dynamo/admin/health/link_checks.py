@@ -19,9 +19,9 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from statistics import fmean, median_low
 
-from dynamo.cli.common import suggest
-from dynamo.cli.common.survey import Survey
-from dynamo.cli.watch.findings import DEGRADED, Facts, Finding
+from dynamo.admin import suggest
+from dynamo.admin.health.findings import DEGRADED, Facts, Finding
+from dynamo.admin.survey import Survey
 from dynamo.core.base import reports
 
 TIMES = 5

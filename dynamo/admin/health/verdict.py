@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo.cli.common.shared import Shell
-from dynamo.cli.common.survey import Survey, ask_those, survey
-from dynamo.cli.watch.checks import findings
-from dynamo.cli.watch.findings import (
+from dynamo.admin.health.checks import findings
+from dynamo.admin.health.findings import (
     CHANGING,
     CRITICAL,
     DEGRADED,
@@ -21,8 +19,10 @@ from dynamo.cli.watch.findings import (
     Facts,
     Finding,
 )
-from dynamo.cli.watch.membership import membership
-from dynamo.cli.watch.nodechecks import absence, who, why_away
+from dynamo.admin.health.node_checks import absence, who, why_away
+from dynamo.admin.membership import membership
+from dynamo.admin.survey import Survey, ask_those, survey
+from dynamo.cli.common.shared import Shell
 from dynamo.core.base import reports
 
 KNOCK_S = 0.5  # TCP probe timeout for a node that did not respond

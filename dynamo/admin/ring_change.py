@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from dynamo.admin.transport import Admin
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
-from dynamo.server.admin import Admin
 from dynamo.server.config import Address
 
 ROUND_S = 1.0  # timeout of one round of status requests
