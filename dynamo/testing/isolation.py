@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dynamo.cli.bulk.reverting import Rollback, Saved, Selection
-from dynamo.cli.bulk.scratch import scratch_database
+from dynamo.bulk.rollback import Rollback, Saved, Selection
+from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.blocking import Client
 from dynamo.client.api.raw import Held, Raw
 from dynamo.client.calls.buckets import Properties

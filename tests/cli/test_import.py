@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 import dynamo
-from dynamo.cli.bulk import importing
+from dynamo.bulk import importing
 from dynamo.cli.common import exits
 from tests.support.commands import run_json, run_text
 

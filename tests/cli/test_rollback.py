@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo.cli.bulk.reverting import Rollback, Saved, Selection
-from dynamo.cli.bulk.scratch import scratch_database
+from dynamo.bulk.rollback import Rollback, Saved, Selection
+from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits
 from dynamo.client.api.raw import Held, Raw
 from dynamo.testing import Ring as SimRing

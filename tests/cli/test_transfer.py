@@ -21,10 +21,10 @@ from hypothesis import strategies as st
 
 import dynamo
 from dynamo._compat.legacy import count_lines, numbered
-from dynamo.cli.bulk import exporting, importing
-from dynamo.cli.bulk.exporting import Counts, Subject, Target, pour
-from dynamo.cli.bulk.importing import Load, Stuck
-from dynamo.cli.bulk.records import BadLine, line_of, record_of
+from dynamo.bulk import exporting, importing
+from dynamo.bulk.exporting import Counts, Subject, Target, pour
+from dynamo.bulk.importing import Load, Stuck
+from dynamo.bulk.records import BadLine, line_of, record_of
 from dynamo.cli.common import exits
 from dynamo.cli.common.exits import Refused
 from dynamo.cli.main import main

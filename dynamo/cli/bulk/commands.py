@@ -183,7 +183,7 @@ def export(
     represent are wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
     Bucket properties are not exported.
     """
-    from dynamo.cli.bulk.exporting import Counts, Subject, Target
+    from dynamo.bulk.exporting import Counts, Subject, Target
     from dynamo.client.api.raw import Raw
 
     ring = shell.ring()
@@ -252,7 +252,7 @@ def _pour(
     what_is_left: str,
 ) -> Walk:
     """Write all lines. `what_is_left` is the command to suggest for a partial export."""
-    from dynamo.cli.bulk.exporting import STALL_S, pour
+    from dynamo.bulk.exporting import STALL_S, pour
     from dynamo.client.api.raw import Raw
     from dynamo.client.errors import DynamoError, ScanUnavailable
 

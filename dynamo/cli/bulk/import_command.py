@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.bulk import importing, records
-from dynamo.cli.bulk.importing import KEPT, THERE, WRITTEN, Load, Stuck
-from dynamo.cli.bulk.intake import Intake, Item, Place, Skips
-from dynamo.cli.bulk.mapping import FieldOptions, Mapper, field_list
-from dynamo.cli.bulk.scratch import scratch_database
+from dynamo.bulk import importing, records
+from dynamo.bulk.import_items import Intake, Item, Place, Skips
+from dynamo.bulk.importing import KEPT, THERE, WRITTEN, Load, Stuck
+from dynamo.bulk.mapping import FieldOptions, Mapper, field_list
+from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.file_options import file_options
 from dynamo.cli.common.progress import Progress

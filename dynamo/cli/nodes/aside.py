@@ -87,7 +87,7 @@ def _at(text: str) -> Address:
 
 
 def _print(shell: Shell, holders: list[Holder], partitions: int) -> int:
-    from dynamo.cli.bulk.records import line_of
+    from dynamo.bulk.records import line_of
 
     rows = heapq.merge(*(_rows(shell, one, partitions) for one in holders), key=lambda it: it[0])
     keys = deletes = 0

@@ -10,9 +10,9 @@ from itertools import islice
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.bulk import records
-from dynamo.cli.bulk.importing import CALL_S, CALL_TRIES
-from dynamo.cli.bulk.reverting import (
+from dynamo.bulk import records
+from dynamo.bulk.importing import CALL_S, CALL_TRIES
+from dynamo.bulk.rollback import (
     CREATE,
     EXPIRE,
     EXPIRY_SLACK_MS,
@@ -22,12 +22,12 @@ from dynamo.cli.bulk.reverting import (
     Rollback,
     Selection,
 )
-from dynamo.cli.bulk.scratch import scratch_database
+from dynamo.bulk.rollback_source import Source
+from dynamo.bulk.scratch import scratch_database
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.file_options import MAX_RECORD_MB
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
-from dynamo.cli.nodes.rollback_source import Source
 from dynamo.client.api.raw import Raw
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.sort_keys import SortKey

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import msgspec
 
-from dynamo.cli.bulk.records import key_field, key_label, line_of
+from dynamo.bulk.records import key_field, key_label, line_of
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.exits import Refused
 from dynamo.cli.common.shared import Shell, command

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dynamo.cli.bulk.records import record_of
+from dynamo.bulk.records import record_of
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.encoding.codec import AUTO

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from dynamo.cli.bulk import records
-from dynamo.cli.bulk.crdt_states import content
-from dynamo.cli.bulk.reverting import Advance, Saved, Selection
+from dynamo.bulk import records
+from dynamo.bulk.crdt_states import content
+from dynamo.bulk.rollback import Advance, Saved, Selection
 from dynamo.cli.common import show
 from dynamo.cli.common.exits import Refused
 from dynamo.cli.nodes import salvage

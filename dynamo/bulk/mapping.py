@@ -11,8 +11,8 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-from dynamo.cli.bulk import records
-from dynamo.cli.bulk.records import BadLine, Record
+from dynamo.bulk import records
+from dynamo.bulk.records import BadLine, Record
 from dynamo.cli.common import show
 from dynamo.core.base import groups
 from dynamo.core.cluster.ring import full_key

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo.cli.bulk.crdt_states import content, is_state, reissued
-from dynamo.cli.bulk.importing import PATIENCE_S, PAUSE_S
+from dynamo.bulk.crdt_states import content, is_state, reissued
+from dynamo.bulk.importing import PATIENCE_S, PAUSE_S
 from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied, DynamoError, WrongType

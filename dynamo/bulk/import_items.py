@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from dynamo.cli.bulk.mapping import Mapper
-from dynamo.cli.bulk.records import BadLine, Record, key_label
+from dynamo.bulk.mapping import Mapper
+from dynamo.bulk.records import BadLine, Record, key_label
 from dynamo.datafiles import Row
 
 LINES_NAMED = 5  # line numbers reported per reason

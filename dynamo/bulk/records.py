@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from dynamo.cli.bulk.crdt_states import is_state
+from dynamo.bulk.crdt_states import is_state
 from dynamo.cli.common import show
 from dynamo.client.api.raw import Stored
 from dynamo.client.calls.answers import Identical

@@ -23,9 +23,9 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 
-from dynamo.cli.bulk.crdt_states import content, is_absorbed, is_state
-from dynamo.cli.bulk.intake import Item, Place, Skips
-from dynamo.cli.bulk.records import EXPIRED, BadLine, Record, record_of
+from dynamo.bulk.crdt_states import content, is_absorbed, is_state
+from dynamo.bulk.import_items import Item, Place, Skips
+from dynamo.bulk.records import EXPIRED, BadLine, Record, record_of
 from dynamo.client.api.raw import Held, Raw, Stored
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import (
