@@ -68,7 +68,7 @@ __all__ = [
 
 # Public aliases of names in the test kit, which is built on top of this package because it needs
 # threads and the environment. The simulator itself never uses them.
-_ALIASES = {"Ring": "dynamo.testing.simring", "seeds": "dynamo.testing.seeding"}
+_ALIASES = {"Ring": "dynamo.sim.harness.ring", "seeds": "dynamo.sim.harness.seeding"}
 
 
 def __getattr__(name: str) -> Any:

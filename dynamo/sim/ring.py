@@ -1,7 +1,7 @@
 """The nodes and faults of a simulated ring for application tests.
 
 `dynamo.sim.Ring` adds blocking and asyncio clients to `Stage`. They need threads and codecs, which
-the simulator must not use, so they are in `dynamo.testing.simring`.
+the simulator must not use, so they are in `dynamo.sim.harness.ring`.
 
 The methods match those of `dynamo.local`, so a test can run on either. Virtual time passes only
 while a call is waiting, or in `advance`.

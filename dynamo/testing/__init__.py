@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 from dynamo import sources
 
 if TYPE_CHECKING:
+    from dynamo.sim.harness.ring import Ring
+    from dynamo.sim.harness.seeding import seeds
     from dynamo.testing.fake import Call, FakeAsyncClient, FakeClient
     from dynamo.testing.laws import check_merge
-    from dynamo.testing.seeding import seeds
-    from dynamo.testing.simring import Ring
 
 sources.prefer()  # a test may import the client before it uses a simulated ring
 
@@ -32,9 +32,9 @@ _HOMES = {
     "Call": "dynamo.testing.fake",
     "FakeAsyncClient": "dynamo.testing.fake",
     "FakeClient": "dynamo.testing.fake",
-    "Ring": "dynamo.testing.simring",
+    "Ring": "dynamo.sim.harness.ring",
     "check_merge": "dynamo.testing.laws",
-    "seeds": "dynamo.testing.seeding",
+    "seeds": "dynamo.sim.harness.seeding",
 }
 
 

@@ -18,6 +18,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, TypeVar, cast, overload
 
+from dynamo.client.api.virtual import (
+    VirtualAsyncBucket,
+    VirtualAsyncClient,
+    VirtualBucket,
+    VirtualClient,
+)
 from dynamo.client.calls.operations import Operations
 from dynamo.client.calls.view import Key
 from dynamo.client.encoding.codec import Codec, Coder
@@ -27,12 +33,6 @@ from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_co
 from dynamo.client.protocol.op import Op
 from dynamo.testing.fakedriver import Call, FakeDriver, Rule
 from dynamo.testing.fakewaits import Alarm
-from dynamo.testing.virtual import (
-    VirtualAsyncBucket,
-    VirtualAsyncClient,
-    VirtualBucket,
-    VirtualClient,
-)
 
 T = TypeVar("T")
 D = TypeVar("D")

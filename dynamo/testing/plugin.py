@@ -27,10 +27,11 @@ import pytest
 if TYPE_CHECKING:
     from dynamo.client.api.blocking import Client
     from dynamo.embedded.ring import Ring as LocalRing
+    from dynamo.sim.harness.ring import Ring as SimRing
     from dynamo.testing.fake import FakeClient
-    from dynamo.testing.simring import Ring as SimRing
 
-# Duplicated from `dynamo.testing.seeding`, because importing that would load the client's errors.
+# Duplicated from `dynamo.sim.harness.seeding`, because importing that would load the client's
+# errors.
 VARIABLE = "DYNAMO_SEED"
 _RING = pytest.StashKey[Any]()
 _BUCKETS = pytest.StashKey[int]()
@@ -86,7 +87,7 @@ def dynamo_fake() -> FakeClient:
 @pytest.fixture
 def dynamo_seed(request: pytest.FixtureRequest) -> int:
     """The seed of `dynamo_sim`. It is fixed for each test unless --dynamo-seed overrides it."""
-    from dynamo.testing.seeding import chosen
+    from dynamo.sim.harness.seeding import chosen
 
     one = chosen()
     return crc32(request.node.nodeid.encode()) if one is None else one
@@ -95,7 +96,7 @@ def dynamo_seed(request: pytest.FixtureRequest) -> int:
 @pytest.fixture
 def dynamo_sim(request: pytest.FixtureRequest, dynamo_seed: int) -> Iterator[SimRing]:
     """A simulated three-node ring with mild faults, configurable by the `dynamo_sim` marker."""
-    from dynamo.testing.simring import Ring
+    from dynamo.sim.harness.ring import Ring
 
     marker = request.node.get_closest_marker("dynamo_sim")
     options = {"faults": "mild", **(marker.kwargs if marker is not None else {})}

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 import dynamo
+from dynamo.sim.harness.ring import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
-from dynamo.testing.simring import Ring
 
 MINUTE = timedelta(minutes=1)
 RACERS, ROUNDS = 16, 20

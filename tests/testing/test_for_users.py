@@ -17,8 +17,8 @@ import pytest
 import dynamo
 import dynamo.embedded.ring
 import dynamo.sim
+from dynamo.sim.harness import scheduler
 from dynamo.sim.ring import PLANS
-from dynamo.testing import actors
 from tests.support.pages import DOCS, ROOT, blocks
 
 # The manual's example, verbatim; `test_the_manual_shows_this_example` checks that.
@@ -447,14 +447,14 @@ def test_function_blocked_on_a_lock_raises_stuck_turn(
 
     with dynamo.sim.Ring(seed=5) as ring:
         ring.run(holds)
-        monkeypatch.setattr(actors, "TURN_S_MAX", 1.0)
-        monkeypatch.setattr(actors, "JOIN_S", 0.2)
+        monkeypatch.setattr(scheduler, "TURN_S_MAX", 1.0)
+        monkeypatch.setattr(scheduler, "JOIN_S", 0.2)
 
         def waits_for_it(kv: dynamo.Client) -> None:
             lock.acquire(timeout=60)
 
         lock.acquire()
-        with pytest.raises(actors.StuckTurn, match=r"(?s)'waits_for_it' has not.*lock\.acquire"):
+        with pytest.raises(scheduler.StuckTurn, match=r"(?s)'waits_for_it' has not.*lock\.acquire"):
             ring.run(waits_for_it)
         lock.release()  # lets the abandoned thread end
 

@@ -12,7 +12,7 @@ from math import ceil
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from dynamo.testing.simring import Ring
+    from dynamo.sim.harness.ring import Ring
 
 NEVER_MS = 1 << 60
 

@@ -22,21 +22,21 @@ from statistics import median_low
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from dynamo.client.api.virtual import VirtualAsyncClient, VirtualClient
 from dynamo.client.calls.converged import Verdict
 from dynamo.client.deadlines import Clock
 from dynamo.client.errors import ClientClosed
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
 from dynamo.embedded.ring import _opinion
+from dynamo.sim.harness import failure_report, seeding
+from dynamo.sim.harness.scheduler import Cast
 from dynamo.sim.ring import Line, Stage
-from dynamo.testing import failure_report, seeding
-from dynamo.testing.actors import Cast
-from dynamo.testing.virtual import VirtualAsyncClient, VirtualClient
 
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
     from dynamo.client.api.blocking import Client
-    from dynamo.testing.virtualloop import VirtualLoop
+    from dynamo.sim.harness.event_loop import VirtualLoop
 
 STORY_LINES = 60
 
@@ -258,7 +258,7 @@ class Ring(Stage, Clock):
         Asyncio's gather, TaskGroup, timeout, sleep and queues all work. Threads and sockets do not,
         because nothing outside the ring can wake the loop.
         """
-        from dynamo.testing.virtualloop import run_all
+        from dynamo.sim.harness.event_loop import run_all
 
         self._check_open()
         if self._cast is not None or self.loop is not None:

@@ -21,7 +21,7 @@ from dynamo.sim.runs.story import tell
 from dynamo.sim.runs.wording import KNOWN, NAMES
 
 if TYPE_CHECKING:
-    from dynamo.testing.simring import Ring
+    from dynamo.sim.harness.ring import Ring
 
 HEAD = "dynamo: "
 TOLD = ("fault", "killed", "start", "wiped", "taken back")
