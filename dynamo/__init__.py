@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 
     from dynamo.client import merge as merge
     from dynamo.client.api.aio import AsyncBucket, AsyncClient, connect_async
+    from dynamo.client.api.batch import AsyncBatch, Batch
     from dynamo.client.api.blocking import Bucket, Client, connect
     from dynamo.client.api.range_iterators import AsyncRange, Range
     from dynamo.client.api.scan_iterators import AsyncScan, Scan
-    from dynamo.client.api.together import AsyncBatch, Batch
     from dynamo.client.api.watch_iterators import AsyncWatch, Watch
     from dynamo.client.calls.buckets import Properties
     from dynamo.client.calls.guarantees import Session
@@ -159,13 +159,13 @@ __all__ = [
 
 _MODULES = {
     "AUTO": "dynamo.client.causality.context",
-    "AsyncBatch": "dynamo.client.api.together",
+    "AsyncBatch": "dynamo.client.api.batch",
     "AsyncBucket": "dynamo.client.api.aio",
     "AsyncClient": "dynamo.client.api.aio",
     "AsyncRange": "dynamo.client.api.range_iterators",
     "AsyncScan": "dynamo.client.api.scan_iterators",
     "AsyncWatch": "dynamo.client.api.watch_iterators",
-    "Batch": "dynamo.client.api.together",
+    "Batch": "dynamo.client.api.batch",
     "Bucket": "dynamo.client.api.blocking",
     "Client": "dynamo.client.api.blocking",
     "Codec": "dynamo.client.encoding.codec",

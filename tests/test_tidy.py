@@ -477,11 +477,11 @@ def test_an_import_that_points_up_or_sideways_is_found(name: str, text: str) -> 
     ("below", "above"),
     [
         ("dynamo.core.rows.replica", "dynamo.core.coordinator.writes"),
-        ("dynamo.cli.common.show", "dynamo.cli.watch.status"),
+        ("dynamo.cli.common.show", "dynamo.cli.monitor.status"),
         ("dynamo.cli.common.show", "dynamo.cli.main"),
-        ("dynamo.client.protocol.engine", "dynamo.client.drivers.wires"),
+        ("dynamo.client.protocol.engine", "dynamo.client.drivers.sockets"),
         ("dynamo.client.errors", "dynamo.client.encoding.codec"),
-        ("dynamo.sim.promises.judge", "dynamo.sim.cluster.world"),
+        ("dynamo.sim.checkers.checker", "dynamo.sim.cluster.world"),
     ],
 )
 def test_a_package_that_imports_from_one_above_it_is_found(below: str, above: str) -> None:
@@ -494,7 +494,7 @@ def test_a_package_that_imports_from_one_above_it_is_found(below: str, above: st
 def test_only_in_the_core_a_type_from_above_counts() -> None:
     text = "if TYPE_CHECKING:\n    from dynamo.{} import X\nfrom typing import Any"
     world, writes = text.format("sim.cluster.world"), text.format("core.coordinator.writes")
-    assert upward_imports_in_rooms({"dynamo.sim.promises.judge": world}) == []
+    assert upward_imports_in_rooms({"dynamo.sim.checkers.checker": world}) == []
     assert upward_imports_in_rooms({"dynamo.core.rows.replica": writes})
 
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from bench.common.machine import ROOT
 from dynamo.client import errors
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.wires import Wires
+from dynamo.client.drivers.sockets import Wires
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m

@@ -17,7 +17,7 @@ from dynamo.bench.results import oplog
 from dynamo.bench.results.document import run_document
 from dynamo.bench.results.summary import Json, summarize
 from dynamo.bench.workloads.definition import Workload
-from dynamo.embedded.shape import KNOBS, LOCAL
+from dynamo.embedded.layout import KNOBS, LOCAL
 
 # Undoes the short timers and the small partition count that `dynamo.local` uses for tests.
 PRODUCTION: Json = {name: KNOBS[name] for name in LOCAL}

@@ -2,7 +2,7 @@
 
     change       changing the ring
     values       keys and values
-    watch        monitoring and repair
+    monitor      monitoring and repair
     nodes        node processes, configuration and data
     simulator    `dynamo sim`
     bulk         many keys
@@ -15,4 +15,4 @@ command. A command is imported when it is used.
 from __future__ import annotations
 
 # From the top to the bottom: each may import from those after it.
-PACKAGES = ("change", "values", "watch", "nodes", "simulator", "bulk", "common")
+PACKAGES = ("change", "values", "monitor", "nodes", "simulator", "bulk", "common")

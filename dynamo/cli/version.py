@@ -23,7 +23,7 @@ def version(shell: Shell) -> None:
     """
     from dynamo.core.base.frames import VERSION as PROTOCOL
     from dynamo.core.version import VERSION
-    from dynamo.server.figures import build
+    from dynamo.server.metrics import build
 
     found = {
         "version": VERSION,

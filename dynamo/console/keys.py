@@ -12,8 +12,8 @@ from dynamo.admin.key_view import Holding, KeyView, Value
 from dynamo.admin.survey import Survey
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
+from dynamo.cli.monitor.ring import full_key
 from dynamo.cli.values import explain
-from dynamo.cli.watch.ring import full_key
 from dynamo.client.api.blocking import connect
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.answers import answered

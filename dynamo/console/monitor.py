@@ -13,7 +13,7 @@ from dynamo.admin import suggest
 from dynamo.admin.survey import Survey
 from dynamo.cli.common.shared import Shell, sentence
 from dynamo.cli.group import foreseen
-from dynamo.cli.watch.doctor import all_facts
+from dynamo.cli.monitor.doctor import all_facts
 from dynamo.console.history import History
 from dynamo.console.snapshot import problems, snapshot
 from dynamo.console.timeline import Event, Timeline

@@ -15,8 +15,8 @@ from dynamo.admin.health.verdict import verdict
 from dynamo.admin.survey import Survey
 from dynamo.cli.change.transfers import transfer_rows
 from dynamo.cli.common import show
-from dynamo.cli.watch import status
-from dynamo.cli.watch.links import link_cell
+from dynamo.cli.monitor import status
+from dynamo.cli.monitor.links import link_cell
 from dynamo.console.history import RING, Point
 
 MATRIX_NODES_MAX = 64

@@ -94,10 +94,10 @@ from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.safety.paxos import Ballots, Elector
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.safety.scrub import Scrub
-from dynamo.core.tombstones.aside import Aside
 from dynamo.core.tombstones.collection import TombstoneGC
 from dynamo.core.tombstones.deletions import Deletions
 from dynamo.core.tombstones.marks import Marks
+from dynamo.core.tombstones.quarantined_keys import Aside
 from dynamo.core.tombstones.returning import Returning
 
 EVENTS_MAX = 1_000

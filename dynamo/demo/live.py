@@ -23,7 +23,7 @@ from dynamo.demo import scene as sc
 from dynamo.demo.records import LICENCE
 from dynamo.demo.scene import Event, NodeScene, Scene
 from dynamo.demo.stage import CART, SIDES, Cannot, Stage, State, listed, words
-from dynamo.embedded.shape import LOCAL
+from dynamo.embedded.layout import LOCAL
 
 EVENTS_MAX = 200
 WAITING_MAX = 3  # queued actions

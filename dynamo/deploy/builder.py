@@ -55,7 +55,7 @@ MODULES = {
     "storage": "memory",
     "server": "admission loop peers polling send_queues timing",
     "client/protocol": (
-        "budget direct_reads engine finder op outbox queues recent_writes routing waits wheel"
+        "budget direct_reads discovery engine op outbox queues recent_writes routing waits wheel"
     ),
 }
 

@@ -1,6 +1,6 @@
 """Embedded mode: `dynamo.local` runs a ring of node processes on this machine.
 
-Start with `ring` (the public operations), then `life` (opening, sharing and closing) and
+Start with `ring` (the public operations), then `lifecycle` (opening, sharing and closing) and
 `supervisor` (restarting crashed nodes). Tests and benchmarks run single nodes with `processes`.
 The package is not named `local`, because that would shadow the function.
 """

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.cluster.ring import Member
-from dynamo.embedded.shape import HOST, Place
-from dynamo.storage.birth import birth_of, is_same
+from dynamo.embedded.layout import HOST, Place
+from dynamo.storage.file_identity import birth_of, is_same
 
 PLACE = "ring.place"
 SECRET = "cluster.secret"

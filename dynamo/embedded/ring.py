@@ -3,12 +3,12 @@
 Each node is a real process with its own loopback ports, and its configuration, log and data under
 `path/<name>`. Kills, pauses and restarts therefore behave as in production. Network partitions need
 no root access: the nodes drop each other's frames. The nodes stop when the last process using them
-exits, for any reason (see `life`).
+exits, for any reason (see `lifecycle`).
 
 `add_node` starts another process, `change` assigns it partitions, and `leave` and `remove`
 decommission nodes.
 
-Timers are shorter than a node's defaults (see `shape.LOCAL`), so that tests and demos run quickly.
+Timers are shorter than a node's defaults (see `layout.LOCAL`), so that tests and demos run quickly.
 They still tolerate a busy two-core machine that stalls a process for a few hundred milliseconds.
 """
 
@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.ring_change import Changing
 from dynamo.client.options import Seconds, as_seconds
-from dynamo.embedded.life import ASK_S as ASK_S
-from dynamo.embedded.life import Life
+from dynamo.embedded.layout import Place
+from dynamo.embedded.lifecycle import ASK_S as ASK_S
+from dynamo.embedded.lifecycle import Life
 from dynamo.embedded.processes import NodeFailed, NodeProcess
-from dynamo.embedded.shape import Place
 
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.embedded import pipes
+from dynamo.embedded.layout import HOST, Place
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
-from dynamo.embedded.shape import HOST, Place
 
 # The process that opens a ring holds the lock until the nodes are serving.
 LOCK_S = START_S + STOP_S

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.client.api.aio import AsyncClient
-from dynamo.client.drivers.wires import read_key
+from dynamo.client.drivers.sockets import read_key
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError
 from dynamo.net.key_files import read_secret

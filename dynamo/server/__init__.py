@@ -6,7 +6,7 @@ peers        connections to other nodes, following the cluster state
 send_queues  outgoing queues, bounded in bytes
 log_events   log messages for core events and membership changes
 timing       request counts and latencies
-figures      node metrics, which `exposition` formats for Prometheus
+metrics      node metrics, which `exposition` formats for Prometheus
 scrapes      manages the HTTP process, which is implemented in `web`
 admin        client for administrative requests to running nodes
 logs         structured logging to stderr

@@ -47,7 +47,7 @@ from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Cluster
 from dynamo.net.key_files import KeyPair, SecretFileError
-from dynamo.server.firstkeys import (
+from dynamo.server.initial_keys import (
     ALL_NODES,
     check_loopback,
     first_keys,

@@ -25,8 +25,8 @@ import stat
 from collections import Counter
 from contextlib import suppress
 
-from dynamo.server.figures import descriptor_limit, open_descriptors
 from dynamo.server.logs import Quiet
+from dynamo.server.metrics import descriptor_limit, open_descriptors
 
 log = logging.getLogger("dynamo.server")
 

@@ -1,4 +1,4 @@
-"""Formats the metrics from `figures` as Prometheus text, using prometheus-client."""
+"""Formats the metrics from `metrics` as Prometheus text, using prometheus-client."""
 
 from __future__ import annotations
 

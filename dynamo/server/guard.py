@@ -11,8 +11,8 @@ The key is checked again for every frame, so revoking a key or removing a node a
 connections.
 
 Rejections are explicit: a client must report the reason, and a rejected node must stop serving
-(`refusals`). ZeroMQ does not reconnect after a rejection, so the node does, because a joining
-node's key may not have reached all members yet.
+(`handshake_monitor`). ZeroMQ does not reconnect after a rejection, so the node does, because a
+joining node's key may not have reached all members yet.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from dynamo.core.base.messages import DENIED
 from dynamo.core.cluster.access import Access, Rights, described
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.net.key_files import KeyPair
+from dynamo.server.handshake_monitor import PEER_RETRY_MS, Refusals
 from dynamo.server.keyring import CLIENT, PEER, port_pair
 from dynamo.server.logs import AUDIT, Quiet
-from dynamo.server.refusals import PEER_RETRY_MS, Refusals
 
 audit = logging.getLogger(AUDIT)
 

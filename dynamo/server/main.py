@@ -1,6 +1,6 @@
 """Runs one node process, from its configuration file to its exit code.
 
-Exit codes (see `troubles`):
+Exit codes (see `exit_codes`):
 
     0  stopped by SIGTERM, SIGINT or SIGHUP
     1  possibly temporary failure: a full or failing disk, a directory or port in use, a bug
@@ -47,13 +47,7 @@ from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports
 from dynamo.server.config import ConfigError, Settings, load
 from dynamo.server.discovery import Discovery
-from dynamo.server.figures import Figures
-from dynamo.server.lifecycle import Lifecycle
-from dynamo.server.loop import Server, StartError, monotonic_ms
-from dynamo.server.reclaim import Reclaimer, Volume
-from dynamo.server.scrapes import Scrapes
-from dynamo.server.timing import Timing
-from dynamo.server.troubles import (
+from dynamo.server.exit_codes import (
     FAILED,
     REFUSED,
     STOPPED,
@@ -61,6 +55,12 @@ from dynamo.server.troubles import (
     exit_code,
     is_of_addresses,
 )
+from dynamo.server.lifecycle import Lifecycle
+from dynamo.server.loop import Server, StartError, monotonic_ms
+from dynamo.server.metrics import Figures
+from dynamo.server.reclaim import Reclaimer, Volume
+from dynamo.server.scrapes import Scrapes
+from dynamo.server.timing import Timing
 from dynamo.storage import MemoryStore, Store, StoreError, StoreFailed, open_store
 
 log = logging.getLogger("dynamo.server")

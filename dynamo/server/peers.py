@@ -180,8 +180,8 @@ class Peers:
         self._named.pop(queue.socket, None)
         if self._waiting.pop(queue.socket, None) is not None:
             self._poll_again()
-        # Closing is asynchronous. An event for a monitor that has lost its reader (`refusals`)
-        # would block the I/O thread of ZeroMQ permanently.
+        # Closing is asynchronous. An event for a monitor that has lost its reader
+        # (`handshake_monitor`) would block the I/O thread of ZeroMQ permanently.
         queue.socket.monitor(None, 0)
         queue.socket.close(linger=0)
 

@@ -26,7 +26,7 @@ import msgspec
 from dynamo.core.base import reports
 from dynamo.server.config import Address
 from dynamo.server.exposition import missing
-from dynamo.server.firstkeys import is_loopback
+from dynamo.server.initial_keys import is_loopback
 from dynamo.server.loop import StartError
 
 log = logging.getLogger("dynamo.server")

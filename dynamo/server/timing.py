@@ -80,7 +80,7 @@ class _Asked:
 
 
 class Timing:
-    """Request statistics, updated by the loop and read by `figures`."""
+    """Request statistics, updated by the loop and read by `metrics`."""
 
     __slots__ = ("_asked", "_before", "_counts", "_gets", "_hold_ms", "_puts", "requests", "turns")
 

@@ -1,13 +1,13 @@
 """Deterministic simulation: whole rings in one thread, with virtual time and injected faults.
 
     campaigns    running many seeds in worker processes
-    zoo          injected bugs that the simulator must detect
+    bugs         injected bugs that the simulator must detect
     runs         a single run: scenario generation, final checks, reports and shrinking
     clients      simulated applications, using the production client engine
     admin        simulated operators that change and inspect the ring
     failures     fault schedules, and the limits on data loss
     cluster      the environment in which the production nodes run
-    promises     the invariants and their checkers
+    checkers     the invariants and their checkers
     hardware     simulated disks, processes, clocks and network
     ring         the same nodes and faults for application tests: `Ring`, `seeds`
 
@@ -32,8 +32,8 @@ if not sources.prefer():
         f"loaded: import dynamo.sim first, or set {sources.VARIABLE}=0 in the environment"
     )
 
+from dynamo.sim.checkers.oracle import Oracle, Violation
 from dynamo.sim.cluster.world import World
-from dynamo.sim.promises.oracle import Oracle, Violation
 from dynamo.sim.runs.simulation import Draw, Report, draw, run
 from dynamo.sim.runs.story import tell
 
@@ -43,13 +43,13 @@ if TYPE_CHECKING:
 # Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
     "campaigns",
-    "zoo",
+    "bugs",
     "runs",
     "clients",
     "admin",
     "failures",
     "cluster",
-    "promises",
+    "checkers",
     "hardware",
 )
 

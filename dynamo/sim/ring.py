@@ -30,13 +30,13 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
+from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Network, Weather, across
-from dynamo.sim.promises.oracle import Oracle
 
 NODES_MAX = 20
 SETTLE_MS = 300  # time for all nodes to hear from each other after starting

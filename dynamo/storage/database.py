@@ -20,7 +20,7 @@ from rocksdict import (
     Rdict,
 )
 
-from dynamo.storage.flips import set_log_right
+from dynamo.storage.repair.bit_flips import set_log_right
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
 # memtables and the block cache, 128 MiB. A flush stalls concurrent commits for a few ms. In four
@@ -178,7 +178,7 @@ def tuned(preallocate: bool = True) -> Options:
 def _uncounted(preallocate: bool) -> Options:
     """Return options with which a compaction does not verify a table's entry count.
 
-    A repaired table (`mending`) still declares its original count. rocksdict has no setter for this
+    A repaired table (`blocks`) still declares its original count. rocksdict has no setter for this
     option, but it can load it from a RocksDB options file.
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
@@ -193,7 +193,7 @@ def _uncounted(preallocate: bool) -> Options:
 def _table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
     table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
-    table.set_checksum_type(ChecksumType.crc32c())  # `flips` needs CRC-32C
+    table.set_checksum_type(ChecksumType.crc32c())  # `bit_flips` needs CRC-32C
     # A put of a new key reads first, and the filter shows in 0.5 us that no table has it. Indexes
     # and filters (under 10 bytes per key) stay outside the cache. Inside so small a cache, they
     # evicted each other and a get took 150 us.

@@ -12,7 +12,7 @@ Corruption loses only the unreadable data. These recovery modes are tried in ord
     past all faults     skips corrupt log records
     repair              rebuilds the manifest, without tables whose index is unreadable
 
-Corrupt table blocks are found later, when they are read, and handled by `mending`.
+Corrupt table blocks are found later, when they are read, and handled by `blocks`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from typing import NamedTuple
 
 from rocksdict import DBRecoveryMode, Rdict
 
-from dynamo.storage import repairing
 from dynamo.storage.contract import (
     StoreDamaged,
     StoreError,
@@ -36,9 +35,10 @@ from dynamo.storage.contract import (
     StoreUnusable,
 )
 from dynamo.storage.database import PAST_FAULTS, TORN_END, UP_TO_FAULT, connect, is_free
-from dynamo.storage.flips import set_log_right
 from dynamo.storage.losses import Losses
-from dynamo.storage.mending import BLOCKS_MAX, Gap, set_right
+from dynamo.storage.repair import manifest
+from dynamo.storage.repair.bit_flips import set_log_right
+from dynamo.storage.repair.blocks import BLOCKS_MAX, Gap, set_right
 from dynamo.storage.synced import sync
 
 log = logging.getLogger("dynamo.storage")
@@ -56,7 +56,7 @@ _OF_ENVIRONMENT = (
 
 
 class Opened(NamedTuple):
-    """An open database, and recovery losses that are not yet recorded (`repairing.settle`)."""
+    """An open database, and recovery losses that are not yet recorded (`manifest.settle`)."""
 
     database: Rdict
     log_was_cut: bool  # acknowledged writes may be missing
@@ -76,7 +76,7 @@ def open_database(path: Path, log_may_end: bool) -> Opened:
 
 
 def _recover(path: Path, log_may_end: bool) -> Opened:
-    why = repairing.reason(path)
+    why = manifest.reason(path)
     database = None
     if not why:
         for log_file in sorted(path.glob("*.log"))[-1:]:
@@ -88,26 +88,26 @@ def _recover(path: Path, log_may_end: bool) -> Opened:
             database = _open_without_faults(path, mode, why)
     if database is None:
         database = _repair(path, why)
-    lacks = repairing.given_up(path)
+    lacks = manifest.given_up(path)
     return Opened(database, bool(lacks), "tables" in lacks)
 
 
 def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
     """Open the database, correcting flipped bits if needed. On failure, return the reason."""
     for _ in range(BLOCKS_MAX):
-        with repairing.tables_held(path) as held:
+        with manifest.tables_held(path) as held:
             try:
                 database = connect(path, TORN_END)
             except Exception as error:
                 why = str(error)
-                if not repairing.is_damage(why):
+                if not manifest.is_damage(why):
                     raise opening_error(path, why) from error
             else:
-                left = repairing.forgotten(held, database)
+                left = manifest.forgotten(held, database)
                 if not left:
                     return database, ""
                 database.close()
-                repairing.put_back(path, left)
+                manifest.put_back(path, left)
                 return _repair(path, "the manifest does not list the latest tables"), ""
         try:
             if not set_right(path, why):
@@ -120,7 +120,7 @@ def _open_as_it_is(path: Path) -> tuple[Rdict | None, str]:
 def open_again(path: Path) -> Rdict:
     """Reopen a database that was just closed. Raises StoreError if recovery lost data."""
     database, why = _open_as_it_is(path)
-    if database is not None and not repairing.given_up(path):
+    if database is not None and not manifest.given_up(path):
         return database
     if database is not None:
         database.close()
@@ -129,7 +129,7 @@ def open_again(path: Path) -> Rdict:
 
 def _repair(path: Path, why: str) -> Rdict:
     try:
-        behind = repairing.repair(path, why)
+        behind = manifest.repair(path, why)
         if behind is not None:
             Losses(path).add(Gap(behind, b"\xff", []))
         return connect(path, PAST_FAULTS)
@@ -141,9 +141,9 @@ def _open_without_faults(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | 
     """Open the database without the log's unreadable records, and keep the log for inspection."""
     kept = []
     try:
-        repairing.give_up(path, "log")
+        manifest.give_up(path, "log")
         for log_file in path.glob("*.log"):
-            kept.append(repairing.keep(path, log_file, "link"))
+            kept.append(manifest.keep(path, log_file, "link"))
             if mode is PAST_FAULTS:
                 draft = path / f"{log_file.name}.part"
                 shutil.copyfile(log_file, draft)

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.storage import database
-from dynamo.storage.birth import mount_of
+from dynamo.storage.file_identity import mount_of
 
 NOTES = Path("/dev/shm")
 PREFIX = "dynamo-failed-"

@@ -13,7 +13,7 @@ from pathlib import Path
 from rocksdict import Rdict
 
 from dynamo.core.base import spaces
-from dynamo.storage.mending import Gap, Unmendable, damaged_table, mend
+from dynamo.storage.repair.blocks import Gap, Unmendable, damaged_table, mend
 from dynamo.storage.synced import write_synced
 
 NOTE = "lost.json"

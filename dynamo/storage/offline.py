@@ -20,7 +20,7 @@ from dynamo.storage.contract import PAGE_BYTES, Page, Row, StoreError, StoreLock
 from dynamo.storage.database import TORN_END, connect, tuned, view
 from dynamo.storage.directory import open_database, opening_error
 from dynamo.storage.losses import Losses, ranges
-from dynamo.storage.mending import (
+from dynamo.storage.repair.blocks import (
     Gap,
     Unmendable,
     copy_readable,
@@ -28,7 +28,7 @@ from dynamo.storage.mending import (
     mend,
     put_in_place,
 )
-from dynamo.storage.repairing import ask_for
+from dynamo.storage.repair.manifest import ask_for
 from dynamo.storage.rocks import (
     _IDENTITY,
     _PREFIX,

@@ -8,7 +8,7 @@ us, get 5 us, commit of 32 rows 0.3 ms.
 
 Raw mode is always used, because rocksdict would otherwise unpickle data from disk.
 
-Corruption is repaired when `get`, `scan`, `write` or `commit` finds it (`mending`), or on opening
+Corruption is repaired when `get`, `scan`, `write` or `commit` finds it (`blocks`), or on opening
 (`directory`). rocksdict's `items()` and `keys()` stop silently at corruption, so `_page` uses the
 bare iterator and checks `status()`.
 
@@ -50,8 +50,8 @@ from dynamo.storage.contract import (
 from dynamo.storage.database import can_compact, disk_bytes, disk_of
 from dynamo.storage.directory import Opened, open_again, open_database, opening_error
 from dynamo.storage.losses import Losses, ranges
-from dynamo.storage.mending import Gap, Unmendable, damaged_table, put_in_place
-from dynamo.storage.repairing import ask_for, settle
+from dynamo.storage.repair.blocks import Gap, Unmendable, damaged_table, put_in_place
+from dynamo.storage.repair.manifest import ask_for, settle
 from dynamo.storage.runs import Run, log_may_end
 
 # The directory format. Raise it when older releases must not open what newer ones wrote.

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.storage import failures
-from dynamo.storage.birth import birth_of, is_same
+from dynamo.storage.file_identity import birth_of, is_same
 
 FAILED = "failed"
 SYSTEM = "system"

@@ -19,8 +19,8 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import buckets
 from dynamo.core.cluster.items import NEWEST, Properties
+from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
-from dynamo.core.cluster.verbs import Refusal as Unwanted
 from dynamo.core.coordinator.requests import Refused, as_values
 from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
 from dynamo.core.values import dvv, newest

@@ -794,7 +794,7 @@ def test_stopping_a_node_is_refused_if_it_would_break_the_write_quorum() -> None
 
 
 def test_key_placement_matches_the_ring_table() -> None:
-    from dynamo.cli.watch.ring import place
+    from dynamo.cli.monitor.ring import place
 
     found = survey_of().ring
     members = [Member(name, *address, 1) for name, address in found.nodes.items()]

@@ -9,7 +9,7 @@ import random
 import pytest
 
 import dynamo
-from dynamo.client.protocol.figures import ANSWER_BITS, TOOK_MAX, Figures
+from dynamo.client.protocol.metrics import ANSWER_BITS, TOOK_MAX, Figures
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient, Ring
 from tests.support.client_fakes import FakeRing

@@ -24,7 +24,7 @@ import pytest
 import dynamo
 import dynamo.testing
 from dynamo.client import errors
-from dynamo.client.api import arrivals
+from dynamo.client.api import pickling
 from dynamo.client.causality.context import Context
 from dynamo.core.base import messages as m
 from dynamo.net.key_files import write_secret
@@ -633,14 +633,14 @@ def test_pickling_a_fake_client_or_scan_raises_a_helpful_error(ring: FakeRing) -
 
 
 def test_cache_of_unpickled_clients_is_bounded(ring: FakeRing) -> None:
-    before = {*arrivals._cores._all}
+    before = {*pickling._cores._all}
     held = None
-    for number in range(arrivals.KEPT_MAX + 3):
+    for number in range(pickling.KEPT_MAX + 3):
         with dynamo.connect(ring.url, timeout=10) as kv:
             arrived = there_and_back(kv)
             arrived["a"] = number
             held = held or arrived
-    assert len({*arrivals._cores._all} - before) == arrivals.KEPT_MAX + 1
+    assert len({*pickling._cores._all} - before) == pickling.KEPT_MAX + 1
     assert held.get("a") == number
     del held
 
@@ -654,7 +654,7 @@ def test_unpickled_asyncio_clients_share_connections_per_event_loop(ring: FakeRi
             await one.get("k7")
         assert len(ring.clients) == 1
         slow = asyncio.create_task(there_and_back(kv).get_many([f"k{i}" for i in range(50)]))
-        for _ in range(arrivals.KEPT_MAX + 1):
+        for _ in range(pickling.KEPT_MAX + 1):
             other = there_and_back(an_async_client(ring))
             assert await other.get("k7") == 7
         assert len((await slow).found) == 50

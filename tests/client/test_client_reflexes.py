@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.client.api.reflexes import INSTEAD
+from dynamo.client.api.unsupported import INSTEAD
 from dynamo.testing import FakeAsyncClient, FakeClient
 
 CODE = re.compile(r"\b([a-z_]+)\(")

@@ -26,7 +26,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import arc_of, full_key
-from dynamo.sim.promises.merging import doubled
+from dynamo.sim.checkers.merging import doubled
 from tests.support.client_fakes import TAG, failed, ring_is
 
 MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns no partitions

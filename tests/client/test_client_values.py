@@ -14,7 +14,7 @@ import pytest
 
 import dynamo
 from dynamo.client import merge
-from dynamo.client.causality.memory import Memory, moment
+from dynamo.client.causality.context_cache import Memory, moment
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message

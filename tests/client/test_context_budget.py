@@ -14,7 +14,7 @@ import pytest
 
 import dynamo
 import dynamo.sim
-from dynamo.client.causality import memory
+from dynamo.client.causality import context_cache
 from dynamo.client.causality.archive import Archive
 from dynamo.client.options import parse_url
 from dynamo.testing import FakeClient
@@ -27,9 +27,9 @@ KEYS = [f"k{number}" for number in range(300)]
 
 @pytest.fixture
 def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "KEYS_MAX", CACHED)
-    monkeypatch.setattr(memory.Common.__init__, "__defaults__", (CACHED,))
-    monkeypatch.setattr(memory.Memory.__init__, "__defaults__", (CACHED, None, None))
+    monkeypatch.setattr(context_cache, "KEYS_MAX", CACHED)
+    monkeypatch.setattr(context_cache.Common.__init__, "__defaults__", (CACHED,))
+    monkeypatch.setattr(context_cache.Memory.__init__, "__defaults__", (CACHED, None, None))
 
 
 @pytest.fixture(params=["thread", "request"])
@@ -50,7 +50,7 @@ def outcomes(kv: Any, keys: Any = KEYS) -> set[tuple[str, ...]]:
 
 @pytest.mark.thorough
 def test_a_job_larger_than_the_real_caches_keeps_newer_writes() -> None:
-    kv, keys = FakeClient(), [f"k{number}" for number in range(memory.KEYS_MAX + 2000)]
+    kv, keys = FakeClient(), [f"k{number}" for number in range(context_cache.KEYS_MAX + 2000)]
     kv.get_many(keys).check()
     write_elsewhere(kv, "theirs", keys[::100])
     kv.put_many(dict.fromkeys(keys, "mine")).check()

@@ -25,7 +25,7 @@ import zmq
 import dynamo
 from dynamo.admin.transport import Admin
 from dynamo.cli.main import main
-from dynamo.client.drivers import wires
+from dynamo.client.drivers import sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -120,7 +120,7 @@ def test_consistently_slow_name_is_reached(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The age of a result counts from the end of its lookup."""
-    monkeypatch.setattr(wires, "SEARCH_MS", 100)
+    monkeypatch.setattr(sockets, "SEARCH_MS", 100)
     resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 0.2
     with FakeRing() as ring, dynamo.connect(f"dynamo://slow.test:{port_of(ring)}") as kv:
         assert kv.get("a", timeout=5) is None
@@ -217,14 +217,14 @@ def test_name_may_resolve_to_ipv6(resolver: Resolver) -> None:
         turn_until(client, lambda: bool(client._up))
 
 
-def open_wires(address: str) -> wires.Wires:
+def open_wires(address: str) -> sockets.Wires:
     session = Engine([address], random.Random(1))
-    client = wires.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+    client = sockets.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
     client._open(address)
     return client
 
 
-def turn_until(client: wires.Wires, done: Callable[[], bool]) -> None:
+def turn_until(client: sockets.Wires, done: Callable[[], bool]) -> None:
     (address,) = client._sockets
 
     def turned() -> bool:
@@ -247,7 +247,7 @@ def test_address_change_is_followed_and_stable_lookups_back_off(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even if another process has taken over the old address and accepts connections."""
-    monkeypatch.setattr(wires, "SEARCH_MS", 10)
+    monkeypatch.setattr(sockets, "SEARCH_MS", 10)
     resolver.known["moves.test"] = ["127.0.0.1"]
     with ExitStack() as stack:
         context = stack.enter_context(zmq.Context())
@@ -287,7 +287,7 @@ def test_unknown_host_fails_without_waiting_for_the_timeout(resolver: Resolver) 
 def test_wait_retries_a_name_that_does_not_resolve_yet(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wires, "SEARCH_MS", 50)
+    monkeypatch.setattr(sockets, "SEARCH_MS", 50)
     with FakeRing() as ring:
         timer = threading.Timer(0.3, lambda: resolver.known.update({"later.test": ["127.0.0.1"]}))
         timer.start()

@@ -15,7 +15,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
-from dynamo.embedded import life, processes
+from dynamo.embedded import lifecycle, processes
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
@@ -54,7 +54,7 @@ def downgraded(request, tmp_path_factory) -> Iterator[Downgraded]:
             kv.group("g").put(0, "first")
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(processes, "_environment", lambda: environment(code))
-            patch.setattr(life, "READY_S", 0)  # it never becomes ready
+            patch.setattr(lifecycle, "READY_S", 0)  # it never becomes ready
             ring.start(old)
         others = [name for name in ring.nodes if name != old]
         for name in others:

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.cli.common.exits import Unhealthy
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.watch.doctor import all_facts
+from dynamo.cli.monitor.doctor import all_facts
 from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot

@@ -8,7 +8,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.items import Key
-from dynamo.core.cluster.verbs import Refusal
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.values import convergent
 from tests.support.hand import Hand
 

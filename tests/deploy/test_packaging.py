@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo.server.troubles import REFUSED, exit_code
+from dynamo.server.exit_codes import REFUSED, exit_code
 from dynamo.storage import StoreUnusable, open_store
 from tests.support import ROOT
 

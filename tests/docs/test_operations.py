@@ -19,7 +19,7 @@ from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
 from dynamo.server.exposition import text
-from dynamo.server.figures import NAMED_MAX, Figures
+from dynamo.server.metrics import NAMED_MAX, Figures
 from dynamo.server.timing import OUTCOMES, Timing
 from dynamo.storage import MemoryStore
 from tests.support.pages import DOCS, ROOT, blocks
@@ -96,7 +96,7 @@ def test_metrics_are_cached_for_one_second(
     figures: Figures, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [1_000.0]
-    monkeypatch.setattr("dynamo.server.figures.time.monotonic", lambda: now[0])
+    monkeypatch.setattr("dynamo.server.metrics.time.monotonic", lambda: now[0])
     first = figures.report()
     now[0] += 0.9
     assert figures.report() is first

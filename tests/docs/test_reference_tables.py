@@ -12,7 +12,7 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import access
-from dynamo.core.cluster.verbs import Refusal
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.server import config
 from tests.support.pages import DOCS
 

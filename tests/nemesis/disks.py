@@ -9,7 +9,7 @@ from pathlib import Path
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
-from dynamo.sim.promises.oracle import Oracle
+from dynamo.sim.checkers.oracle import Oracle
 from dynamo.storage.offline import Remains
 
 Rows = dict[bytes, bytes]  # storage key -> record

@@ -27,7 +27,7 @@ class Step(msgspec.Struct, omit_defaults=True):
     key: str
     begun_us: int
     ended_us: int = 0
-    status: str = ""  # as in `dynamo.sim.promises.history`
+    status: str = ""  # as in `dynamo.sim.checkers.history`
     uid: str = ""
     over: list[str] = []
     unread: bool = False  # it replaces the value that it just found, but leaves siblings

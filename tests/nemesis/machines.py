@@ -24,9 +24,9 @@ import msgspec
 from dynamo.admin.ring_change import Changing
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
+from dynamo.embedded.layout import Place
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 from dynamo.embedded.ring import ASK_S, Ring
-from dynamo.embedded.shape import Place
 
 from .links import Command, How
 

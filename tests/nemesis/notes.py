@@ -24,9 +24,9 @@ from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.context import peek
-from dynamo.sim.promises.history import FAIL, INFO, OK
-from dynamo.sim.promises.merging import BUCKET as MERGED
-from dynamo.sim.promises.merging import doubled
+from dynamo.sim.checkers.history import FAIL, INFO, OK
+from dynamo.sim.checkers.merging import BUCKET as MERGED
+from dynamo.sim.checkers.merging import doubled
 
 from .history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, uid_of
 

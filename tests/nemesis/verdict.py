@@ -13,9 +13,9 @@ from typing import Any, cast
 
 from dynamo.core.base.messages import UNREAD
 from dynamo.core.cluster import ring
-from dynamo.sim.promises.history import OK, Seen, Violation, Write
-from dynamo.sim.promises.merging import BUCKET, PREFIX, Change, Merging
-from dynamo.sim.promises.oracle import Oracle
+from dynamo.sim.checkers.history import OK, Seen, Violation, Write
+from dynamo.sim.checkers.merging import BUCKET, PREFIX, Change, Merging
+from dynamo.sim.checkers.oracle import Oracle
 
 from .history import ALONE, DAMAGED, DELETE, GET, LOYAL, PUT, UPDATE, Call, Loss, Step, View
 

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from dynamo.cli.nodes.firstkeys import shared_secrets
+from dynamo.cli.nodes.initial_keys import shared_secrets
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 import zmq
 
-from dynamo.client.drivers import wires
+from dynamo.client.drivers import sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.cluster.ring import Member
@@ -94,12 +94,12 @@ def test_restarted_peer_is_reconnected_immediately() -> None:
 
 
 def test_client_reconnects_after_a_corrupt_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wires, "RENEW_MS", 300)
+    monkeypatch.setattr(sockets, "RENEW_MS", 300)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     with socket.create_server(("127.0.0.1", 0)) as garbler:
         address = f"127.0.0.1:{garbler.getsockname()[1]}"
         session = Engine([address], random.Random(1))
-        client = wires.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+        client = sockets.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
         client._open(address)
         garble_once(garbler)
     node = context.socket(zmq.ROUTER)
@@ -113,18 +113,18 @@ def test_client_reconnects_to_a_connected_but_unresponsive_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A proxy or NAT may have lost the far end while keeping this end open."""
-    monkeypatch.setattr(wires, "RENEW_MS", 200)
-    monkeypatch.setattr(wires, "LOOK_MS", 10)
+    monkeypatch.setattr(sockets, "RENEW_MS", 200)
+    monkeypatch.setattr(sockets, "LOOK_MS", 10)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     node = context.socket(zmq.ROUTER)
     address = f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}"
     session = Engine([address], random.Random(1))
-    client = wires.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+    client = sockets.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
     first = client._open(address)
-    session.tick(wires.now_ms())
+    session.tick(sockets.now_ms())
     known = session._nodes[address]
     turn_until(client, address, lambda: address in client._up)
-    known.silent(wires.now_ms())
+    known.silent(sockets.now_ms())
     turn_until(client, address, lambda: client._sockets[address] is not first)
     turn_until(client, address, lambda: address in client._up)
     assert known.avoided, "a connection is no answer"
@@ -132,7 +132,7 @@ def test_client_reconnects_to_a_connected_but_unresponsive_node(
     context.destroy(linger=0)
 
 
-def turn_until(client: wires.Wires, address: str, done: Callable[[], bool]) -> None:
+def turn_until(client: sockets.Wires, address: str, done: Callable[[], bool]) -> None:
     until = time.monotonic() + 5
     while not done():
         assert time.monotonic() < until

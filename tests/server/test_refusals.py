@@ -24,8 +24,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NODE, Key
 from dynamo.core.cluster.ring import Member
 from dynamo.server.guard import LET_IN, REFUSED, ZAP, serve
-from dynamo.server.keyring import PEER, new_pair
-from dynamo.server.refusals import (
+from dynamo.server.handshake_monitor import (
     ANSWER_MS,
     LOOK_MS,
     PEER_RETRY_MS,
@@ -33,6 +32,7 @@ from dynamo.server.refusals import (
     WATCHED_MAX,
     Refusals,
 )
+from dynamo.server.keyring import PEER, new_pair
 from dynamo.storage import MemoryStore
 from tests.support.ports import port_ranges
 

@@ -23,7 +23,7 @@ import pytest
 import dynamo
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
-from dynamo.embedded import shape
+from dynamo.embedded import layout
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from dynamo.server import scrapes as scraping
@@ -45,7 +45,7 @@ class Lone:
     def __init__(self, tmp_path: Path) -> None:
         client, peer, self.port = free_ports(3)
         self.url = f"dynamo://{HOST}:{client}"
-        self.sections = shape.sections("fsync", shape.with_defaults({}))
+        self.sections = layout.sections("fsync", layout.with_defaults({}))
         self.sections["node"]["metrics"] = f"{HOST}:{self.port}"
         addresses = {"client": f"{HOST}:{client}", "peer": f"{HOST}:{peer}"}
         self.sections["members"] = {"n1": addresses}

@@ -17,14 +17,14 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import seal_record
 from dynamo.sim.campaigns.sometimes import GROUPS, SOMETIMES, missed
+from dynamo.sim.checkers import disks, lasting
+from dynamo.sim.checkers.checker import Changes, Judge
+from dynamo.sim.checkers.lasting import Lasting
+from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Host, PowerCut
 from dynamo.sim.hardware.network import Network, Weather, across
-from dynamo.sim.promises import disk_judges, lasting
-from dynamo.sim.promises.judge import Changes, Judge
-from dynamo.sim.promises.lasting import Lasting
-from dynamo.sim.promises.oracle import FAIL, OK, Oracle
 from dynamo.sim.runs import verdict
 from tests.support.sim_config import CONFIG
 
@@ -110,7 +110,7 @@ def test_put_overwritten_within_one_commit_keeps_its_own_dot(bench: Bench) -> No
     bench.write((A, 5, [value("a1")]))
     bench.write((A, 6, [value("a2")]))
     bench.store((A, 6, []), (B, 7, [value("b1")]))
-    dots = next(judge for judge in bench.world.judges if isinstance(judge, disk_judges.Dots))
+    dots = next(judge for judge in bench.world.judges if isinstance(judge, disks.Dots))
     assert [list(dots.of(put_id(uid))) for uid in ("a1", "a2", "b1")] == [
         [(A, 5)],
         [(A, 6)],
@@ -321,7 +321,7 @@ def test_wiped_store_may_restart_its_boot_counter(bench: Bench) -> None:
 def test_collection_beyond_its_limit_is_reported(bench: Bench) -> None:
     host = bench.world.hosts["n1"]
     assert host.node is not None
-    bounds = disk_judges.Bounds(bench.world)
+    bounds = disks.Bounds(bench.world)
     bounds.stepped(host, host.node)
     assert bench.numbers() == []
     host.node.events += [("up", "n2")] * 2_000
@@ -330,7 +330,7 @@ def test_collection_beyond_its_limit_is_reported(bench: Bench) -> None:
 
 
 def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
-    bounds = disk_judges.Bounds(bench.world)
+    bounds = disks.Bounds(bench.world)
     bench.world.run_until(3_000)
     bounds.at_rest()
     assert bench.numbers() == []
@@ -491,8 +491,8 @@ def test_unsynced_data_does_not_count_for_a_durable_put(bench: Bench) -> None:
 
 
 def test_module_docstring_lists_every_judge_and_its_invariants() -> None:
-    text = disk_judges.__doc__ or ""
-    for judge in disk_judges.JUDGES:
+    text = disks.__doc__ or ""
+    for judge in disks.JUDGES:
         assert judge.__name__ in text
         for number in judge.numbers:
             assert number in text

@@ -7,7 +7,7 @@ history that it must accept.
 from __future__ import annotations
 
 from dynamo.core.base.messages import UNREAD
-from dynamo.sim.promises.oracle import FAIL, INFO, OK, Oracle
+from dynamo.sim.checkers.oracle import FAIL, INFO, OK, Oracle
 
 K = b"\x03simk"
 

@@ -31,23 +31,23 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
-from dynamo.sim import zoo
+from dynamo.sim import bugs
+from dynamo.sim.bugs.entry import Plant
 from dynamo.sim.campaigns.farm import Farm
 from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.sometimes import SOMETIMES, missed
+from dynamo.sim.checkers.history import Violation
+from dynamo.sim.checkers.oracle import Oracle
+from dynamo.sim.checkers.rest import only_copy
 from dynamo.sim.clients.workload import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import KINDS, schedule
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING
 from dynamo.sim.hardware.network import Network, Weather, across, one_way
-from dynamo.sim.promises.history import Violation
-from dynamo.sim.promises.oracle import Oracle
-from dynamo.sim.promises.rest import only_copy
 from dynamo.sim.runs import simulation
 from dynamo.sim.runs.profiles import PROFILES, in_turn
 from dynamo.sim.runs.profiles import short as draw
 from dynamo.sim.runs.simulation import Draw, Report
-from dynamo.sim.zoo.entry import Plant
 from tests.conftest import part
 from tests.support import ROOT
 from tests.support.sim_config import CONFIG
@@ -133,7 +133,7 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
     draws = [in_turn(number) for number in range(60)]
     draws += [PROFILES[name](number) for name in ("returns", "clones") for number in range(8)]
     # One setup per injected bug.
-    made_for = {id(entry.near): entry for entry in zoo.ENTRIES.values()}
+    made_for = {id(entry.near): entry for entry in bugs.ENTRIES.values()}
     draws += [entry.element(number) for number, entry in enumerate(made_for.values())]
     lines = core_lines()
     with lines:
@@ -421,7 +421,7 @@ def test_fault_schedule_is_deterministic_and_has_every_kind() -> None:
 
 
 def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
-    with zoo.ENTRIES["nothing-superseded"].planted():
+    with bugs.ENTRIES["nothing-superseded"].planted():
         seed, report = next((x, found) for x in range(20) if (found := run(x)).violations)
     story = report.story()
     assert f"seed {seed} (short):" in story
@@ -443,7 +443,7 @@ def test_a_violation_names_a_grouped_key_readably() -> None:
 
 
 def test_every_injected_bug_matches_the_signatures_it_replaces() -> None:
-    for entry in zoo.ENTRIES.values():
+    for entry in bugs.ENTRIES.values():
         with entry.planted():
             pass
     with pytest.raises(TypeError, match=r"merge takes \['mine', 'theirs'\]"):

@@ -25,6 +25,7 @@ from dynamo.core.cluster.items import REMOVED
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import CHECK_BYTES, intact
 from dynamo.sim.admin.operators import Changes, Step
+from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures import force
@@ -33,7 +34,6 @@ from dynamo.sim.failures.limits import Limits
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Frame, Network, Weather
-from dynamo.sim.promises.oracle import Oracle
 from dynamo.sim.runs.endure import Endure
 from dynamo.sim.runs.profiles import EXTREMES, PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from dynamo.cli.main import main
-from dynamo.sim import zoo
+from dynamo.sim import bugs
 from dynamo.sim.campaigns.farm import Farm
 from dynamo.sim.campaigns.hunt import JUDGED, Hunt
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
@@ -554,7 +554,7 @@ def test_hunt_reports_uncaught_bugs_and_unexercised_invariants() -> None:
 
 
 def test_list_of_judged_invariants_matches_the_source() -> None:
-    folder = Path(zoo.__file__).parent
+    folder = Path(bugs.__file__).parent
     files = [file for file in folder.parent.rglob("*.py") if file.parent != folder]
     texts = [file.read_text("utf-8") for file in files if file.stem != "hunt"]
     found = {number for text in texts for number in re.findall(r'"([IDL]\d+)"', text)}

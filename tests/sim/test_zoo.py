@@ -26,10 +26,10 @@ import dynamo.core
 import dynamo.sim
 import dynamo.storage
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.sim import run, zoo
+from dynamo.sim import bugs, run
+from dynamo.sim.bugs import needs
 from dynamo.sim.campaigns.hunt import JUDGED, Hunt
 from dynamo.sim.runs.profiles import PROFILES, short
-from dynamo.sim.zoo import needs
 
 # A test may wait for a pool that is still working on earlier bugs.
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 TRIED_MAX = 100  # seeds; one in ten would do
 # Bugs that need many seeds: together they take a third as long as all the others.
 RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put")
-USUAL = [name for name in zoo.ENTRIES if name not in RARE]
+USUAL = [name for name in bugs.ENTRIES if name not in RARE]
 SOUGHT = (*USUAL, *RARE)
 EVERY_PROMISE = "test_every_judged_invariant_is_the_first_to_catch_some_bug"
 
@@ -53,9 +53,9 @@ def clean(near: needs.Needs, seed: int) -> bool:
 
 def seen(name: str) -> str:
     """Return the first invariant violated with this bug injected, or "" if it is not caught."""
-    entry = zoo.ENTRIES[name]
+    entry = bugs.ENTRIES[name]
     for seed in range(TRIED_MAX):
-        number, text = zoo.provoke(entry, entry.element(seed))
+        number, text = bugs.provoke(entry, entry.element(seed))
         if entry.is_shown_by(number, text) and clean(entry.near, seed):
             return number
     return ""
@@ -91,8 +91,8 @@ def test_partition_moves_complete_in_the_contested_scenario() -> None:
 
 
 def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
-    assert len(zoo.ENTRIES) >= 30
-    for entry in zoo.ENTRIES.values():
+    assert len(bugs.ENTRIES) >= 30
+    for entry in bugs.ENTRIES.values():
         assert entry.story.endswith("."), entry.name
         assert entry.source, entry.name
         assert entry.breaks, entry.name
@@ -141,7 +141,7 @@ def changed(before: dict[tuple[str, str], Any]) -> list[tuple[str, str]]:
 
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
-    for entry in zoo.ENTRIES.values():
+    for entry in bugs.ENTRIES.values():
         with entry.planted():
             assert changed(before), f"{entry.name} changes nothing"
         assert changed(before) == [], entry.name
@@ -150,7 +150,7 @@ def test_injection_changes_the_code_and_is_fully_undone() -> None:
 def test_injection_is_undone_when_the_run_raises() -> None:
     before = contents()
     with pytest.raises(ZeroDivisionError):
-        with_planted(zoo.ENTRIES["names-counted-and-not-disks"], lambda: 1 // 0)
+        with_planted(bugs.ENTRIES["names-counted-and-not-disks"], lambda: 1 // 0)
     assert changed(before) == []
 
 
@@ -163,7 +163,7 @@ def test_attribute_replaced_twice_is_restored_to_the_original() -> None:
             return "real"
 
     first = vars(Real)["done"]
-    plant = zoo.Plant()
+    plant = bugs.Plant()
     plant.set(Real, "done", lambda self: "once")
     plant.set(Real, "done", lambda self: "twice")
     plant.clear()
@@ -180,7 +180,7 @@ def test_patching_an_inherited_attribute_leaves_nothing_on_the_subclass() -> Non
     class Heir(Parent):
         """Inherits the attribute."""
 
-    plant = zoo.Plant()
+    plant = bugs.Plant()
     plant.set(Heir, "kept", 2)
     assert (Parent.kept, Heir.kept) == (1, 2)
     plant.clear()
@@ -189,42 +189,42 @@ def test_patching_an_inherited_attribute_leaves_nothing_on_the_subclass() -> Non
 
 def test_patching_a_missing_attribute_raises() -> None:
     with pytest.raises(AttributeError, match="Fanout has no old_name"):
-        zoo.Plant().set(Fanout, "old_name", None)
+        bugs.Plant().set(Fanout, "old_name", None)
 
 
 # --- Hunting --------------------------------------------------------------------------------------
 
 
 def test_hunt_reports_the_seed_count_and_first_violation() -> None:
-    catch = zoo.hunt(zoo.ENTRIES["nothing-superseded"], 5, 2, "short")
+    catch = bugs.hunt(bugs.ENTRIES["nothing-superseded"], 5, 2, "short")
     assert catch is not None
     assert (catch.seeds, catch.number) == (catch.seed - 2 + 1, "I4")
     assert catch.text.startswith("I4 ")
 
 
 def test_hunt_without_a_violation_returns_none() -> None:
-    harmless = zoo.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
-    assert zoo.hunt(harmless, 2, 0, "short") is None
+    harmless = bugs.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
+    assert bugs.hunt(harmless, 2, 0, "short") is None
 
 
 def test_bug_with_its_own_profile_overrides_the_requested_profile() -> None:
-    entry = zoo.ENTRIES["one-step-flip"]
+    entry = bugs.ENTRIES["one-step-flip"]
     assert entry.within("short") == entry.draw(3, "short").profile == "membership"
-    assert zoo.ENTRIES["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
+    assert bugs.ENTRIES["nothing-superseded"].draw(3, "short") == PROFILES["short"](3)
     job = Hunt(["one-step-flip"], profile="short").more()
     assert job is not None
     assert job.drawn() == entry.draw(0)
 
 
 def test_seed_that_fails_without_the_bug_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = zoo.ENTRIES["refused-and-stored"]
+    entry = bugs.ENTRIES["refused-and-stored"]
     monkeypatch.setattr(
-        zoo, "run", lambda draw, **how: with_planted(entry, lambda: run(draw, **how))
+        bugs, "run", lambda draw, **how: with_planted(entry, lambda: run(draw, **how))
     )
-    harmless = zoo.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
-    assert zoo.hunt(harmless, 2, 0, "short") is None
+    harmless = bugs.Entry("none", "Nothing is wrong.", "nowhere", ("I1",), lambda plant: None)
+    assert bugs.hunt(harmless, 2, 0, "short") is None
 
 
-def with_planted(entry: zoo.Entry, call: Callable[[], Any]) -> Any:
+def with_planted(entry: bugs.Entry, call: Callable[[], Any]) -> Any:
     with entry.planted():
         return call()

@@ -37,9 +37,10 @@ from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.embedded.pidfile import until
-from dynamo.storage import StoreError, database, repairing, rocks, runs
+from dynamo.storage import StoreError, database, rocks, runs
 from dynamo.storage.directory import open_database
 from dynamo.storage.offline import Remains
+from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
 from tests.support import damaged_store
 from tests.support.hand import Hand
@@ -376,7 +377,7 @@ class Trial(Ring):
         if self.outcome == "undetected":
             if node.stats["records_corrupt"] or node.stats["ranges_lost"]:
                 self.outcome = "healed"
-            elif (self.path / repairing.DAMAGED).exists():
+            elif (self.path / manifest.DAMAGED).exists():
                 self.outcome = "corrected"
         for name in self.names:
             for key, value in self.truth.items():

@@ -19,9 +19,9 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.storage import StoreFailed, database, rocks, runs
-from dynamo.storage.flips import flipped_bit, set_log_right
 from dynamo.storage.losses import NOTE
-from dynamo.storage.mending import DRAFT
+from dynamo.storage.repair.bit_flips import flipped_bit, set_log_right
+from dynamo.storage.repair.blocks import DRAFT
 from dynamo.storage.rocks import RocksStore
 from tests.support.damaged_store import KEYS, Rows, blot, flip, judge, open_it, tables, use
 

@@ -25,7 +25,7 @@ import dynamo
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.embedded.processes import free_ports
-from dynamo.server.troubles import disk_trouble
+from dynamo.server.exit_codes import disk_trouble
 from dynamo.storage import (
     MemoryStore,
     StoreFailed,

@@ -27,7 +27,7 @@ from dynamo.storage import (
     StoreFailed,
     StoreLocked,
     StoreMismatch,
-    birth,
+    file_identity,
     open_store,
     rocks,
     runs,
@@ -966,7 +966,7 @@ def test_copy_detection_uses_inodes_without_birth_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "n1"
-    monkeypatch.setattr(birth, "_statx", lambda: None)
+    monkeypatch.setattr(file_identity, "_statx", lambda: None)
     run(path)
     assert noted(path)["born"] == [[(path / "place").stat().st_ino, 0], [path.stat().st_ino, 0]]
     own_again(path)
@@ -976,7 +976,7 @@ def test_copy_detection_uses_inodes_without_birth_times(
     assert not run(path), "a newly available birth time does not indicate a copy"
     path.rename(tmp_path / "original")
     shutil.copytree(tmp_path / "original", path)
-    monkeypatch.setattr(birth, "_statx", lambda: None)
+    monkeypatch.setattr(file_identity, "_statx", lambda: None)
     assert run(path)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import dynamo
 import dynamo.testing
 from dynamo.client import merge
-from dynamo.client.api import typed
+from dynamo.client.api import crdts
 
 PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "reference.md"
 HEAD = """# API reference
@@ -66,7 +66,7 @@ def page() -> str:
     errors = [(name, found) for name, found in classes if issubclass(found, Exception)]
     others = [(name, found) for name, found in classes if (name, found) not in errors]
     handles = [
-        (name, getattr(typed, name)) for name in ("Counter", "Set", "Register", "Flag", "Map")
+        (name, getattr(crdts, name)) for name in ("Counter", "Set", "Register", "Flag", "Map")
     ]
     parts = [HEAD, "## Functions\n"]
     parts += [entry(f"dynamo.{name}", getattr(dynamo, name)) for name in CALLS]

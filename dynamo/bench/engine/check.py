@@ -31,7 +31,7 @@ from dynamo.bench.workloads.values import UNTAGGED, Tag, identify
 PROBLEMS = ("lost", "phantoms", "false_siblings")
 EXAMPLES_MAX = 10
 # After this many operations, a client may have evicted a key's context. It is half of `KEYS_MAX`
-# in `dynamo.client.causality.memory`.
+# in `dynamo.client.causality.context_cache`.
 MEMORY_OPS = 5_000
 T = TypeVar("T")
 

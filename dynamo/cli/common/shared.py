@@ -156,7 +156,7 @@ class Shell:
         """The client for administrative requests to individual nodes."""
         if self._admin is None:
             from dynamo.admin.transport import Admin, Pin
-            from dynamo.client.drivers.wires import read_key
+            from dynamo.client.drivers.sockets import read_key
 
             self._admin = Admin(read_key(self.options().key))
             self._admin.pin = self._pin = Pin(_wrong_ring)

@@ -337,7 +337,7 @@ def init(
     nodes to an existing ring. Data directories are placed next to the files. The command starts no
     nodes and overwrites nothing without --force.
     """
-    from dynamo.cli.nodes.firstfiles import write, write_joiners
+    from dynamo.cli.nodes.config_init import write, write_joiners
 
     places = _places(hosts, nodes)
     if join is None:

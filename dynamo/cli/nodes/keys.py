@@ -10,7 +10,7 @@ import click
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import change, contact
 from dynamo.cli.common.shared import Shell, command, group
-from dynamo.client.drivers.wires import read_key
+from dynamo.client.drivers.sockets import read_key
 from dynamo.core.base import reports
 from dynamo.net.key_files import ClientKey
 
@@ -49,7 +49,7 @@ def init(shell: Shell, directory: Path) -> None:
     Writes cluster.secret and nodes.key, which every node needs, and admin.key for operators. Keeps
     existing files, so it is safe to run again.
     """
-    from dynamo.cli.nodes.firstkeys import shared_secrets
+    from dynamo.cli.nodes.initial_keys import shared_secrets
 
     made = [str(file) for file in shared_secrets(directory)]
     if shell.json:

@@ -128,9 +128,9 @@ def run(
     behaves differently in another process (every twentieth seed runs twice). It is also 1 if a run
     of 500 seeds or more reaches less than 95 % of the expected rare states.
     """
+    from dynamo.sim.bugs import ENTRIES
     from dynamo.sim.campaigns.sometimes import SOMETIMES
     from dynamo.sim.campaigns.tally import Tally
-    from dynamo.sim.zoo import ENTRIES
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")

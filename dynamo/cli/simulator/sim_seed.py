@@ -47,10 +47,10 @@ WHAT = click.argument("what", type=What(), metavar="SEED|FILE")
 
 def asked(what: int | Path, profile: str, plant: str) -> Job:
     """Return the job for a seed or a regression file."""
+    from dynamo.sim.bugs import ENTRIES
     from dynamo.sim.campaigns.jobs import Job
     from dynamo.sim.runs import regress
     from dynamo.sim.runs.profiles import PROFILES
-    from dynamo.sim.zoo import ENTRIES
 
     if isinstance(what, int):
         if not plant:
@@ -99,9 +99,9 @@ def replay(
     the first failing key, up to the failure. The exit code is 1 if an invariant is violated, and 0
     otherwise.
     """
+    from dynamo.sim.bugs import ENTRIES
     from dynamo.sim.runs.simulation import run
     from dynamo.sim.runs.story import tell
-    from dynamo.sim.zoo import ENTRIES
 
     job = asked(what, profile, plant)
     assert job.draw is not None

@@ -43,7 +43,7 @@ class PlantName(show.ParamType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         from difflib import get_close_matches
 
-        from dynamo.sim.zoo import ENTRIES
+        from dynamo.sim.bugs import ENTRIES
 
         if value and value not in ENTRIES:
             close = get_close_matches(value, ENTRIES, 3, 0.3)

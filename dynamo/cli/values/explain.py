@@ -14,7 +14,7 @@ from dynamo.admin.survey import STATE_STYLES, Survey, ask_those, survey
 from dynamo.cli.bulk import buckets
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import BUCKET, GROUP, KEY, Shell, command
-from dynamo.cli.watch.ring import full_key, place
+from dynamo.cli.monitor.ring import full_key, place
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 

@@ -7,9 +7,12 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
-from dynamo.client.api.arrivals import AsyncArrival, Traveller
+from dynamo.client.api.batch import AsyncBatch
+from dynamo.client.api.crdts import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
+from dynamo.client.api.pickling import AsyncArrival, Traveller
 from dynamo.client.api.range_iterators import AsyncRange
-from dynamo.client.api.reflexes import (
+from dynamo.client.api.scan_iterators import AsyncScan
+from dynamo.client.api.unsupported import (
     A_COUNTER,
     A_FLAG,
     A_MAP,
@@ -21,9 +24,6 @@ from dynamo.client.api.reflexes import (
     one_key,
     only_a_key,
 )
-from dynamo.client.api.scan_iterators import AsyncScan
-from dynamo.client.api.together import AsyncBatch
-from dynamo.client.api.typed import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
 from dynamo.client.api.watch_iterators import RETRY_FOR, AsyncWatch
 from dynamo.client.calls import buckets, clearing, conditional
 from dynamo.client.calls.answers import answered

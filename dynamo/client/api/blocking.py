@@ -7,9 +7,12 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
-from dynamo.client.api.arrivals import Arrival, Traveller
+from dynamo.client.api.batch import Batch
+from dynamo.client.api.crdts import Counter, Flag, Map, Register, Set
+from dynamo.client.api.pickling import Arrival, Traveller
 from dynamo.client.api.range_iterators import Range
-from dynamo.client.api.reflexes import (
+from dynamo.client.api.scan_iterators import Scan
+from dynamo.client.api.unsupported import (
     A_COUNTER,
     A_FLAG,
     A_MAP,
@@ -20,9 +23,6 @@ from dynamo.client.api.reflexes import (
     one_key,
     only_a_key,
 )
-from dynamo.client.api.scan_iterators import Scan
-from dynamo.client.api.together import Batch
-from dynamo.client.api.typed import Counter, Flag, Map, Register, Set
 from dynamo.client.api.watch_iterators import RETRY_FOR, Watch
 from dynamo.client.calls import buckets, clearing, conditional
 from dynamo.client.calls.answers import answered

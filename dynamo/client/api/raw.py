@@ -19,7 +19,7 @@ from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.results import Entry, Written
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.causality.context import Context
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.options import Level

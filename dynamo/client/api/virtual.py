@@ -23,7 +23,7 @@ from dynamo.client.errors import ClientClosed
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, seconds_ms
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.figures import Figures
+from dynamo.client.protocol.metrics import Figures
 from dynamo.client.protocol.op import Op
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from dynamo.client.calls.answers import answered
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.operations import Operations
 from dynamo.client.calls.view import Key
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds

@@ -31,7 +31,7 @@ import msgspec
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.causality.context import from_text, to_text
-from dynamo.client.causality.memory import Memory, moment
+from dynamo.client.causality.context_cache import Memory, moment
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import freed_in_children
 from dynamo.client.protocol.binding import Binding

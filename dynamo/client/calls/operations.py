@@ -34,7 +34,7 @@ from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.calls.trace import summary
 from dynamo.client.calls.view import Key, View
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import (
     ConflictError,
     DynamoError,

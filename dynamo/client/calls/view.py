@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from dynamo.client import merge as merges
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
 from dynamo.client.calls.ranges import encoded
-from dynamo.client.causality.memory import Memory
+from dynamo.client.causality.context_cache import Memory
 from dynamo.client.deadlines import now_ms, until_ms
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import (

@@ -22,7 +22,7 @@ from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.overwrite import again, further, is_last
 from dynamo.client.calls.results import Written
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.memory import Memory, moment
+from dynamo.client.causality.context_cache import Memory, moment
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds

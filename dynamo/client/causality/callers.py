@@ -24,7 +24,7 @@ from weakref import ref
 
 import msgspec
 
-from dynamo.client.causality.memory import Common, Memory, Own
+from dynamo.client.causality.context_cache import Common, Memory, Own
 from dynamo.client.origin import freed_in_children
 
 P = ParamSpec("P")

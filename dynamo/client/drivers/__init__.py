@@ -1,4 +1,4 @@
 """Drivers connect the protocol engine to sockets and wait for responses.
 
-Read `wires` first, then `thread_driver`. `asyncio_driver` does the same inside an event loop.
+Read `sockets` first, then `thread_driver`. `asyncio_driver` does the same inside an event loop.
 """

@@ -24,12 +24,12 @@ from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
+from dynamo.client.drivers.sockets import Discover, Wires, key_path, read_key
 from dynamo.client.drivers.thread_driver import end, loosely
-from dynamo.client.drivers.wires import Discover, Wires, key_path, read_key
 from dynamo.client.errors import ClientClosed, ClientForked, ConfigurationError
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.figures import Figures
+from dynamo.client.protocol.metrics import Figures
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m

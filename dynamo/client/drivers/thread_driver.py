@@ -10,7 +10,7 @@ is done, it wakes a successor. The other threads send their own requests under t
 Rules
   * Sockets and the engine are used only under the lock. The leader selects on raw descriptors,
     which is safe while other threads send.
-  * A sender may also receive frames (see `wires`), including the leader's response. It then wakes
+  * A sender may also receive frames (see `sockets`), including the leader's response. It then wakes
     the leader through the *bell*, a socket pair that is part of every select.
   * A call gives up leadership however it ends: with a response, an error or Ctrl-C.
   * Ctrl-C can interrupt a critical section and leave the engine and sockets inconsistent. Each
@@ -40,11 +40,11 @@ from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.wires import Discover, Wires, key_path, read_key
+from dynamo.client.drivers.sockets import Discover, Wires, key_path, read_key
 from dynamo.client.errors import ClientClosed, DeadlineExceeded
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.figures import Figures
+from dynamo.client.protocol.metrics import Figures
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m

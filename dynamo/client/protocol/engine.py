@@ -40,8 +40,8 @@ from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, RETRIES, Budget
 from dynamo.client.protocol.direct_reads import DirectReads
-from dynamo.client.protocol.figures import ANSWER_BITS, Figures
-from dynamo.client.protocol.finder import REFRESH_MS, Finder
+from dynamo.client.protocol.discovery import REFRESH_MS, Finder
+from dynamo.client.protocol.metrics import ANSWER_BITS, Figures
 from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Op
 from dynamo.client.protocol.other_rings import OtherRings, RingId
 from dynamo.client.protocol.outbox import Outbox

@@ -17,8 +17,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import arc_of
 
 if TYPE_CHECKING:
+    from dynamo.client.protocol.discovery import Finder
     from dynamo.client.protocol.engine import Engine
-    from dynamo.client.protocol.finder import Finder
     from dynamo.client.protocol.routing import Node
 
 # Long timers are set in steps, because the wheel keeps a cancelled one until it is due.

@@ -27,7 +27,7 @@ from dynamo.client.calls.batch import Flow, stream
 from dynamo.client.calls.freshness import at_least
 from dynamo.client.calls.ranges import RangeWalk, affordable, span_of
 from dynamo.client.calls.scan import Found
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import ClientClosed, DeadlineExceeded, DynamoError, StaleRead
 from dynamo.client.options import Level, Options, Seconds
 from dynamo.client.protocol.op import Op

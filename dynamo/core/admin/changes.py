@@ -71,9 +71,7 @@ from dynamo.core.cluster.items import (
     Task,
     Wish,
 )
-from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import arc_range
-from dynamo.core.cluster.verbs import (
+from dynamo.core.cluster.membership_ops import (
     Refusal,
     Verb,
     asked,
@@ -84,6 +82,8 @@ from dynamo.core.cluster.verbs import (
     verb_of,
     wishes,
 )
+from dynamo.core.cluster.planner import tie_of
+from dynamo.core.cluster.ring import arc_range
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 

@@ -21,7 +21,7 @@ another node only if they name it (see `relay`). STATUS.what is one of:
 - "rights": the caller's own access key. `server/guard` responds, if the ring has authentication.
 - "groups", "groups named": oversized groups, without or with their names.
 - "aside PLACE": a page of the keys held for operator review (see `aside`).
-- "metrics": all metrics (see `server/figures`).
+- "metrics": all metrics (see `server/metrics`).
 - "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/hot_keys`).
 - "compaction": the state of compaction. "compact" also starts one (see `server/reclaim`).
 - "exchange": not a query; starts anti-entropy with all peers and returns {}.

@@ -22,8 +22,8 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import Decision, standings, task_id
 from dynamo.core.cluster.items import FORCED, LEFT, REMOVED, STATUS_NAMES
+from dynamo.core.cluster.membership_ops import State, Verb
 from dynamo.core.cluster.planner import Owners, Quota
-from dynamo.core.cluster.verbs import State, Verb
 from dynamo.core.quorum import levels
 from dynamo.core.safety.paxos import movers
 

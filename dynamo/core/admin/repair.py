@@ -23,8 +23,8 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.base import reports
 from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Table
-from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.scrub import Scrub
 

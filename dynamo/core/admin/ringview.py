@@ -16,7 +16,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import Standing, standings, task_id
 from dynamo.core.cluster.items import STATUS_NAMES, Task
-from dynamo.core.cluster.verbs import State, staged, verb_of
+from dynamo.core.cluster.membership_ops import State, staged, verb_of
 from dynamo.core.safety.paxos import movers
 
 # For each node that is down, how many of the given partitions still need to sync with it.

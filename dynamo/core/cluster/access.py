@@ -46,8 +46,8 @@ from dynamo.core.cluster.items import (
     WRITE,
     Key,
 )
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
-from dynamo.core.cluster.verbs import Refusal
 
 Body = dict[str, Any]
 Grant = tuple[str, str, str]

@@ -27,8 +27,8 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import ALL, DELETE, QUORUM, UPDATE, Malformed, Message
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, SIBLINGS, Properties
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
-from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.values import convergent
 
 # Maximum number of buckets with properties. It is below the cluster state's limit, so that buckets

@@ -35,11 +35,11 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import ABORTED, IN, LEAVING, Wish
+from dynamo.core.cluster.membership_ops import Refusal, Verb
+from dynamo.core.cluster.membership_ops import wishes as wishes_of
 from dynamo.core.cluster.planner import Owners
 from dynamo.core.cluster.releases import REORDERING, Releases
 from dynamo.core.cluster.ring import BALLOT_BITS
-from dynamo.core.cluster.verbs import Refusal, Verb
-from dynamo.core.cluster.verbs import wishes as wishes_of
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -34,9 +34,9 @@ from dynamo.core.cluster.ring import Register
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.kept import beneath, beyond, lives
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.aside import Aside
 from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REPORT_MS
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
+from dynamo.core.tombstones.quarantined_keys import Aside
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
 

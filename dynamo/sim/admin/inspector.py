@@ -16,9 +16,9 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values.records import CHECK_BYTES
+from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
-from dynamo.sim.promises.history import NEVER_MS
 
 NAME = "operator"
 TIMEOUT_MS = 1_000

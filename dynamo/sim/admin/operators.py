@@ -32,10 +32,10 @@ from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import movers
 from dynamo.sim.admin.inspector import inspector_of
+from dynamo.sim.checkers.history import NEVER_MS
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import Limits
 from dynamo.sim.hardware.network import Frame, across
-from dynamo.sim.promises.history import NEVER_MS
 
 TIMEOUT_MS = 600
 RETRY_MS = 150

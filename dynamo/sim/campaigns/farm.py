@@ -34,9 +34,9 @@ from typing import IO, Self
 import msgspec
 
 from dynamo.core.base import groups
+from dynamo.sim.bugs import ENTRIES
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.runs.simulation import run
-from dynamo.sim.zoo import ENTRIES
 
 LIMIT_S = 60.0
 COMMAND = ("-m", "dynamo.sim.campaigns.farm")

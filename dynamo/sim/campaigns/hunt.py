@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
+from dynamo.sim.bugs import ENTRIES, Entry
 from dynamo.sim.campaigns.jobs import Job, Outcome
-from dynamo.sim.zoo import ENTRIES, Entry
 
 # The invariants that runs check. Each must be the first to report some injected bug, because a
 # check that never does so may be unable to fail.

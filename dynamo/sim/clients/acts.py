@@ -41,6 +41,8 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
+from dynamo.sim.checkers import lasting
+from dynamo.sim.checkers.history import INFO, OK
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
@@ -49,8 +51,6 @@ from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.updates import count, fill, last, tag
 from dynamo.sim.clients.workload import BLANK, Client, Known, Lane, Put, strict
-from dynamo.sim.promises import lasting
-from dynamo.sim.promises.history import INFO, OK
 
 BUCKET = b"sim"
 SET_PREFIX = ring.full_key(BUCKET, b"set")

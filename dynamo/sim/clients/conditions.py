@@ -17,14 +17,14 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.results import etag_of
 from dynamo.client.calls.scan import Walk
 from dynamo.client.causality.context import AUTO
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError, PreconditionFailed
 from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, TAIL_TTL_MS, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
+from dynamo.sim.checkers.history import FAIL, OK, Write
 from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.workload import CODEC, Client, Known, Lane, Levels
-from dynamo.sim.promises.history import FAIL, OK, Write
 
 Steps = Generator[list[Op], None, None]
 

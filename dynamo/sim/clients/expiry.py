@@ -20,10 +20,10 @@ from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.core.rows.identity import PREFIX_BYTES
 from dynamo.core.values.context import peek
 from dynamo.core.values.dvv import Context as Versions
+from dynamo.sim.checkers.history import OK
 from dynamo.sim.clients.conditions import STRICT
 from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify, elements
 from dynamo.sim.clients.workload import Client, Known, Lane, Levels, Put
-from dynamo.sim.promises.history import OK
 
 TTL_BUCKET = b"timed"
 DEFAULT_TTL_MS, EXPLICIT_TTL_MS, SHORT_TTL_MS = 3_600_000, 600_000, 40

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dynamo.client.calls import ranges
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.scan import Found
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups, sort_keys

@@ -12,15 +12,15 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from dynamo.client.calls.writing import modify
-from dynamo.client.causality.memory import Common, Memory
+from dynamo.client.causality.context_cache import Common, Memory
 from dynamo.client.errors import DynamoError
 from dynamo.client.merge import union
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
+from dynamo.sim.checkers.history import Write
+from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.workload import CODEC, OWN_LEVELS, Client, Known, Lane
-from dynamo.sim.promises.history import Write
-from dynamo.sim.promises.oracle import uid_of
 
 
 def elements(payload: bytes) -> list[str]:

@@ -10,16 +10,16 @@ from collections.abc import Generator
 
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Walk
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
+from dynamo.sim.checkers.merging import PREFIX
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Client, Lane
-from dynamo.sim.promises.merging import PREFIX
 
 OPTIONS = Options()
 

@@ -17,11 +17,10 @@ from dynamo.client.protocol.op import TAIL_PAYLOAD
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import convergent as cv
-from dynamo.sim.clients.workload import BLANK, OWN_LEVELS, Client, Known, Lane, Levels, strict
-from dynamo.sim.promises import lasting
-from dynamo.sim.promises.disk_judges import FEW_IDS
-from dynamo.sim.promises.history import INFO
-from dynamo.sim.promises.merging import (
+from dynamo.sim.checkers import lasting
+from dynamo.sim.checkers.disks import FEW_IDS
+from dynamo.sim.checkers.history import INFO
+from dynamo.sim.checkers.merging import (
     BUCKET,
     ELEMENTS,
     INNER,
@@ -32,6 +31,7 @@ from dynamo.sim.promises.merging import (
     merging_of,
     shown,
 )
+from dynamo.sim.clients.workload import BLANK, OWN_LEVELS, Client, Known, Lane, Levels, strict
 
 KEYS = 2  # of each type
 AMOUNT_MAX = 999

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import Found
-from dynamo.client.causality.memory import moment
+from dynamo.client.causality.context_cache import moment
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Level, Options, Seconds, seconds_ms
 from dynamo.client.protocol.op import Op
@@ -27,13 +27,13 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.sim.checkers.history import Seen
+from dynamo.sim.checkers.oracle import uid_of
+from dynamo.sim.checkers.reach import UNDERSTOOD_MS
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.clients.groups import HEADS, NUMBERS
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
-from dynamo.sim.promises.history import Seen
-from dynamo.sim.promises.oracle import uid_of
-from dynamo.sim.promises.reach import UNDERSTOOD_MS
 
 TIMEOUT_MS = 200
 PROMPT_MS = 400  # to deliver the latest state in a run without faults

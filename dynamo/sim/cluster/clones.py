@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, cast
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
+from dynamo.sim.checkers.checker import sorted_out
+from dynamo.sim.checkers.disks import held_by
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
 from dynamo.sim.hardware.network import across
-from dynamo.sim.promises.disk_judges import held_by
-from dynamo.sim.promises.judge import sorted_out
 
 if TYPE_CHECKING:
     from dynamo.sim.cluster.world import World

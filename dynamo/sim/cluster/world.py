@@ -30,6 +30,12 @@ from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Message
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
+from dynamo.sim.checkers.acks import Acks
+from dynamo.sim.checkers.checker import Judge, Watched
+from dynamo.sim.checkers.disks import JUDGES, Broken, note_broken
+from dynamo.sim.checkers.oracle import Oracle
+from dynamo.sim.checkers.rest import unsettled
+from dynamo.sim.checkers.trace import Trace
 from dynamo.sim.cluster.attended import Attended
 from dynamo.sim.cluster.census import CLUSTER, Census
 from dynamo.sim.cluster.clones import Clones
@@ -48,12 +54,6 @@ from dynamo.sim.hardware.machine import (
     Snapshot,
 )
 from dynamo.sim.hardware.network import Delivery, Frame, Network
-from dynamo.sim.promises.acks import Acks
-from dynamo.sim.promises.disk_judges import JUDGES, Broken, note_broken
-from dynamo.sim.promises.judge import Judge, Watched
-from dynamo.sim.promises.oracle import Oracle
-from dynamo.sim.promises.rest import unsettled
-from dynamo.sim.promises.trace import Trace
 from dynamo.storage.contract import StoreError
 
 TAG = CLUSTER.tag

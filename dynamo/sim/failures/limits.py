@@ -23,9 +23,9 @@ from dynamo.core.cluster.items import Life
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
+from dynamo.sim.checkers.rest import only_copy
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
-from dynamo.sim.promises.rest import only_copy
 
 NO_LIFE = Life(0, 0)
 

@@ -23,13 +23,13 @@ import random
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.quorum.levels import quorum
+from dynamo.sim.checkers.history import FAIL, INFO
+from dynamo.sim.checkers.reach import UNDERSTOOD_MS, is_cramped
+from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.clients.acts import choose
 from dynamo.sim.clients.workload import Client, Habit
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import across, one_way
-from dynamo.sim.promises.history import FAIL, INFO
-from dynamo.sim.promises.reach import UNDERSTOOD_MS, is_cramped
-from dynamo.sim.promises.rest import unsettled
 from dynamo.sim.runs.profiles import Draw
 
 FLAP_MS = 250

@@ -27,12 +27,12 @@ from typing import Any
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
+from dynamo.sim.checkers.oracle import NEVER_MS
 from dynamo.sim.clients.client_profiles import besides, habits, strict
 from dynamo.sim.clients.workload import Habit
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
 from dynamo.sim.hardware.network import Weather
-from dynamo.sim.promises.oracle import NEVER_MS
 from dynamo.sim.runs import growth
 
 FAULTS_TOLD = 20  # faults listed in a scenario's description

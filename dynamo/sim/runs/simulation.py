@@ -22,6 +22,9 @@ from dataclasses import dataclass
 from dynamo.core.base.frames import Ages
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Changes
+from dynamo.sim.checkers.handoff import Handoff
+from dynamo.sim.checkers.lasting import install
+from dynamo.sim.checkers.oracle import Enough, Oracle, Violation
 from dynamo.sim.clients.acts import BUCKETS, choose
 from dynamo.sim.clients.watchers import Observers
 from dynamo.sim.clients.workload import Client, Pace
@@ -30,9 +33,6 @@ from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import Forced
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, Weather
-from dynamo.sim.promises.handoff import Handoff
-from dynamo.sim.promises.lasting import install
-from dynamo.sim.promises.oracle import Enough, Oracle, Violation
 from dynamo.sim.runs import verdict
 from dynamo.sim.runs.endure import Endure
 from dynamo.sim.runs.profiles import Draw, draw

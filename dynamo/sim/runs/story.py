@@ -24,9 +24,9 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.convergent import CONVERGENT, decode
 from dynamo.core.values.convergent import NAMES as TYPES
+from dynamo.sim.checkers.disks import hints_of, rows_of
+from dynamo.sim.checkers.history import Write
 from dynamo.sim.cluster.world import World
-from dynamo.sim.promises.disk_judges import hints_of, rows_of
-from dynamo.sim.promises.history import Write
 from dynamo.sim.runs.wording import Names, fault_in_words, listed, writes_in_words
 
 _HIDDEN = ("node", "step", "client")

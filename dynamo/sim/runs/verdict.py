@@ -21,17 +21,17 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
 from dynamo.sim.admin.operator_checks import meddle
+from dynamo.sim.checkers import lasting, merging
+from dynamo.sim.checkers.disks import clock_of
+from dynamo.sim.checkers.lasting import lasting_of
+from dynamo.sim.checkers.merging import merging_of
+from dynamo.sim.checkers.reach import UNDERSTOOD_MS
 from dynamo.sim.clients.acts import SET_PREFIX
 from dynamo.sim.clients.caller import Reader
 from dynamo.sim.clients.modifying import elements
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Host
-from dynamo.sim.promises import lasting, merging
-from dynamo.sim.promises.disk_judges import clock_of
-from dynamo.sim.promises.lasting import lasting_of
-from dynamo.sim.promises.merging import merging_of
-from dynamo.sim.promises.reach import UNDERSTOOD_MS
 
 BUSY_WRITES = 5  # a key with this many writes is read through every node
 READ_MS = 2_000

@@ -22,8 +22,8 @@ from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import goals, ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import FORCED, IN, LEAVING, LEFT, OUT, REMOVED, Goal, Record, Wish
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.planner import Quota, tie_of
-from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.rows.trees import Trees
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local

@@ -14,8 +14,8 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster.access import Access, Rights, change_key, listed
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NODE, REMOVED, Key, Wish
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member, full_key
-from dynamo.core.cluster.verbs import Refusal
 from dynamo.storage.memory import MemoryStore
 
 FOUNDERS = [Member("n1", "10.0.0.1", 7001, 7101), Member("n2", "10.0.0.2", 7001, 7101)]

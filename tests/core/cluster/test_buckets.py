@@ -14,8 +14,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.buckets import BUCKETS_MAX, change_bucket, listed
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member
-from dynamo.core.cluster.verbs import Refusal
 from dynamo.core.values import dvv, newest
 from dynamo.core.values.convergent import ADD, COUNTER, INCREMENT, SET, State, encode
 from dynamo.storage.memory import MemoryStore

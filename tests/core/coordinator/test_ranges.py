@@ -10,7 +10,7 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.verbs import Refusal, _check_newcomer
+from dynamo.core.cluster.membership_ops import Refusal, _check_newcomer
 from dynamo.core.coordinator import group_pages
 from dynamo.core.rows.trees import Trees
 from dynamo.storage.memory import MemoryStore

@@ -238,8 +238,8 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
 def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dynamo.core.tombstones.aside.PAGE_ROWS", 5)
-    monkeypatch.setattr("dynamo.core.tombstones.aside.LET_GO", 7)
+    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.PAGE_ROWS", 5)
+    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.LET_GO", 7)
     hand = away(("n5",), 1, partitions=1)
     for name in hand.rest:
         hand.nodes[name].deletions.forget(0)

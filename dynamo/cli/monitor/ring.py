@@ -1,0 +1,159 @@
+"""`dynamo ring`: partition ownership and key placement."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dynamo.admin.membership import Membership, membership
+from dynamo.admin.survey import STATE_STYLES, Survey, survey
+from dynamo.cli.common import show
+from dynamo.cli.common.shared import BUCKET, GROUP, Ring, Shell, command
+from dynamo.cli.monitor import ringpicture
+from dynamo.core.base import groups
+from dynamo.core.base.sort_keys import SortKey
+
+
+@command(
+    examples="""
+    dynamo ring                        each node's share, and a partition map
+    dynamo ring --key cart:7           the replicas of a key
+    dynamo ring --svg ring.svg         save the map as an image
+    """
+)
+@click.option(
+    "--key",
+    type=show.KeyText(),
+    metavar="KEY",
+    help="Show the partition, replicas and fallback nodes of KEY.",
+)
+@click.option(
+    "--svg",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Save a diagram of the ring to FILE.",
+)
+@BUCKET
+@GROUP
+def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None) -> None:
+    """Show how partitions are distributed across the nodes.
+
+    PRIMARY is the share of keys for which a node is the first replica, and REPLICA the share that
+    it stores. OF TARGET compares REPLICA with the node's ideal share, given weights and zones.
+    """
+    if key is None and shell.group is not None:
+        key = 0  # all keys of a group have the same replicas
+    if key is not None and svg is not None:
+        raise click.UsageError("--svg cannot be used with --key")
+    found = survey(shell)
+    if key is not None:
+        _show_key(shell, found, place(found.ring, full_key(shell, key, bucket)))
+        return
+    known = membership(shell, found)
+    if svg is not None:
+        from dynamo.cli.monitor.ringsvg import svg as drawn
+
+        svg.write_text(drawn(ringpicture.picture(found, known)), "utf-8")
+    if shell.json:
+        shell.emit(_as_json(found, known) | ({"svg": str(svg)} if svg else {}))
+    elif svg is not None:
+        shell.print(f"Wrote {show.escaped(str(svg))}")
+    else:
+        ringpicture.draw(shell, ringpicture.picture(found, known))
+
+
+# --- a key ----------------------------------------------------------------------------------------
+
+
+def full_key(shell: Shell, key: SortKey, bucket: str | None) -> bytes:
+    """Encode a bucket, the --group if given, and a key as a full key."""
+    from dynamo.client.errors import KeyInvalid
+    from dynamo.client.options import bucket_name
+    from dynamo.core.cluster.ring import full_key as join
+
+    if shell.group is not None or not isinstance(key, str | bytes):
+        return shell.bucket(bucket)._full(key)
+    name = bucket if bucket is not None else shell.options().bucket
+    try:
+        raw = key.encode() if isinstance(key, str) else key
+    except UnicodeEncodeError:
+        raise KeyInvalid(
+            "the key is not UTF-8: write it as b64: followed by its base64 encoding", key=key
+        ) from None
+    if not raw:
+        raise KeyInvalid("the key must not be empty", key=key)
+    return join(bucket_name("bucket", name).encode(), raw)
+
+
+def place(ring: Ring, full: bytes) -> dict[str, Any]:
+    """Return a key's hash, partition, replicas, and fallback nodes in preference order."""
+    import mmh3
+
+    from dynamo.core.cluster.ring import arc_of
+
+    arc = arc_of(full, ring.partitions)
+    hashed = groups.prefix_of(full) if groups.is_grouped(full) else full
+    owners = list(ring.owners[arc])
+    walked = dict.fromkeys(owners)
+    for step in range(1, ring.partitions):
+        walked |= dict.fromkeys(ring.owners[(arc + step) % ring.partitions])
+        if len(walked) == len(ring.nodes):
+            break
+    return {
+        "hash": mmh3.mmh3_x64_128_digest(hashed).hex(),
+        "partition": arc,
+        "owners": owners,
+        "fallbacks": list(walked)[len(owners) :],
+    }
+
+
+def _show_key(shell: Shell, found: Survey, where: dict[str, Any]) -> None:
+    states = found.states()
+    if shell.json:
+        shell.emit(where | {"states": states})
+        return
+    shell.print(
+        f"hash {where['hash'][:4]}…{where['hash'][-2:]}   "
+        f"partition {where['partition']} of {found.ring.partitions:,}"
+    )
+    shell.print(show.text("replicas   ", *_chain(where["owners"], states)))
+    if where["fallbacks"]:
+        shell.print(show.text("fallbacks  ", *_chain(where["fallbacks"], states)))
+
+
+def _chain(names: Sequence[str], states: dict[str, str]) -> list[str | tuple[str, str]]:
+    parts: list[str | tuple[str, str]] = []
+    for number, name in enumerate(names, 1):
+        state = states[name]
+        parts += [f"{'   ' if parts else ''}{number} ", (name, "bold"), " "]
+        parts.append((state.upper() if state == "down" else state, STATE_STYLES[state]))
+    return parts
+
+
+# --- all keys -------------------------------------------------------------------------------------
+
+
+def _as_json(found: Survey, known: Membership) -> dict[str, Any]:
+    ring, shares = found.ring, found.shares()
+    return {
+        "cluster": ring.cluster,
+        "version": ring.version,
+        "partitions": ring.partitions,
+        "n": ring.n,
+        "nodes": [
+            {
+                "name": name,
+                "address": str(address),
+                "state": found.state(name),
+                "wish": known.wish(name),
+                "primary": shares[name][0],
+                "replica": shares[name][1],
+            }
+            for name, address in ring.nodes.items()
+        ],
+        "owners": [list(names) for names in ring.owners],
+        "moving": known.moving,
+    }

@@ -1,0 +1,347 @@
+"""Generate the configuration files of `dynamo config init`, for a new ring or joining nodes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import tomllib
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dynamo.admin import suggest
+from dynamo.cli.common import exits, show
+from dynamo.cli.common.nearby import is_free
+from dynamo.cli.common.shared import Shell
+from dynamo.cli.nodes.initial_keys import SECRET, found_keys, join_keys, key_line
+from dynamo.server.initial_keys import FIRST_ADMIN
+from dynamo.textfile import EncodingError, read_text
+
+if TYPE_CHECKING:
+    from dynamo.server.config import Settings
+
+HOST = "127.0.0.1"
+COPIES = 3
+DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
+
+SEEDS = 5
+ADMIN_FILE = f"{FIRST_ADMIN}.key"
+_SECRET_TO_BE = "shared by all nodes; generated on first start"
+Place = dict[str, str]  # name, client and peer of a node
+
+_HEAD = """\
+# Node {name} {what} the ring {cluster!r}; written by `dynamo config init`.
+# Environment variables override any setting: DYNAMO_NODE_DURABILITY=interval, ...
+# To list the effective settings: dynamo config show -c {file}
+
+[node]
+name = "{name}"
+data_dir = "{name}"  # relative to this file
+client = "{client}"
+peer = "{peer}"
+# metrics = "127.0.0.1:9101"  # /healthz and /metrics over HTTP; each node needs its own port
+# When writes reach the disk. fsync: before the response; interval: within a second; memory: never.
+durability = "{durability}"
+{key}{zone}
+[cluster]
+name = "{cluster}"
+"""
+_FOUNDER = """\
+secret_file = "cluster.secret"  # {secret}
+{admin}n = {n}  # replication factor
+r = 0  # replicas that must respond to a read; 0 means a quorum
+w = 0  # replicas that must acknowledge a write; 0 means a quorum
+
+# The initial members. Use the same list in every file. To add nodes to the running ring:
+# dynamo config init --join {file}
+# Add zone = "a" to a member to set its zone. Replicas are spread across zones.
+{members}"""
+_JOINER = """\
+secret_file = {secret}  # the ring's shared secret, required to connect to other nodes
+# Peer addresses used to discover the ring. One reachable seed is enough.
+seeds = {seeds}
+# These settings must match the rest of the ring.
+n = {n}
+r = {r}
+w = {w}
+partitions = {partitions}
+{tuning}"""
+_MEMBER = """\
+[[members]]
+name = "{name}"
+client = "{client}"
+peer = "{peer}"
+{key}"""
+
+
+def write(
+    shell: Shell,
+    directory: Path,
+    force: bool,
+    hosts: list[str],
+    secure: bool,
+    name: str,
+    durability: str,
+    client_port: int | None,
+    peer_port: int | None,
+) -> None:
+    """Write and validate the configuration of a new ring, then print the next steps."""
+    nodes = len(hosts)
+    members = _members(hosts, 1, client_port or DEFAULT_PORT, peer_port or DEFAULT_PEER_PORT)
+    files = {
+        directory / ("dynamo.toml" if nodes == 1 else f"{member['name']}.toml"): member
+        for member in members
+    }
+    _refuse_existing(list(files), force)
+    directory.mkdir(parents=True, exist_ok=True)
+    keys = None
+    if secure or any(not host.startswith("127.") for host in hosts):
+        keys = found_keys(directory, [member["name"] for member in members])
+    publics = keys.nodes if keys else {}
+    listed = "\n".join(
+        _MEMBER.format(**member, key=_key_of(publics.get(member["name"]))) for member in members
+    )
+    for file, member in files.items():
+        text = (_HEAD + _FOUNDER).format(
+            **member,
+            what="of",
+            file=file.name,
+            cluster=name,
+            durability=durability,
+            zone="",
+            key=key_line(member["name"]) if keys else "",
+            secret="shared by all nodes" if keys else _SECRET_TO_BE,
+            admin=f'admin_key = "{keys.admin}"  # {ADMIN_FILE} can issue other access keys\n'
+            if keys
+            else "",
+            n=COPIES,  # also where there are fewer nodes: it is fixed, and the ring may grow
+            members=listed,
+        )
+        file.write_text(text, "utf-8")
+    _check(directory, [*files], keys.made if keys else [])
+    _tell(shell, directory, files, keys is not None)
+    _warn_of_ports(shell, members)
+
+
+def _members(hosts: list[str], number: int, client_port: int, peer_port: int) -> list[Place]:
+    """Number nodes from `number`, assigning consecutive ports on each host."""
+    if any(abs(client_port - peer_port) < hosts.count(host) for host in hosts):
+        raise click.UsageError(
+            f"{len(hosts)} client ports starting at {client_port} overlap {len(hosts)} peer ports "
+            f"starting at {peer_port}: choose ports further apart"
+        )
+    return [
+        {
+            "name": f"n{number + at}",
+            "client": f"{host}:{client_port + hosts[:at].count(host)}",
+            "peer": f"{host}:{peer_port + hosts[:at].count(host)}",
+        }
+        for at, host in enumerate(hosts)
+    ]
+
+
+def _key_of(public: str | None) -> str:
+    return f'key = "{public}"\n' if public else ""
+
+
+# --- nodes that join ------------------------------------------------------------------------------
+
+
+def write_joiners(
+    shell: Shell,
+    directory: Path | None,
+    join: Path,
+    force: bool,
+    hosts: list[str],
+    durability: str,
+    client_port: int | None,
+    peer_port: int | None,
+    zone: str,
+) -> None:
+    """Write configuration files for nodes that join the ring configured in `join`."""
+    from dynamo.server.config import load
+
+    known = load(join, {}, make=False)
+    directory = directory or join.parent
+    names, clients, peers = _taken(known, {join.parent, directory}, hosts)
+    number = 1 + max((int(x[1:]) for x in names if re.fullmatch(r"n[0-9]{1,6}", x)), default=0)
+    client_port = client_port or max(clients, default=DEFAULT_PORT - 1) + 1
+    peer_port = peer_port or max(peers, default=DEFAULT_PEER_PORT - 1) + 1
+    members = _members(hosts, number, client_port, peer_port)
+    files = {directory / f"{member['name']}.toml": member for member in members}
+    _refuse_existing(list(files), force)
+    others = [*_joiners_beside(join, known), *(member["peer"] for member in members)]
+    directory.mkdir(parents=True, exist_ok=True)
+    made = join_keys(directory, [member["name"] for member in members]) if known.key else []
+    for file, member in files.items():
+        text = (_HEAD + _JOINER).format(
+            **member,
+            what="joining",
+            file=file.name,
+            cluster=known.cluster.name,
+            durability=durability,
+            zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n",
+            key=key_line(member["name"]) if known.key else "",
+            **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
+        )
+        file.write_text(text, "utf-8")
+    _check(directory, [*files], made)
+    _tell_joiners(shell, files, known.key is not None)
+    _warn_of_ports(shell, members)
+
+
+def _taken(
+    known: Settings, directories: set[Path], hosts: list[str]
+) -> tuple[list[str], list[int], list[int]]:
+    """Names of nodes, and their client and peer ports on `hosts`, as far as files tell."""
+    found = [known.me, *known.members]
+    sections = [
+        {"name": x.name, "client": f"{x.host}:{x.client_port}", "peer": f"{x.host}:{x.peer_port}"}
+        for x in found
+    ]
+    for file in sorted(file for directory in directories for file in directory.glob("*.toml")):
+        with suppress(OSError, tomllib.TOMLDecodeError, EncodingError):
+            section = tomllib.loads(read_text(file)).get("node")
+            if isinstance(section, dict):
+                sections.append(section)
+    names = [str(section.get("name", "")) for section in sections]
+    ports = [
+        [
+            int(text)
+            for section in sections
+            if str(section.get(key)).rpartition(":")[0] in hosts
+            and (text := _port(section.get(key))).isdecimal()
+        ]
+        for key in ("client", "peer")
+    ]
+    return names, ports[0], ports[1]
+
+
+def _port(address: object) -> str:
+    return str(address).rpartition(":")[2][:5]
+
+
+def _joiners_beside(join: Path, known: Settings) -> Iterator[str]:
+    """Yield the peer addresses of the same ring's joining nodes that are configured nearby."""
+    from dynamo.server.config import ConfigError, load
+
+    for file in sorted(join.parent.glob("*.toml")):
+        with suppress(ConfigError):
+            other = load(file, {}, make=False)
+            if other.cluster == known.cluster and not other.members:
+                yield str(other.peer)
+
+
+def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) -> dict[str, Any]:
+    """Return the settings that a joining node inherits from an existing node."""
+    raw = tomllib.loads(read_text(join))
+    secret = join.parent / raw.get("cluster", {}).get("secret_file", "cluster.secret")
+    pairs = [f"{key} = {value}" for key, value in raw.get("tuning", {}).items()]
+    peers = list(dict.fromkeys([str(known.peer), *known.seeds, *others]))[:SEEDS]
+    return {
+        "secret": json.dumps(os.path.relpath(secret, directory)),
+        "seeds": json.dumps(peers),
+        "n": known.config.n,
+        "r": known.config.r,
+        "w": known.config.w,
+        "partitions": known.config.partitions,
+        "tuning": "\n".join(["", "[tuning]", *pairs, ""]) if pairs else "",
+    }
+
+
+def _tell_joiners(shell: Shell, files: dict[Path, Place], keys: bool) -> None:
+    names = [member["name"] for member in files.values()]
+    commands = [suggest.command("keys admit", f.with_suffix(".key")) for f in files]
+    commands = [*(commands if keys else []), *_starts(files)]
+    commands += [suggest.command("cluster join", name) for name in names]
+    commands += [suggest.command("cluster plan"), suggest.command("cluster commit")]
+    if shell.json:
+        shell.emit({"files": [str(file) for file in files], "next": commands})
+        return
+    shell.print(f"Wrote {show.listed(str(file) for file in files)}.")
+    shell.print("\nNext, with the ring running:")
+    for line in commands:
+        shell.print(f"  {line}")
+
+
+# --- both -----------------------------------------------------------------------------------------
+
+
+def _refuse_existing(files: list[Path], force: bool) -> None:
+    there = [str(file) for file in files if file.exists()]
+    if there and not force:
+        verb = "exists" if len(there) == 1 else "exist"
+        raise exits.Refused(
+            f"{show.listed(there)} already {verb} and may belong to a node with data",
+            hint="Choose another directory, or overwrite with --force",
+        )
+
+
+def _check(directory: Path, files: list[Path], made: list[Path]) -> None:
+    """Validate the generated files, and remove them if they are invalid."""
+    from dynamo.server.config import ConfigError, load
+
+    try:
+        for file in files:
+            load(file, {}, make=False)
+    except ConfigError:
+        for file in (*files, *made):
+            file.unlink()
+        with suppress(OSError):  # not empty: not ours
+            directory.rmdir()
+        raise
+
+
+def _tell(shell: Shell, directory: Path, files: dict[Path, Place], keys: bool) -> None:
+    clients = [member["client"] for member in files.values()]
+    commands = [*_starts(files)]
+    if keys:
+        commands.append(f"export DYNAMO_KEY={show.shell_word(str(directory / ADMIN_FILE))}")
+    # Without a URL commands ask the first node alone, and look for others once it is down.
+    url = f"dynamo://{','.join(clients)}"
+    if clients != [f"{HOST}:{DEFAULT_PORT}"] or "DYNAMO_URL" in os.environ:
+        commands.append(f"export DYNAMO_URL={show.shell_word(url)}")
+    commands += ["dynamo health --wait 30s", "dynamo put greeting hello", "dynamo explain greeting"]
+    if shell.json:
+        shell.emit({"files": [str(file) for file in files], "url": url, "next": commands})
+        return
+    shell.print(f"Wrote {show.listed(str(file) for file in files)}.")
+    if keys:
+        shell.print(f"{directory / ADMIN_FILE} grants full access to the ring: keep it private.")
+    shell.print("\nNext:")
+    for line in commands:
+        shell.print(f"  {line}")
+
+
+def _starts(files: dict[Path, Place]) -> Iterator[str]:
+    """How to start each node: here, or on its machine, with its files copied there."""
+    for file, member in files.items():
+        host = member["client"].rpartition(":")[0]
+        if not host.startswith("127."):
+            names = [file, file.with_suffix(".key"), file.with_name(SECRET)]
+            if file.stem != member["name"]:
+                names[1] = file.with_name(f"{member['name']}.key")
+            listed = " ".join(show.shell_word(str(name)) for name in names)
+            yield f"scp -p {listed} {host}:"
+            yield f"ssh {host} 'nohup dynamo node start -c {file.name} > /dev/null 2> node.log &'"
+            continue
+        start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
+        log = show.shell_word(str(file.with_suffix(".log")))
+        yield f"{start} 2> {log} &"
+
+
+def _warn_of_ports(shell: Shell, members: list[Place]) -> None:
+    addresses = [member[port] for port in ("client", "peer") for member in members]
+    ports = [int(_port(address)) for address in addresses if address.startswith("127.")]
+    taken = [port for port in ports if not is_free(port)]
+    if taken:
+        several = len(taken) > 1
+        shell.say(
+            "\n"
+            f"Already in use: port{'s' if several else ''} {show.listed(map(str, taken))}. If "
+            "another ring is running, choose different ports with --client-port and --peer-port."
+        )

@@ -1,0 +1,84 @@
+"""Generate the access keys and cluster secret for `dynamo config init`."""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from dynamo.net.key_files import SecretFileError, write_secret
+from dynamo.server.initial_keys import ALL_NODES, FIRST_ADMIN
+from dynamo.server.keyring import (
+    CLIENT,
+    make_ring_secret,
+    new_pair,
+    port_pair,
+    read_key,
+    read_ring_secret,
+    write_key,
+)
+
+SECRET = "cluster.secret"
+
+
+class Keys(NamedTuple):
+    """The nodes' public keys, the admin public key, and the newly created files."""
+
+    nodes: dict[str, str]
+    admin: str
+    made: list[Path]
+
+
+def found_keys(directory: Path, names: list[str]) -> Keys:
+    """Generate a cluster secret, a key for each node and an admin key.
+
+    Existing keys are kept, so configuration files can be regenerated with --force.
+    """
+    secret = directory / SECRET
+    made = [] if secret.exists() else [secret]
+    make_ring_secret(secret)
+    server = port_pair(read_ring_secret(secret)[1], CLIENT).public
+    publics = {name: _key(directory, name, "", made) for name in names}
+    return Keys(publics, _key(directory, FIRST_ADMIN, server, made), made)
+
+
+def shared_secrets(directory: Path) -> list[Path]:
+    """Generate a cluster secret, an admin key and one key for all nodes. Return the new files."""
+    files = [directory / name for name in (SECRET, f"{FIRST_ADMIN}.key", f"{ALL_NODES}.key")]
+    for earlier, later in pairwise(files):
+        if later.exists() and not earlier.exists():
+            raise SecretFileError(
+                f"{later} depends on {earlier}, which is missing: restore it, or choose an empty "
+                "directory for a new ring"
+            )
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    keys, pair = found_keys(directory, []), new_pair()
+    fields = {"name": ALL_NODES, "public": pair.public, "secret": pair.secret, "admin": keys.admin}
+    if not files[-1].exists() and write_secret(files[-1], fields):
+        keys.made.append(files[-1])
+    return keys.made
+
+
+def join_keys(directory: Path, names: list[str]) -> list[Path]:
+    """Generate a key for each joining node, and return the newly created files."""
+    made: list[Path] = []
+    for name in names:
+        _key(directory, name, "", made)
+    return made
+
+
+def _key(directory: Path, name: str, server: str, made: list[Path]) -> str:
+    path = directory / f"{name}.key"
+    if not path.exists():
+        write_key(path, name, new_pair(), server)
+        made.append(path)
+    return read_key(path)[1].public
+
+
+def key_line(name: str) -> str:
+    """Return the key_file setting for a [node] section."""
+    return (
+        f"# This node's access key. The ring accepts only registered keys: dynamo keys list\n"
+        f"key_file = {json.dumps(f'{name}.key')}\n"
+    )

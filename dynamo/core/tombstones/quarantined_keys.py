@@ -1,0 +1,220 @@
+"""Data that exists only on this node and needs an operator's decision.
+
+A process has one of two kinds.
+
+*Taken alone*: writes accepted by a duplicate process before it yielded (see `duplicates`). A write
+exists only here if its hints for all other replicas are still pending.
+
+*Set aside*: values that may have been deleted. The node missed a garbage collection because its
+disk was outdated (`marks`) or it had been removed (`returning`). Once the partition is synced,
+values that the cluster already knows are dropped in the background. The rest wait for a command:
+
+    STATUS "aside"             lists them in pages; `dynamo import` can add them as siblings
+    CHANGE "aside" do=offer    restores them as rows, which replicate normally
+    CHANGE "aside" do=forget   purges them
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import Any
+
+from dynamo.core.base import reports
+from dynamo.core.base.spaces import ASIDE, HINTS
+from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.store import Store
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.kept import beyond, clock_of, keep, lives
+from dynamo.core.rows.replica import HINT_ARC, Replica
+from dynamo.core.safety.duplicates import Duplicates
+from dynamo.core.tombstones.marks import Marks
+from dynamo.core.values import dvv
+from dynamo.core.values.records import seal_record
+
+PAGE_ROWS = 5_000
+PAGE_BYTES = 4 << 20
+# Rows checked per step, and the pause afterwards that leaves time for client requests.
+LOOKED_AT, PAUSE_MS = 200, 20
+LET_GO = 1_000  # keys restored or purged per request; the caller repeats it
+AGAIN_MS = 5_000  # delay before rechecking partitions that were unsynced
+
+Found = list[tuple[bytes, list[dvv.Value]]]
+
+
+class Aside:
+    """Counts, lists, restores and purges the data kept for operator review."""
+
+    __slots__ = (
+        "_at",
+        "_cluster",
+        "_counted",
+        "_due_ms",
+        "_duplicates",
+        "_hints",
+        "_marks",
+        "_replica",
+        "_store",
+        "_waits",
+        "kept",
+    )
+
+    def __init__(
+        self,
+        duplicates: Duplicates,
+        replica: Replica,
+        hints: Hints,
+        marks: Marks,
+        cluster: ClusterState,
+        store: Store,
+    ) -> None:
+        self._duplicates = duplicates
+        self._replica = replica
+        self._hints = hints
+        self._marks = marks
+        self._cluster = cluster
+        self._store = store
+        self.kept = 0  # quarantined keys, as of the last scan
+        self._at = b""
+        self._counted = 0  # quarantined keys found so far in the current scan
+        self._waits = False  # the current scan has met an unsynced partition
+        self._due_ms: int | None = 0
+
+    # --- quarantined keys
+
+    def put(self, skey: bytes, record: bytes, clock: dvv.Clock) -> None:
+        """Remove a row from service and keep the given clock for review."""
+        self.kept += keep(self._store, skey, seal_record(skey, dvv.encode(clock)))
+        self._replica.erase(skey, record)
+
+    def run(self, now_ms: int) -> None:
+        """Count the kept rows and drop those that the cluster already has."""
+        if self._marks.stirred:
+            self._marks.stirred = False
+            self._begin(now_ms)
+        if self._due_ms is None or now_ms < self._due_ms:
+            return
+        rows = list(self._store.scan(ASIDE, self._at, None, LOOKED_AT))
+        for skey, record in rows:
+            if self._is_needed(skey, record):
+                self._counted += 1
+            else:
+                self._store.delete(ASIDE, skey)
+        if len(rows) == LOOKED_AT:
+            self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
+            return
+        self.kept = self._counted
+        waits = self._waits
+        self._begin(now_ms + AGAIN_MS)
+        if not waits:
+            self._due_ms = None
+
+    def _begin(self, due_ms: int) -> None:
+        self._at, self._counted, self._waits, self._due_ms = b"", 0, False, due_ms
+
+    def _is_needed(self, skey: bytes, record: bytes) -> bool:
+        """Return whether a row has a value that this node lacks, or its partition is unsynced."""
+        arc = skey_arc(skey)
+        owner = self._cluster.name in self._cluster.table.registers[arc].cur
+        if owner and not self._replica.identity.counts(arc):
+            self._waits = True
+            return True
+        return lives(self._unknown(skey, record))
+
+    def _unknown(self, skey: bytes, record: bytes) -> dvv.Clock:
+        return beyond(clock_of(skey, record), dvv.decode(self._replica.obj(skey)))
+
+    def next_due_ms(self) -> int | None:
+        """When `run` is next due, or None once all rows are checked."""
+        return self._due_ms
+
+    # --- operator interface
+
+    @property
+    def keys(self) -> int:
+        """How many of the first PAGE_ROWS hints hold writes that exist only here."""
+        return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.given_up else 0
+
+    def page(self, after: str) -> reports.AsidePage | reports.Error:
+        """One page of keys and values. `after` is the previous page's "next" cursor."""
+        try:
+            start = bytes.fromhex(after)
+        except ValueError:
+            return {"error": f"{after[:40]!r} is not a valid page cursor"}
+        found, at = self._page(start, PAGE_ROWS)
+        return {"rows": [_told(skey, values) for skey, values in found], "next": at.hex()}
+
+    def _page(self, start: bytes, limit: int) -> tuple[Found, bytes]:
+        """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
+        found: Found = []
+        count = size = 0
+        alone = self._duplicates.given_up
+        for skey, record in self._store.scan(HINTS if alone else ASIDE, start, None, limit):
+            count, size, start = count + 1, size + len(record), skey + b"\0"
+            own = self._alone(skey) if alone else dvv.values_of(self._unknown(skey, record))
+            if own:
+                found.append((skey, own))
+            if size >= PAGE_BYTES:
+                return found, start
+        return found, start if count == limit else b""
+
+    def _alone(self, skey: bytes) -> list[dvv.Value]:
+        """Return the values written through this process, unless another replica has them."""
+        row, arc, replica = self._hints.row(skey), skey_arc(skey), self._replica
+        writers = self._cluster.table.writers(arc)
+        others = [name for name in writers if name != self._duplicates.name]
+        if row is None or any(name not in row.homes for name in others):
+            return []
+        obj = row.obj or replica.obj(skey)
+        return [
+            value
+            for actor, _, values in (dvv.decode(obj) if obj else ())
+            if values
+            and (replica.identity.is_own(arc, actor) or replica.identity.is_own(HINT_ARC, actor))
+            for value in values
+        ]
+
+    def change(self, body: dict[str, Any]) -> reports.AsideResult:
+        """Restore or purge the next batch. Raises Refusal if that is not possible."""
+        me, what = self._cluster.name, body.get("do")
+        if self._duplicates.given_up:
+            raise Refusal(
+                f"this process is a duplicate of {me} and can only export its writes",
+                "dynamo aside > taken.jsonl, dynamo import taken.jsonl",
+            )
+        if what not in ("forget", "offer"):
+            raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
+        if what == "offer" and self._marks.missed:
+            raise Refusal(f"{me} is still checking which keys were deleted: try again soon")
+        done = self._let_go(offer=what == "offer")
+        self._cluster.turn.sync = True
+        self.kept = max(0, self.kept - done)
+        self._begin(0)
+        more = next(iter(self._store.scan(ASIDE, limit=1)), None) is not None
+        return {"node": me, "keys": done, "more": more}
+
+    def _let_go(self, offer: bool) -> int:
+        """Restore (if `offer`) or purge the next batch, and return the number of keys."""
+        size = done = 0
+        for skey, record in list(self._store.scan(ASIDE, limit=LET_GO)):
+            clock = clock_of(skey, record) if offer else []
+            if clock:
+                self._replica.merge(skey_arc(skey), skey, dvv.encode(clock))
+            self._store.delete(ASIDE, skey)
+            done, size = done + 1, size + len(record)
+            if size >= PAGE_BYTES:
+                break
+        return done
+
+
+def _told(skey: bytes, values: list[dvv.Value]) -> reports.AsideRow:
+    alive = [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]
+    return {
+        "key": skey_key(skey).hex(),
+        "deleted": len(alive) < len(values),
+        "values": [
+            (b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS])
+            for value in alive
+        ],
+    }

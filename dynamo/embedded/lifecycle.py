@@ -1,0 +1,528 @@
+"""The lifecycle of a `dynamo.local` ring: opening, sharing, restarting and closing.
+
+A ring with a path is shared. Its first user starts it, later users in any process join it, and the
+nodes stop when the last user leaves (see `sharing`). All users have the same control over it. A
+ring without a path belongs to one process, whose forks can use it while that process is running.
+
+Each node is a child of the process that started it, and outlives it only if other users remain.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import shutil
+import sys
+import tempfile
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from dynamo.admin.transport import Admin
+from dynamo.client.errors import ConfigurationError
+from dynamo.client.origin import after_atexit
+from dynamo.embedded import copies, layout
+from dynamo.embedded.layout import HOST, Place
+from dynamo.embedded.pidfile import namespace
+from dynamo.embedded.processes import (
+    NodeFailed,
+    NodeProcess,
+    PortTaken,
+    are_free,
+    free_ports,
+    has_crashed,
+)
+from dynamo.embedded.sharing import Share, members
+from dynamo.embedded.supervisor import Supervisor, log
+from dynamo.server.config import Address
+
+ASK_S = 5.0
+START_TRIES = 5
+READY_S = 60.0
+# While a peer is down, some partitions cannot sync, so a node is ready once it serves.
+READY_ALONE_S = 3.0
+# How long closing waits for the lock. The nodes notice the last user's exit in any case.
+LEAVE_S = 10.0
+NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with block to restart it"
+
+
+class Life:
+    """Opens, shares and closes a ring, and tracks its node processes."""
+
+    def __init__(
+        self,
+        nodes: int | None,
+        path: str | Path | None,
+        durability: str,
+        options: dict[str, Any],
+        zones: Sequence[str] = (),
+    ) -> None:
+        self._is_counted = nodes is not None  # otherwise an existing ring may have any size
+        self._count = count = layout.NODES if nodes is None else nodes
+        layout.check(count, durability, options)
+        self._zones = list(zones)
+        self._members = [f"n{number}" for number in range(1, count + 1)]
+        self._options = layout.with_defaults(options)
+        self._durability = durability
+        self._given_path = None if path is None else layout.whole_path(path)
+        # Every node that was started, including former members and nodes that have not joined.
+        self._processes: dict[str, NodeProcess] = {}
+        self._places: dict[str, Place] = {}
+        self._sides: dict[str, int] = {}  # node -> side of the network partition; default -1
+        self._cut = False
+        self._path: Path | None = None  # set while the ring is open or opening
+        self._share: Share | None = None
+        self._admin: Admin | None = None
+        self._leaver: weakref.finalize[..., Any] | None = None
+        self._supervisor: Supervisor | None = None
+        self._opening = threading.RLock()
+        self._is_open = self._is_entered = self._was_closed = False
+        _rings.add(self)
+
+    @property
+    def nodes(self) -> list[str]:
+        """The names of the members."""
+        if self._is_open:
+            self._catch_up()
+        return self._members
+
+    # --- open and close ---------------------------------------------------------------------------
+
+    def __enter__(self) -> Self:
+        if self._is_entered:
+            raise RuntimeError("this ring is open already")
+        self.open()
+        self._is_entered = True
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    def open(self) -> Self:
+        """Start the nodes, or join a running ring, and wait until they are ready.
+
+        The first use of the ring calls this automatically. It does nothing if the ring is open.
+        """
+        with self._opening:
+            if self._path is None:
+                try:
+                    self._open()
+                except BaseException:
+                    self.close()
+                    self._was_closed = False  # the next use may try again
+                    raise
+                self._is_open, self._was_closed = True, False
+                if self._supervisor is not None:
+                    self._supervisor.start()
+        return self
+
+    def close(self) -> None:
+        """Leave the ring. The last user stops the nodes, and temporary data is deleted.
+
+        Closing a closed ring does nothing.
+        """
+        if self._leaver is not None:
+            if self._given_path is not None:
+                self._collect()
+            self._leaver.detach()
+            _release(self._share)  # a forked child leaves the parent's nodes and data alone
+        elif self._share is not None:
+            self._share.abandon()
+        self._processes.clear()
+        self._admin = self._share = self._path = self._leaver = None
+        self._sides, self._cut = {}, False
+        self._is_open, self._is_entered, self._was_closed = False, False, True
+
+    def _collect(self) -> None:
+        """Finalize unreferenced rings on this path now, so that they do not count as users.
+
+        A notebook creates one each time a cell runs, and its client holds it in a reference cycle.
+        """
+        if any(x is not self and x._path == self._path for x in list(_rings)):
+            gc.collect()
+
+    def _use(self) -> None:
+        """Open the ring on first use. Raises RuntimeError if it was closed."""
+        if self._is_open:
+            return
+        with self._opening:
+            if self._path is None:  # otherwise this thread is already opening it
+                if self._was_closed:
+                    raise RuntimeError(NOT_OPEN)
+                self.open()
+
+    def _open(self) -> None:
+        inherited = self._share
+        self._path = self._given_path or Path(tempfile.mkdtemp(prefix="dynamo-"))
+        self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._admin = Admin()
+        self._share = share = Share(self._path)
+        self._supervisor = Supervisor(self._path, self._restart) if self._given_path else None
+        _leavers[share] = partial(
+            _leave, share, self._path, self._processes, self._supervisor, os.getpid()
+        )
+        self._leaver = weakref.finalize(self, _release, share)
+        self._leaver.atexit = False  # `atexit` functions may still want to use the ring
+        _release_at_exit(os.getpid())
+        try:
+            self._join_or_found(share)
+        except layout.InUse:
+            share.leave()  # retry, in case only unreferenced Ring objects were using it
+            self._collect()
+            self._join_or_found(share)
+        if inherited is not None:
+            inherited.abandon()
+        self._await_ready([name for name in self._reachable() if name in self.nodes])
+
+    def _join_or_found(self, share: Share) -> None:
+        with share.alone():
+            copied = copies.is_copy(self.path)
+            if copied:
+                copies.leave_out(self.path)
+            if share.join():
+                self._join()
+            else:
+                share.found()
+                self._found(copied)
+
+    def _found(self, copied: bool) -> None:
+        places = layout.founders(self._count, self._zones)
+        if self._durability != "memory":
+            places = layout.recall(self.path, places, self._options, self._is_counted)
+        if copied:
+            ports = iter(free_ports(2 * len(places)))  # the original may still use its ports
+            places = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in places]
+            n = self._options.get("n", layout.KNOBS["n"])
+            copies.settle(self.path, places, self._options["partitions"], n)
+        copies.note(self.path)
+        self._places = {place.name: place for place in places}
+        self._members = list(self._places)
+        self._launch_members()
+
+    def _join(self) -> None:
+        self._catch_up()
+        if not any(process.running for process in self._processes.values()):
+            # All nodes have crashed. Restart them, since the other users need them too.
+            self._places = {name: self._places[name] for name in self._members}
+            self._launch_members()
+
+    def _launch_members(self) -> None:
+        if getattr(sys, "frozen", False):
+            # In a frozen program, `sys.executable` would start the application instead of a node.
+            raise ConfigurationError(
+                "a frozen program has no Python interpreter to run nodes: start them separately "
+                "and use dynamo.connect"
+            )
+        for attempt in range(1, START_TRIES + 1):
+            try:
+                self._launch_all()
+                break
+            except PortTaken:
+                # Another program took a port between the probe and the node's bind.
+                for process in self._processes.values():
+                    process.kill()
+                self._places = {name: x._replace(client_port=0) for name, x in self._places.items()}
+                if attempt == START_TRIES:
+                    raise
+        self._remember()
+
+    # --- state shared with other users
+
+    def _remember(self) -> None:
+        """Save the ring's layout for current and future users."""
+        if self._durability != "memory":
+            inside = [self._places[name] for name in self._members]
+            layout.remember(self.path, inside, self._options)
+        assert self._share is not None
+        self._share.tell(
+            {
+                "durability": self._durability,
+                "options": self._options,
+                "nodes": self._members,
+                "places": list(self._places.values()),
+                "sides": self._sides,
+                "cut": self._cut,
+                "network": namespace("net"),
+            }
+        )
+
+    def _catch_up(self) -> None:
+        """Load changes made by other users."""
+        now = self._share.news() if self._share is not None else None
+        if now is None:
+            return
+        if not self._is_open:
+            count = self._count if self._is_counted else len(now["nodes"])
+            mine = {"nodes": count, "durability": self._durability, **self._options}
+            layout.check_running(self.path, now, mine)
+        for place in [Place(*place) for place in now["places"]]:
+            if self._places.get(place.name) != place or place.name not in self._processes:
+                self._add_process(place)
+        self._members = now["nodes"]
+        self._sides, self._cut = now["sides"], now["cut"]
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Hold the ring's lock, with an up-to-date view of its layout."""
+        self._use()
+        assert self._share is not None
+        with self._share.alone():
+            self._catch_up()
+            yield
+
+    # --- node processes
+
+    def _launch_all(self) -> None:
+        self._processes.clear()
+        ports = [port for x in self._places.values() for port in (x.client_port, x.peer_port)]
+        if not all(ports) or not are_free(ports):
+            ports = free_ports(2 * len(self._places))
+        for place in list(self._places.values()):
+            client_port, peer_port, *ports = ports
+            self._add_process(place._replace(client_port=client_port, peer_port=peer_port))
+        for process in self._processes.values():
+            process.launch(self._config_of(process.name))
+        for process in self._processes.values():
+            process.await_serving()
+
+    def _launch_one(self, place: Place) -> None:
+        for attempt in range(1, START_TRIES + 1):
+            client_port, peer_port = free_ports(2)
+            process = self._add_process(
+                place._replace(client_port=client_port, peer_port=peer_port)
+            )
+            process.launch(self._config_of(place.name))
+            try:
+                return process.await_serving()
+            except PortTaken:
+                if attempt == START_TRIES:
+                    raise
+        return None
+
+    def _restart(self, name: str) -> None:
+        """Restart a crashed node, unless another user has dealt with it or the ring is closing."""
+        share, supervisor = self._share, self._supervisor
+        if share is None or supervisor is None or supervisor.stopped:
+            return
+        with share.alone():
+            if supervisor.stopped:
+                return
+            process, directory = self._process(name), self.path / name
+            if process.running or not has_crashed(directory):
+                return
+            log.warning("node %s crashed; restarting it (see %s)", name, directory / "node.log")
+            process.launch(self._config_of(name))
+            process.await_serving()
+            if self._cut:
+                self._apply_faults([name])
+
+    def _discover(self) -> list[str]:
+        """The members' current addresses, for a client that has found a node unreachable."""
+        if self._supervisor is not None:
+            self._supervisor.start()  # a uWSGI worker has no supervisor thread until now
+        path = self._path or self._given_path
+        return list(members(path).values()) if path else []
+
+    def _apply_faults(self, names: list[str]) -> None:
+        blocked = {name: self._blocked_at(name) for name in names}
+        done = self._asking.faults(blocked, self._addresses(names), ASK_S)
+        for name in names:
+            if name not in done:
+                raise NodeFailed(f"{name} did not confirm the network partition within {ASK_S:g} s")
+
+    def _add_process(self, place: Place) -> NodeProcess:
+        client, peer = Address(HOST, place.client_port), Address(HOST, place.peer_port)
+        if place.name in self._processes:
+            self._processes[place.name].leave()
+        self._places[place.name] = place
+        assert self._share is not None
+        made = NodeProcess(place.name, self.path / place.name, client, peer, self._share.lifeline)
+        self._processes[place.name] = made
+        return made
+
+    def _config_of(self, name: str) -> dict[str, Any]:
+        """A node's configuration. Initial members list each other; later ones join by seeds."""
+        found: dict[str, Any] = layout.sections(self._durability, self._options)
+        others = [self._processes[other] for other in self.nodes if other != name]
+        if self._places[name].founder or not others:  # a sole remaining node has the ring on disk
+            found["members"] = {
+                place.name: {
+                    "client": f"{HOST}:{place.client_port}",
+                    "peer": f"{HOST}:{place.peer_port}",
+                    "zone": place.zone,
+                }
+                for place in self._places.values()
+                if place.founder or place.name == name
+            }
+        else:
+            found["node"]["zone"] = self._places[name].zone
+            found["cluster"]["seeds"] = [str(process.peer) for process in others]
+        return found
+
+    @property
+    def path(self) -> Path:
+        """The ring's directory."""
+        self._use()
+        if self._path is None:
+            raise RuntimeError(NOT_OPEN)
+        return self._path
+
+    def _process(self, name: str) -> NodeProcess:
+        self._use()
+        self._catch_up()
+        if name not in self._processes:
+            raise ValueError(f"no node {name!r}; this ring has {', '.join(self.nodes)}")
+        return self._processes[name]
+
+    def _reachable(self) -> list[str]:
+        """The nodes that are running and not paused, including former members."""
+        self._use()
+        self._catch_up()
+        return [name for name, process in self._processes.items() if process.answers]
+
+    def _await_ready(self, names: list[str]) -> None:
+        """Wait until `names` are synced, and they and their reachable peers see each other as up.
+
+        The wait is bounded: a partition may be unable to sync while a peer is down, or may be
+        large.
+        """
+        names = [name for name in names if name in self.nodes]
+        others = [name for name in self._reachable() if name in self.nodes]
+        whole = len(others) == len(self.nodes) and not self._cut
+        began = time.monotonic()
+        deadline = began + (READY_S if whole else READY_ALONE_S)
+        while not self._are_ready(names, others):
+            for name in names:
+                self._process(name).check_alive()
+            if time.monotonic() > deadline:
+                if whole and len(names) == len(self.nodes):
+                    raise NodeFailed(f"the ring was not ready within {READY_S:g} s")
+                return
+            # Back off, because status requests slow down nodes that are starting.
+            time.sleep(max(0.02, min(0.5, (time.monotonic() - began) / 10)))
+
+    def _are_ready(self, names: list[str], others: list[str]) -> bool:
+        answers = self._ask_status(others, 1.0)
+        for name in names:
+            mine = answers.get(name)
+            if mine is None or not mine["ready"]:
+                return False
+            for other in others:
+                if other == name or other in self._blocked_at(name):
+                    continue
+                theirs = answers.get(other, {"peers": {}})
+                if not mine["peers"].get(other) == theirs["peers"].get(name) == "up":
+                    return False
+        return True
+
+    def _blocked_at(self, name: str) -> list[str]:
+        """The nodes that the network partition separates from `name`."""
+        side = self._sides.get
+        return [other for other in self._processes if side(other, -1) != side(name, -1)]
+
+    @property
+    def _asking(self) -> Admin:
+        self._use()
+        if self._admin is None:
+            raise RuntimeError(NOT_OPEN)
+        return self._admin
+
+    def _addresses(self, names: Iterable[str]) -> dict[str, Address]:
+        return {name: self._process(name).client for name in names}
+
+    def _ask_status(self, names: list[str], timeout: float) -> dict[str, dict[str, Any]]:
+        return self._asking.status(self._addresses(names), "status", timeout)
+
+    def __repr__(self) -> str:
+        return f"<Ring {', '.join(self._members)}{'' if self._path else ' (closed)'}>"
+
+    # --- forks ------------------------------------------------------------------------------------
+
+    def _forked(self) -> None:
+        """Reset state in a forked child, which did not start the nodes and is not yet a user."""
+        self._opening = threading.RLock()  # another thread of the parent may have held it
+        for process in self._processes.values():
+            process.forget()
+        if self._share is not None:
+            self._share.forked()
+        if self._given_path is not None and self._leaver is not None:
+            self._leaver.detach()
+            _leavers.pop(self._share, None)
+            self._path = self._leaver = self._supervisor = None
+            self._processes = {}
+            self._is_open = self._is_entered = False
+
+
+def _leave(
+    share: Share,
+    path: Path,
+    processes: Mapping[str, NodeProcess],
+    supervisor: Supervisor | None,
+    opened_by: int,
+) -> None:
+    """Stop using the ring, and stop its nodes if this is the last user."""
+    if supervisor is not None:
+        supervisor.stop()
+    if os.getpid() != opened_by:
+        for process in processes.values():
+            process.forget()
+        return
+    try:
+        if not share.is_removed:
+            with share.alone(LEAVE_S):
+                if share.is_last:
+                    share.leave()  # EOF also stops nodes that cannot be signalled from here
+                    share.end()
+                    for process in processes.values():
+                        process.await_end()
+        elif share.is_last:
+            for process in processes.values():
+                process.stop_child()
+    except (NodeFailed, OSError):
+        pass  # the lock is held or not accessible; the nodes stop when the last user leaves
+    finally:
+        for process in processes.values():
+            process.leave()
+        share.leave()
+    if supervisor is None:  # a temporary ring
+        shutil.rmtree(path, ignore_errors=True)
+
+
+_rings: weakref.WeakSet[Life] = weakref.WeakSet()
+# The cleanup of each open ring. `weakref.finalize` alone stops working partway through `atexit`.
+_leavers: dict[Share | None, Callable[[], None]] = {}
+
+
+def _release(share: Share | None) -> None:
+    if (leave := _leavers.pop(share, None)) is not None:
+        leave()
+
+
+def _release_all() -> None:
+    for share in reversed(list(_leavers)):
+        _release(share)
+
+
+@cache
+def _release_at_exit(pid: int) -> None:
+    """Register the final cleanup, once per process."""
+    after_atexit(_release_all)
+
+
+def _after_fork() -> None:
+    for ring in list(_rings):
+        ring._forked()
+
+
+os.register_at_fork(after_in_child=_after_fork)

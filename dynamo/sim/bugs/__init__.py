@@ -1,0 +1,108 @@
+"""The bug zoo: bugs injected into the production code, one at a time, to test the simulator.
+
+A simulator can pass because its faults miss a rare state or its oracle lacks a check. The zoo
+contains known bugs from similar stores and from this project, and a campaign must detect each.
+
+    from dynamo.sim import zoo
+    entry = zoo.ENTRIES["hint-erased-on-send"]
+    zoo.hunt(entry, seeds_max=300)     Catch(seeds=2, number="I12", seed=1, text=...)
+    with entry.planted():
+        run(1)
+
+An undetected entry is either harmless and should be removed, or reveals a gap in the simulator.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dynamo.sim.bugs import (
+    clients,
+    conditions,
+    deletes,
+    dots,
+    expiry,
+    groups,
+    ids,
+    membership,
+    merges,
+    moves,
+    names,
+    overwrites,
+    quorums,
+    replication,
+    slow_links,
+    watches,
+)
+from dynamo.sim.bugs.entry import Entry, Plant
+from dynamo.sim.runs.simulation import Draw, Report, run
+
+__all__ = ["ENTRIES", "Catch", "Entry", "Plant", "hunt", "provoke"]
+
+SEEDS_MAX = 300
+
+ENTRIES: dict[str, Entry] = {
+    entry.name: entry
+    for module in (
+        dots,
+        ids,
+        overwrites,
+        quorums,
+        replication,
+        deletes,
+        clients,
+        merges,
+        moves,
+        names,
+        membership,
+        conditions,
+        groups,
+        watches,
+        expiry,
+        slow_links,
+    )
+    for entry in module.mistake.entries
+}
+
+
+class Catch(NamedTuple):
+    """How an entry was caught."""
+
+    seeds: int  # how many seeds it took, this one included
+    number: str  # the first violated invariant
+    seed: int
+    text: str  # the oracle's description
+
+
+def hunt(
+    entry: Entry, seeds_max: int = SEEDS_MAX, start: int = 0, profile: str = "default"
+) -> Catch | None:
+    """Run seeds with the bug injected until one detects it. Return None if none does."""
+    for seed in range(start, start + seeds_max):
+        drawn = entry.draw(seed, profile)
+        number, text = provoke(entry, drawn)
+        # A seed that also fails without the bug proves nothing.
+        if entry.is_shown_by(number, text) and not run(drawn, brief=True).violations:
+            return Catch(seed - start + 1, number, seed, text)
+    return None
+
+
+def provoke(entry: Entry, drawn: Draw) -> tuple[str, str]:
+    """Run a scenario with the bug injected, and return its first violation and report."""
+    with entry.planted():
+        report = run(drawn, brief=True, tracing=entry.twice)
+        if report.violations:
+            first = report.violations[0]
+            return first.number, str(first)
+        if entry.twice and (differs := _differs(report, run(drawn))):
+            return "I16", differs
+    return "", ""
+
+
+def _differs(report: Report, again: Report) -> str:
+    """Describe any difference between two runs of one seed (I16)."""
+    if report.digest == again.digest:
+        return ""
+    return (
+        f"I16 : two runs of seed {report.draw.seed} have digests {report.digest} and {again.digest}"
+    )

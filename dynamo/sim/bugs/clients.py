@@ -1,0 +1,165 @@
+"""Injected bugs in the client engine, contexts, merge functions and responses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.op import Try
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator import writes
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.values import context, dvv
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import DYING, LOSSY, RACES, near
+from dynamo.sim.clients import acts
+from dynamo.sim.clients.workload import Client
+from dynamo.sim.hardware.network import Weather
+
+mistake = Shelf()
+
+
+@mistake(
+    "jepsen: 'failed' of a write that succeeded",
+    "I2",
+    near=near("kill", r=1, w=3, strictly=True, sloppy=False),
+)
+def timeout_passes_for_a_refusal(plant: Plant) -> None:
+    """The client reports a put as not applied when its coordinator timed out."""
+    real = Engine._refused
+
+    def refused(self: Engine, now_ms: int, op: Any, node: Any, failed: m.Failed) -> None:
+        real(self, now_ms, op, node, replace(failed, maybe_applied=0))
+
+    plant.set(Engine, "_refused", refused)
+
+
+@mistake("CL1", "I2", near=near("after", "sending", every_ms=40, tries=1))
+def broken_connection_proves_nothing_was_done(plant: Plant) -> None:
+    """The client reports a put as not applied when its coordinator crashed."""
+    real = Engine.lost
+
+    def lost(self: Engine, now_ms: int, address: str) -> None:
+        node = self._nodes.get(address)
+        items = list(node.waiting.values()) if node is not None else []
+        sure = [item.op for item in items if item.op is not None and not item.op.uncertain]
+        real(self, now_ms, address)
+        for op in sure:
+            op.uncertain = False
+
+    plant.set(Engine, "lost", lost)
+
+
+@mistake("CL3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
+def late_answer_given_to_the_next(plant: Plant) -> None:
+    """A late response is delivered to a different request."""
+    real = Engine.handle
+
+    def handle(self: Engine, now_ms: int, address: str, messages: Any, tag: bytes = b"") -> None:
+        waiting = self._nodes[address].waiting
+        found = []
+        for message in messages:
+            if message.req not in waiting:
+                kinds: dict[Any, Any] = {m.GetOk: m.Get, m.PutOk: m.Put}
+                for req, item in waiting.items():
+                    if item.op is not None and item.op.kind is kinds.get(type(message)):
+                        message = replace(message, req=req)
+                        break
+            found.append(message)
+        real(self, now_ms, address, found, tag)
+
+    plant.set(Engine, "handle", handle)
+
+
+@mistake("CL1, redis-raft: loops on any request", "I13")
+def deadline_forgotten(plant: Plant) -> None:
+    """The client ignores its deadline."""
+    plant.set(Engine, "_expire", lambda self, now_ms, op: None)
+
+
+@mistake("D5: an id names one put", "I14", "I2", "I12", "I6", near=RACES)
+def put_ids_shared_by_clients(plant: Plant) -> None:
+    """Every client numbers its puts from one, so put ids collide."""
+    real = Engine.__init__
+
+    def init(self: Engine, *args: Any, **how: Any) -> None:
+        real(self, *args, **how)
+        self._put_ids = 0
+
+    plant.set(Engine, "__init__", init)
+
+
+@mistake("D5: a retry that is a new request", "I4", "I3", near=DYING)
+def retried_under_another_id(plant: Plant) -> None:
+    """Each retry of a put gets a new id, which defeats deduplication."""
+    real_message, real_note = Try.message, Client._note_attempt
+    at = 8  # the highest byte of the counter in an id: 0 for the first attempt
+
+    def message(self: Try, now_ms: int, ring: Any) -> Any:
+        op = self.op
+        if op is None or not op.put_id or not op.sent:
+            return real_message(self, now_ms, ring)
+        first = op.put_id
+        op.put_id = first[:at] + bytes([op.sent % 256]) + first[at + 1 :]
+        try:
+            return real_message(self, now_ms, ring)
+        finally:
+            op.put_id = first
+
+    def note(self: Client, put: m.Put) -> None:
+        put_id, uids = put.put_id, self.world.uids
+        uids[put_id] = uids[put_id[:at] + b"\0" + put_id[at + 1 :]]
+        real_note(self, put)
+
+    plant.set(Try, "message", message)
+    plant.set(Client, "_note_attempt", note)
+
+
+# --- Validation and merging -----------------------------------------------------------------------
+
+
+@mistake("D4: a client may send any bytes", "D4", near=RACES)
+def contexts_not_checked(plant: Plant) -> None:
+    """Contexts are accepted without checking their origin or key."""
+    real = context.unseal
+
+    def unseal(secret: bytes, key: bytes, token: bytes) -> dvv.Context:
+        try:
+            return real(secret, key, token)
+        except m.Malformed:
+            return {}
+
+    plant.set(writes, "unseal", unseal)
+
+
+@mistake("an expired value must not be returned", "I3", near=near(mortal=0.5))
+def expired_shown(plant: Plant) -> None:
+    """An expired value is returned for as long as its row exists."""
+    plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.dead))
+
+
+@mistake(
+    "Amazon S3, 2008: no checksum on messages",
+    "I2",
+    "I14",
+    "N0",
+    "D1",
+    near=near(encode=True, weather=Weather(corrupt=0.05)),
+)
+def frames_not_checked(plant: Plant) -> None:
+    """Frame checksums are not verified."""
+    plant.set(frames, "crc32", lambda body: 0)
+
+
+@mistake("I8: jepsen set-full", "I8", near=near(weights={"set": 1}))
+def merge_function_drops(plant: Plant) -> None:
+    """A merge function discards one side of a conflict."""
+
+    def union(siblings: Sequence[Any]) -> Any:
+        return list(siblings[0])
+
+    plant.set(acts, "union", union)

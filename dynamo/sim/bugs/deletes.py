@@ -1,0 +1,151 @@
+"""Injected delete bugs: prematurely purged tombstones and resurrected values."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from dynamo.core.hints.hint_delivery import HintDelivery
+from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.retired_actors import RetiredActors
+from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
+from dynamo.core.tombstones.deletions import Deletions
+from dynamo.core.tombstones.marks import Marks
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.clients.workload import Habit
+from dynamo.sim.runs.profiles import Draw, deletes, returns
+
+mistake = Shelf("deletes")
+
+
+def absent(drawn: Draw) -> Draw:
+    """Nodes take turns being down for longer than tombstone collection takes."""
+    return replace(
+        deletes(drawn.seed),
+        kinds=("kill", "isolate"),
+        every_ms=500,
+        longest_ms=3_000,
+        load_ms=8_000,
+        broken=(),
+    )
+
+
+def restored(drawn: Draw) -> Draw:
+    """Disks are rolled back to before a tombstone collection."""
+    drawn = deletes(drawn.seed)
+    return replace(
+        drawn,
+        kinds=("torn",),
+        every_ms=300,
+        longest_ms=3_000,
+        load_ms=8_000,
+        broken=(),
+        singly=False,
+        config=replace(drawn.config, timeout_ms_max=150, background_timeout_ms=150),
+    )
+
+
+def coming_back(drawn: Draw) -> Draw:
+    """A node that was cut off is removed, and comes back."""
+    return replace(returns(drawn.seed), kinds=())
+
+
+def working(drawn: Draw, **how: Any) -> tuple[Habit | None, ...]:
+    """Change the habits of every client except the loner."""
+    return tuple(x if x is None or x.loner else replace(x, **how) for x in drawn.habits)
+
+
+def with_old_contexts(drawn: Draw) -> Draw:
+    """One node coordinates all requests, and clients write with stale contexts."""
+    drawn = deletes(drawn.seed)
+    habits = working(drawn, weights={"exhume": 1, "modify": 1}, pinned="n1", stale=0.5)
+    return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=habits)
+
+
+@mistake("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", near=absent)
+def collected_by_grace_seconds(plant: Plant) -> None:
+    """Each replica purges old tombstones without consulting the others."""
+
+    def run(self: TombstoneGC, now_ms: int) -> None:
+        for skey, line in self._expiry_index.page(b"", b"\xff" * 5, 64):
+            if not line.ends_wall_ms and line.changed_ms < now_ms - 3 * self._config.quiet_ms:
+                self._replica.erase(skey, self._replica.record(skey))
+
+    plant.set(TombstoneGC, "run", run)
+
+
+@mistake("Y3, riak_kv#1777", "I3", "I1", near=absent)
+def collected_while_an_owner_is_away(plant: Plant) -> None:
+    """Tombstone collection ignores unreachable replicas and their pending hints."""
+    ask, go_on, stands = (
+        TombstoneGC._ask,
+        TombstoneGC._go_on,
+        TombstoneGC._stands,
+    )
+
+    def here(self: TombstoneGC, waiting: dict[str, None]) -> dict[str, None]:
+        return {name: None for name in waiting if self._detector.state(name) == "up"}
+
+    def _ask(self: TombstoneGC, sweep: _Sweep, now_ms: int) -> None:
+        sweep.waiting = here(self, sweep.waiting)
+        ask(self, sweep, now_ms)
+
+    def _go_on(self: TombstoneGC, page: _Page, now_ms: int) -> None:
+        page.waiting = here(self, page.waiting)
+        go_on(self, page, now_ms)
+
+    def _stands(self: TombstoneGC, *register: int) -> bool:
+        state, self._detector = self._detector, _Sunny()  # type: ignore[assignment]
+        try:
+            return stands(self, *register)
+        finally:
+            self._detector = state
+
+    plant.set(TombstoneGC, "_ask", _ask)
+    plant.set(TombstoneGC, "_go_on", _go_on)
+    plant.set(TombstoneGC, "_stands", _stands)
+    # Either of these would prevent the failure.
+    plant.set(Hints, "owes", lambda self, arc: False)
+    plant.set(Marks, "_set_aside", lambda self, arc: None)
+
+
+class _Sunny:
+    """A failure detector that reports every node as up."""
+
+    def state(self, name: str) -> str:
+        return "up"
+
+
+@mistake("Y1, scylladb#23712", "I3", "I1", "I9", near=absent)
+def collected_while_a_hint_lives(plant: Plant) -> None:
+    """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
+    send = HintDelivery._send
+
+    def now_and_then(
+        self: HintDelivery, home: str, owed: dict[bytes, int], now_ms: int, window: int
+    ) -> None:
+        self._hints.stirred = self._replica.turn.awake = True
+        if now_ms % 4_000 < 400:
+            send(self, home, owed, now_ms, window)
+
+    plant.set(HintDelivery, "_send", now_and_then)
+    plant.set(Hints, "owes", lambda self, arc: False)
+
+
+@mistake("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
+def old_disk_believed(plant: Plant) -> None:
+    """A disk that missed a collection brings back what was deleted."""
+    plant.set(Marks, "_set_aside", lambda self, arc: None)
+
+
+@mistake("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
+def removed_node_believed(plant: Plant) -> None:
+    """Replicas keep no record of purged keys, so a removed node resurrects them."""
+    plant.set(Deletions, "note", lambda self, skey, obj: None)
+
+
+@mistake("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
+def old_actor_continued(plant: Plant) -> None:
+    """An actor resumes its counter from a stale context."""
+    plant.set(RetiredActors, "meet", lambda self, actor, n, may_be_purged: True)
+    plant.set(RetiredActors, "final", lambda self, actor: None)

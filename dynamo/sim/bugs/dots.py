@@ -1,0 +1,329 @@
+"""Injected causality bugs: dots, actors, contexts and merges."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from msgspec.structs import replace
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring
+from dynamo.core.coordinator.fanout import Fanout
+from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.coordinator.writes import Writes
+from dynamo.core.node import Node
+from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.replica import HINT_ARC, Replica
+from dynamo.core.safety.rollback import Rollback
+from dynamo.core.values import dvv
+from dynamo.core.values.records import counted
+from dynamo.sim.bugs.entry import Plant, SameBytes, Shelf
+from dynamo.sim.bugs.needs import BLINDLY, FALLS, LONELY, RACES, UNREPAIRED, near
+
+mistake = Shelf()
+
+
+@mistake(
+    "D3, riak_kv#679: a lost disk forgets its dots",
+    "D1",
+    "I1",
+    "I4",
+    "I6",
+    near=near("wipe", every_ms=40, longest_ms=20, keys=12, weights=BLINDLY, forced=UNREPAIRED),
+)
+def actor_survives_its_disk(plant: Plant) -> None:
+    """A wiped node reuses its old actors and counts from zero."""
+    real_init, real_mint = Node.__init__, Replica.mint
+
+    def init(self: Node, config: Any, me: Any, *rest: Any) -> None:
+        real_init(self, config, me, *rest)
+        self.replica.identity._incarnation = me.name.encode().ljust(16, b".")
+        self.replica.identity._prefixes.clear()
+
+    plant.set(Node, "__init__", init)
+    plant.set(Replica, "mint", _with_same_bytes(real_mint, lambda arc: True))
+    _never_notice_amnesia(plant)
+
+
+@mistake(
+    "D3: a deleted hint's dots survive on its target replica",
+    "D1",
+    "I1",
+    "I12",
+    near=near("kill", n=1, every_ms=60, longest_ms=600, load_ms=2_000, keys=6),
+)
+def stand_in_counts_on(plant: Plant) -> None:
+    """A fallback node reuses an actor after delivering and deleting its hint."""
+    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc == HINT_ARC))
+
+
+@mistake(
+    "D3, riak_kv#679: one key forgotten",
+    "D1",
+    "I1",
+    "I6",
+    near=near("forget", every_ms=20, longest_ms=10, keys=12, weights=BLINDLY, forced=UNREPAIRED),
+    rare=True,
+)
+def actor_survives_its_row(plant: Plant) -> None:
+    """A key whose row was lost restarts its counter under the same actor."""
+    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc != HINT_ARC))
+    _never_notice_amnesia(plant)
+
+
+@mistake(
+    "D3: others know dots that this disk has lost",
+    "D1",
+    "I1",
+    "I12",
+    "I6",
+    near=near(
+        "torn", every_ms=30, longest_ms=30, keys=8, weights=BLINDLY, forced=(("repair lost", 0.7),)
+    ),
+)
+def unclean_start_unnoticed(plant: Plant) -> None:
+    """A store that lost its last writes is opened as if it had lost none."""
+    real = Identity._open
+
+    def opened(self: Identity) -> None:
+        self._store.unclean = False
+        real(self)
+
+    plant.set(Identity, "_open", opened)
+
+
+@mistake(
+    "N1: messages are sent before the commit",
+    "D1",
+    "I1",
+    "I12",
+    "I6",
+    near=near(
+        "before",
+        every_ms=30,
+        longest_ms=30,
+        keys=4,
+        weights=BLINDLY,
+        forced=LONELY,
+        exchange_ms=100_000,
+    ),
+)
+def power_cut_unnoticed(plant: Plant) -> None:
+    """A store ignores that peers may have writes that it lost in a power failure."""
+    real = Identity._open
+
+    def opened(self: Identity) -> None:
+        self._store.outrun = False
+        real(self)
+
+    plant.set(Identity, "_open", opened)
+
+
+@mistake(
+    "D6: an old copy of the directory",
+    "D1",
+    "I1",
+    "I12",
+    "I6",
+    "I4",
+    # Frequent boot number increments, so that an old copy lacks some.
+    near=near("relapse", every_ms=40, longest_ms=600, gossip_ms=20, keys=8, weights=BLINDLY),
+    rare=True,
+)
+def rollback_unnoticed(plant: Plant) -> None:
+    """A node that learns of its own rollback only increments its boot counter."""
+    plant.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
+    _never_notice_amnesia(plant)  # which would nearly always prevent the failure
+
+
+@mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
+def actors_named_alike(plant: Plant) -> None:
+    """Actors are derived from the key alone, so two nodes issue the same dot."""
+    plant.set(Identity, "prefix", lambda self, arc: b"always")
+    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: True))
+    plant.set(Identity, "retire", lambda self, arc, why: None)
+    _never_notice_amnesia(plant)
+
+
+def _with_same_bytes(real: Any, where: Any) -> Any:
+    def mint(self: Replica, arc: int, *rest: Any) -> Any:
+        if not where(arc):
+            return real(self, arc, *rest)
+        fresh: random.Random = self._rng
+        self._rng = SameBytes()
+        try:
+            return real(self, arc, *rest)
+        finally:
+            self._rng = fresh
+
+    return mint
+
+
+def _never_notice_amnesia(plant: Plant) -> None:
+    plant.set(Replica, "notice_amnesia", lambda self, arc, mine, theirs: False)
+    plant.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
+
+
+# --- Contexts -------------------------------------------------------------------------------------
+
+
+@mistake("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
+def siblings_kept_from_the_writer(plant: Plant) -> None:
+    """A put's response covers siblings that it omits, so the next put overwrites them unread."""
+    real = Fanout._answer
+
+    def answer(self: Fanout, op: Put) -> None:
+        real(self, op)
+        for sent in (self.replies.ahead, self.replies.outbox):
+            if sent and isinstance(sent[-1][1], m.PutOk):
+                to, message = sent[-1]
+                sent[-1] = (to, replace(message, values=[]))
+
+    plant.set(Fanout, "_answer", answer)
+
+
+@mistake("D4", "I6", "I1", near=RACES)
+def context_newer_than_its_values(plant: Plant) -> None:
+    """A read returns its values with the context of a newer version of the row."""
+    real = Visibility.sealed
+
+    def sealed(self: Visibility, key: bytes, clock: dvv.Clock) -> bytes:
+        now = dvv.decode(self._replica.obj(ring.storage_key(key, self._cluster.table.partitions)))
+        return real(self, key, dvv.merge(clock, now))
+
+    plant.set(Visibility, "sealed", sealed)
+
+
+@mistake("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
+def nothing_superseded(plant: Plant) -> None:
+    """Contexts cover nothing, so every old value remains as a sibling."""
+    plant.set(dvv, "discard", lambda clock, context: clock)
+    plant.set(Replica, "_follow", lambda self, arc, clock, context: b"")  # it bypasses `discard`
+
+
+@mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
+def last_write_wins(plant: Plant) -> None:
+    """A read returns only the latest sibling, with a context that covers them all."""
+    real = Visibility.shown
+    plant.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
+
+
+@mistake("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)
+def only_the_new_value_replicated(plant: Plant) -> None:
+    """Replicas get the new value under its dot, and not the whole clock."""
+    real = Fanout._message
+
+    def message(self: Fanout, op: Put, home: str, spare: bool = False) -> Any:
+        whole = op.obj
+        if op.actor:
+            op.obj = dvv.encode([(op.actor, op.n, [op.value])])
+        try:
+            return real(self, op, home, spare)
+        finally:
+            op.obj = whole
+
+    plant.set(Fanout, "_message", message)
+
+
+@mistake("D2", "I6", "I1", "I12", "I9", near=RACES)
+def one_sibling_per_actor(plant: Plant) -> None:
+    """A merge keeps one value per actor, losing concurrent writes through one coordinator."""
+    real = dvv._sync
+
+    def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
+        actor, n, values = real(newer, older)
+        return actor, n, values[:1]
+
+    plant.set(dvv, "discard", _discard)
+    plant.set(dvv, "_sync", sync)
+
+
+@mistake("D2; riak_kv#1094", "I3", "I4", "I9", near=FALLS)
+def superseded_values_return(plant: Plant) -> None:
+    """A merge keeps values that one side has superseded."""
+
+    def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
+        actor, n, values = newer
+        low = n - len(values)  # the newest dot that this side has superseded
+        _, older_n, older_values = older
+        back = older_values[older_n - low :] if older_n >= low else []
+        return actor, n, values + back
+
+    plant.set(dvv, "discard", _discard)
+    plant.set(dvv, "_sync", sync)
+
+
+def _discard(clock: dvv.Clock, context: dvv.Context) -> dvv.Clock:
+    """`dvv.discard` without `dvv.merge`, so that a bug injected there does not affect it."""
+    left = [
+        (actor, max(n, context.get(actor, 0)), values[: max(0, n - context.get(actor, 0))])
+        for actor, n, values in clock
+    ]
+    known = dvv.context_of(clock)
+    return sorted([*left, *((actor, n, []) for actor, n in context.items() if actor not in known)])
+
+
+@mistake("D2, riak_core#828: equal content, other hashes", "I5")
+def clocks_not_canonical(plant: Plant) -> None:
+    """The encoding of a vector clock depends on insertion order."""
+
+    def merge(mine: dvv.Clock, theirs: dvv.Clock) -> dvv.Clock:
+        merged = {entry[dvv.ACTOR]: entry for entry in mine}
+        for entry in theirs:
+            held = merged.get(entry[dvv.ACTOR], entry)
+            newer, older = (
+                (held, entry) if held[dvv.COUNTER] >= entry[dvv.COUNTER] else (entry, held)
+            )
+            merged[entry[dvv.ACTOR]] = dvv._sync(newer, older)
+        return list(merged.values())
+
+    plant.set(dvv, "merge", merge)
+    plant.set(dvv, "decode", lambda obj: sorted(dvv._decode(obj)) if obj else [])
+
+
+# --- Deletes --------------------------------------------------------------------------------------
+
+
+@mistake("D4: a delete covers what its client has read", "I6", "I1", near=RACES)
+def delete_covers_everything(plant: Plant) -> None:
+    """A delete removes what its coordinator holds, read by its client or not."""
+    real = Writes._context
+
+    def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
+        return dvv.context_of(clock) if op.flags & m.DELETE else real(self, op, clock)
+
+    plant.set(Writes, "_context", context)
+
+
+@mistake("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
+def tombstone_dropped_at_once(plant: Plant) -> None:
+    """A delete leaves no tombstone, so a stale replica resurrects the value."""
+    real = Replica._write
+
+    def write(self: Replica, skey: bytes, old: bytes, obj: bytes) -> bytes:
+        if not all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(dvv.decode(obj))):
+            return real(self, skey, old, obj)
+        if old:
+            self._store.delete(OBJECTS, skey)
+            self.trees.change(skey, counted(old), -1)
+        return obj
+
+    plant.set(Replica, "_write", write)
+
+
+# --- Rejections -----------------------------------------------------------------------------------
+
+
+@mistake("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
+def refused_and_stored(plant: Plant) -> None:
+    """A put is rejected with CONFLICT but stored anyway."""
+    real = Writes._context
+
+    def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
+        found = real(self, op, clock)
+        return {} if found is None else found
+
+    plant.set(Writes, "_context", context)

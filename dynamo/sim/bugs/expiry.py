@@ -1,0 +1,86 @@
+"""Injected bugs in rewrites of expiring keys, and in reads and writes after a purge."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from dynamo.client.calls import freshness
+from dynamo.client.calls.answers import Expiry
+from dynamo.client.protocol.op import Relayable
+from dynamo.core.base import messages as m
+from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
+from dynamo.core.values import dvv
+from dynamo.core.values.newest import Backdated, Latest
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import LATE, near
+from dynamo.sim.failures.faults import Fault
+from dynamo.sim.runs.profiles import Draw
+
+mistake = Shelf("expiry")
+
+REWRITING = near(weights={"rewrite": 1}, clients=2, load_ms=300)
+CLEARING = near(
+    weights={"clear_newest": 1}, nodes=3, wandering=True, weather=LATE, timeout_ms=900, lanes=8
+)
+SHORT_DEADLINES: dict[str, Any] = {"timeout_ms_max": 100, "load_ms": 3_000, "clients": 2}
+CYCLING = near(weights={"cycle": 1}, via="n1", partitions=16, **SHORT_DEADLINES)
+LAGGING = near(
+    "split",
+    "kill",
+    weights={"cycle": 1},
+    wandering=True,
+    r=1,
+    w=1,
+    **SHORT_DEADLINES,
+)
+
+
+def one_node_stops(drawn: Draw) -> Draw:
+    """A node is killed after the first keys have been purged."""
+    drawn = near(weights={"cycle": 1}, lanes=16, **SHORT_DEADLINES)(drawn)
+    return replace(drawn, faults=(Fault(1_000 + 50 * (drawn.seed % 8), "kill", "n5", 2_000),))
+
+
+@mistake("I20: a permanent key stays permanent", "I20", near=REWRITING)
+def rewrite_applies_the_default_ttl(plant: Plant) -> None:
+    """`modify` gives a permanent key its bucket's default TTL."""
+    real = Expiry.of
+    plant.set(
+        Expiry, "of", classmethod(lambda cls, values: real(values)._replace(flags=m.KEEP_TTL))
+    )
+
+
+@mistake("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
+def delete_all_wins_by_timestamp(plant: Plant) -> None:
+    """A tombstone from `delete_all` has the current time, and hides an earlier concurrent write."""
+    plant.set(Backdated, "made", Latest.made)
+
+
+@mistake("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)
+def purged_actor_replaced(plant: Plant) -> None:
+    """A key that is written with a context from before its purge gets an additional actor."""
+    real = RetiredActors.final
+    plant.set(RetiredActors, "final", lambda self, actor: real(self, actor) and UNKNOWN)
+    plant.set(Replica, "unresumable", lambda self, arc, clock, actors: [])
+
+
+@mistake("I21: a via client reaches only one node", "I21", near=CYCLING)
+def purge_check_bypasses_via(plant: Plant) -> None:
+    """A client with `via=` sends its purge check directly to the other nodes."""
+    plant.set(Relayable, "relayable", False)
+
+
+@mistake("I21: an unrelated node does not block a session", "I21", near=one_node_stops, rare=True)
+def purge_check_needs_every_node(plant: Plant) -> None:
+    """A session ignores the records of purges, and waits for a node that is down."""
+    plant.set(freshness._PurgeCheck, "_is_proven", False)
+
+
+@mistake("I21: a stale replica has not purged the key", "I21", near=LAGGING, rare=True)
+def missing_version_reported_as_purged(plant: Plant) -> None:
+    """A node reports every version that it lacks as purged."""
+    plant.set(
+        Replica, "purged", lambda self, arc, clock, actors: dict.fromkeys(actors, dvv.COUNTER_MAX)
+    )

@@ -1,0 +1,71 @@
+"""Injected bugs in range reads over ordered groups."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.client.calls.ranges import RangeWalk
+from dynamo.client.calls.scan import Fetch
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator import group_pages, ranges
+from dynamo.core.coordinator.group_pages import Page
+from dynamo.core.coordinator.ranges import Ranges
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import UNREPAIRED, near
+
+mistake = Shelf("groups")
+
+# Many writes reach only two of three replicas, and the third is repaired late.
+_LAGGING: dict[str, Any] = {
+    "weights": {"row": 1, "range": 1},
+    "strictly": True,
+    "nodes": 3,
+    "apart": True,
+    "lanes": 4,
+    "forced": (*UNREPAIRED, ("copies lost", 0.3)),
+    "exchange_ms": 3_000,
+    "replica_timeout_ms": 400,
+    "timeout_ms": 60,
+    "tries": 1,
+}
+DIVERGED = near(**_LAGGING)
+WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
+
+
+@mistake("I18: a listing needs a read quorum", "I18", near=DIVERGED)
+def range_listed_by_one_replica(plant: Plant) -> None:
+    """The coordinator lists only its own keys, and omits those whose writes it missed."""
+    plant.set(ranges, "level", lambda asked, own, owners: 1)
+
+
+@mistake("I18: pages end at different keys", "I18", near=DIVERGED, rare=True)
+def range_follows_the_longest_page(plant: Plant) -> None:
+    """Pages are merged up to the furthest replica, skipping keys that only a shorter page lacks."""
+    real = group_pages.merged
+
+    def merged(pages: list[Page], span: m.Span) -> Page:
+        ends = [page.upto for page in pages]
+        upto = (min if span.reverse else max)(ends) if all(ends) else b""
+        return real([Page(page.keys, upto) for page in pages], span)
+
+    plant.set(group_pages, "merged", merged)
+
+
+@mistake("scylladb/scylladb#9119", "I18", near=DIVERGED)
+def range_limit_counts_deleted_keys(plant: Plant) -> None:
+    """The limit counts listed keys, so one that turns out to be deleted shortens the result."""
+    real = RangeWalk._read
+
+    def _read(self: RangeWalk) -> Fetch:
+        before = self._absent
+        yield from real(self)
+        if self._left is not None:
+            self._left = max(0, self._left - (self._absent - before))
+
+    plant.set(RangeWalk, "_read", _read)
+
+
+@mistake("R4: an unsynced replica does not count", "I18", near=WIPED, rare=True)
+def range_counts_unsynced_replica(plant: Plant) -> None:
+    """The page of a replica that has just lost its disk counts toward R."""
+    plant.set(Ranges, "_page", lambda self, head, span: self._pages.read(head, span))

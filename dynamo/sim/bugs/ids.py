@@ -1,0 +1,73 @@
+"""Injected idempotency bugs: a retried put must take effect once (D5)."""
+
+from __future__ import annotations
+
+from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.coordinator.forwarding import Forward
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.rows.put_ids import PutIds
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import DYING, FORWARDS, dying
+from dynamo.sim.hardware.network import Weather
+
+mistake = Shelf()
+
+
+@mistake("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
+def forwarded_again_as_new(plant: Plant) -> None:
+    """A put forwarded to a second replica is not marked as a retry."""
+    real = Forward.silent
+
+    def silent(self: Forward, now_ms: int) -> int:
+        tried, self._tried = self._tried, 0
+        try:
+            return real(self, now_ms)
+        finally:
+            self._tried += tried
+
+    plant.set(Forward, "silent", silent)
+
+
+@mistake("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
+def put_ids_not_remembered(plant: Plant) -> None:
+    """The id of a superseded put is forgotten with its value."""
+    plant.set(PutIds, "remember_all", lambda self, put_ids, arc, skey: None)
+
+
+@mistake(
+    "D5: one dot superseded, the other lived on",
+    "I4",
+    "I3",
+    near=dying(
+        weather=Weather(jitter_ms=8),
+        weights={"modify": 4, "auto": 1, "read": 1},
+        keys=1,
+        load_ms=3_000,
+        clients=6,
+    ),
+    rare=True,
+)
+def ids_compared_and_not_dots(plant: Plant) -> None:
+    """A put counts as superseded only when no dot of it is left."""
+
+    def settle(
+        self: Replica, skey: bytes, mine: dvv.Clock, merged: dvv.Clock
+    ) -> tuple[dvv.Clock, list[bytes]]:
+        kept = dvv.ids_of(merged)
+        gone = [put_id for put_id in dvv.ids_of(mine) if put_id not in kept]
+        for put_id in gone:
+            self.ids.remember(put_id, skey_arc(skey))
+        if self.dead and len(kept) > 1:
+            merged = self._shed(skey, merged, kept)
+        return merged, gone
+
+    plant.set(Replica, "settle", settle)
+
+
+@mistake("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
+def second_dot_kept(plant: Plant) -> None:
+    """The second dot of a superseded put is neither removed nor hidden."""
+    plant.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
+    plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

@@ -1,0 +1,139 @@
+"""Injected membership bugs: node records, status, gossip, access keys and pending hints."""
+
+from __future__ import annotations
+
+from dynamo.core.cluster import access
+from dynamo.core.cluster.access import Access
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.items import IN, LEFT, Record
+from dynamo.core.cluster.ring import Register
+from dynamo.core.hints.hint_delivery import HintDelivery
+from dynamo.core.values.records import HintRow
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import CONTESTED, GIVEN_UP, LEAVING, RACES, REHOUSED, moving, near
+from dynamo.sim.cluster.world import WALL_ORIGIN_MS, World
+
+mistake = Shelf("membership")
+
+
+# --- Cluster state --------------------------------------------------------------------------------
+
+
+@mistake(
+    "Demers et al. 1987: rumours alone leave some out",
+    "I10",
+    "I5",
+    "I13",
+    near=CONTESTED,
+    rare=True,
+)
+def news_never_compared(plant: Plant) -> None:
+    """Gossip pushes each change once and never compares state."""
+    plant.set(Gossip, "_speak", lambda self, receiver: None)
+
+
+@mistake("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))
+def register_adopted_and_not_written_down(plant: Plant) -> None:
+    """A register received by gossip is not persisted."""
+    real = ClusterState.adopt
+
+    def adopt(self: ClusterState, arc: int, register: Register) -> bool:
+        put = ClusterState._set
+        try:
+            ClusterState._set = lambda s, key, item: put(s, key, item, stored=True)  # type: ignore
+            return real(self, arc, register)
+        finally:
+            ClusterState._set = put  # type: ignore
+
+    plant.set(ClusterState, "adopt", adopt)
+
+
+@mistake("G4, Das et al.: SWIM", "I13", "I10", "I5", near=REHOUSED, rare=True)
+def own_record_not_refuted(plant: Plant) -> None:
+    """A node that has moved does not refute an equally recent record of its old address."""
+    plant.set(ClusterState, "_refute", lambda self, claimed: False)
+    plant.set(ClusterState, "surpass", lambda self, incarnation: None)
+
+
+@mistake(
+    "Cassandra: generations from the wall clock, CASSANDRA-10969",
+    "I11",
+    "I10",
+    near=near("skew", "kill", every_ms=50, clients=1, lanes=1, think_ms=50),
+    rare=True,
+)
+def incarnation_from_the_clock(plant: Plant) -> None:
+    """A node's incarnation is its wall clock time at startup."""
+    start, introduce = World.start, ClusterState._introduce
+    at_ms = [0]
+
+    def started(self: World, name: str) -> None:
+        at_ms[0] = max(1, self.now_ms + self.hosts[name].wall_ms - WALL_ORIGIN_MS + 10_000)
+        start(self, name)
+
+    def introduced(self: ClusterState) -> None:
+        me = self.me
+        record = Record(at_ms[0], me.host, me.client_port, me.peer_port, me.zone)
+        if self.name not in self.records:
+            introduce(self)
+        self._set("n/" + self.name, record)
+
+    plant.set(World, "start", started)
+    plant.set(ClusterState, "_introduce", introduced)
+
+
+@mistake("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
+def removed_node_admitted_again(plant: Plant) -> None:
+    """A removed node refutes its removal with a higher version."""
+    real = Gossip._round
+
+    def speak(self: Gossip, now_ms: int) -> None:
+        cluster = self._cluster
+        wish = cluster.wishes.get(cluster.name)
+        if wish is not None and wish.status >= LEFT:
+            cluster._set("w/" + cluster.name, wish._replace(ver=wish.ver + 1, status=IN))
+            cluster._settle()
+        real(self, now_ms)
+
+    plant.set(Gossip, "_round", speak)
+
+
+# --- Authorization --------------------------------------------------------------------------------
+
+
+@mistake("A3", "I10", near=RACES)
+def last_key_revoked(plant: Plant) -> None:
+    """The last admin key can be revoked."""
+    plant.set(access, "_check_last", lambda cluster, name: None)
+
+
+@mistake("A1", "I10", near=RACES)
+def any_key_speaks_for_any_node(plant: Plant) -> None:
+    """An access key can be used under any node name."""
+
+    def speaks_for(self: Access, public: str, sender: str) -> bool:
+        return self.holder(public) is not None
+
+    plant.set(Access, "speaks_for", speaks_for)
+
+
+# --- Pending hints --------------------------------------------------------------------------------
+
+
+@mistake("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
+def hints_of_a_moved_home_dropped(plant: Plant) -> None:
+    """A hint is deleted if its target has stopped owning the key."""
+    plant.set(HintDelivery, "_targets", lambda self, arc: [])
+
+
+@mistake("H5, riak_core#154", "I9", near=GIVEN_UP)
+def hints_of_a_removed_home_kept_for_it(plant: Plant) -> None:
+    """A hint stays addressed to a node that has permanently left the ring."""
+    real = HintDelivery._pass_on
+
+    def pass_on(self: HintDelivery, arc: int, skey: bytes, row: HintRow) -> None:
+        if not any(map(self._cluster.gone, row.homes)):
+            real(self, arc, skey, row)
+
+    plant.set(HintDelivery, "_pass_on", pass_on)

@@ -1,0 +1,96 @@
+"""Injected bugs in CRDTs and last-write-wins buckets."""
+
+from __future__ import annotations
+
+from dynamo.client.protocol.engine import Engine
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.routing import Node
+from dynamo.core.coordinator.updates import Update
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.values import convergent, dvv, packed
+from dynamo.core.values.convergent import MAP, SET, State, Store
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import near
+
+mistake = Shelf()
+
+
+@mistake(
+    "T4: a second increment counts",
+    "I7",
+    near=near("after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200),
+)
+def update_repeated_elsewhere(plant: Plant) -> None:
+    """A client retries a possibly applied CRDT update on another node."""
+    real = Engine._pick
+
+    def pick(self: Engine, now_ms: int, op: Op) -> Node:
+        once, op.once = op.once, False
+        try:
+            return real(self, now_ms, op)
+        finally:
+            op.once = once
+
+    plant.set(Engine, "_pick", pick)
+
+
+@mistake(
+    "T2: an observed element that is absent was removed",
+    "I8",
+    near=near("isolate", nodes=3, apart=True, weights={"tag": 1}),
+)
+def only_what_is_held_is_known(plant: Plant) -> None:
+    """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
+    real = Update.over
+
+    def over(self: Update, clock: dvv.Clock) -> dvv.Context:
+        covered = real(self, clock)
+        held: dvv.Context = {}
+        base = convergent.decode(packed.encode(self._base))
+        for actor, n, _ in _dots(base.kind, base.store):
+            held[actor] = max(held.get(actor, 0), n)
+        forgetful = State(base.kind, held, base.removed, base.store)
+        self._base = packed.decode(convergent.encode(forgetful))
+        return covered
+
+    plant.set(Update, "over", over)
+
+
+def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
+    if kind == MAP:
+        return [dot for field, below in store.items() for dot in _dots(field[0], below)]
+    return [dot for leaf in store.values() for dot in leaf] if kind == SET else list(store)
+
+
+@mistake(
+    "T1: maps merge at every depth",
+    "I7",
+    near=near("isolate", nodes=3, apart=True, weights={"fill": 1}),
+)
+def inner_maps_not_merged(plant: Plant) -> None:
+    """Nested maps are taken from one replica instead of being merged."""
+    real = packed._Join.stores
+
+    def stores(
+        self: packed._Join, kind: int, mine: packed.Flat, theirs: packed.Flat
+    ) -> packed.Flat:
+        merged = real(self, kind, mine, theirs)
+        if kind != MAP:
+            return merged
+        found, left, right = (packed.Branch(MAP, store) for store in (merged, mine, theirs))
+        found.changes = {
+            key: left.get(key) for key in left.stored_keys() if key[0] == MAP and right.get(key)
+        }
+        return packed._decoded(found.close())
+
+    plant.set(packed._Join, "stores", stores)
+
+
+@mistake(
+    "a last-write-wins bucket returns one value",
+    "I4",
+    near=near("isolate", apart=True, weights={"last": 1}),
+)
+def last_write_among_others(plant: Plant) -> None:
+    """A last-write-wins bucket returns all siblings."""
+    plant.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))

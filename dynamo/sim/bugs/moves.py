@@ -1,0 +1,255 @@
+"""Injected rebalancing bugs: quorums, ballots, transfers and orphaned rows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import planner, ring
+from dynamo.core.cluster.items import Goal
+from dynamo.core.cluster.ring import SWITCHED, Register
+from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.quorum.write_quorum import WriteQuorum
+from dynamo.core.rebalancing.driving import AGREE, Driver, Move, Task
+from dynamo.core.rebalancing.moves import Moves
+from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.rows.trees import Trees
+from dynamo.core.safety import paxos
+from dynamo.core.safety.paxos import Attempt, Held
+from dynamo.core.safety.sync_status import SyncStatus
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import BEREFT, CONTESTED, CROSSING, GIVEN_UP, LONELY, SLOWLY, moving
+from dynamo.sim.hardware.network import Weather
+
+mistake = Shelf("membership")
+
+
+# --- Operations during a partition move -----------------------------------------------------------
+
+
+@mistake(
+    "F1: phases two apart have no quorum in common",
+    "I6",
+    "I12",
+    "I13",
+    "I1",
+    near=moving(r=1, w=3, gossip_ms=3_000, forced=(("register lost", 0.3), ("news lost", 0.9))),
+    rare=True,
+)
+def no_fence(plant: Plant) -> None:
+    """Requests are served without checking their ownership register version."""
+    plant.set(Routing, "stale", lambda self, *request: False)
+
+
+@mistake(
+    "Raft: joint consensus",
+    "I6",
+    "I1",
+    "I12",
+    "I4",
+    near=moving(r=1, w=3, weather=Weather(delay_ms=3, jitter_ms=15)),
+    rare=True,
+)
+def no_joint_quorum(plant: Plant) -> None:
+    """While a partition moves, puts go only to the replicas that serve reads."""
+    real = Put.aim
+
+    def aim(self: Put, routing: Routing, default_w: int) -> None:
+        real(self, routing, default_w)
+        lists = self.quorum.lists
+        self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
+        self.owners = self.register.readers
+
+    plant.set(Put, "aim", aim)
+
+
+# --- Phase changes --------------------------------------------------------------------------------
+
+
+@mistake("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
+def one_step_flip(plant: Plant) -> None:
+    """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
+    real = Attempt.result
+
+    def result(self: Attempt) -> Register:
+        found = real(self)
+        return ring.advanced(found) if found.phase == SWITCHED else found
+
+    plant.set(Attempt, "result", result)
+
+
+@mistake(
+    "V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True
+)
+def phase_2_without_votes(plant: Plant) -> None:
+    """A new replica switches a partition without a vote."""
+
+    def agree(self: Driver, move: Move) -> None:
+        self._cluster.turn.sync = True
+        move.enter(AGREE)
+        self._create(move, ring.advanced(move.task.register))
+
+    plant.set(Driver, "_agree", agree)
+
+
+@mistake("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
+def superseded_without_a_quorum_of_promises(plant: Plant) -> None:
+    """A single Paxos promise, even the proposer's own, suffices for a new version."""
+    real = Attempt.enough
+    plant.set(
+        Attempt,
+        "enough",
+        lambda self, quorum: bool(self.promises) or (self.voting and real(self, quorum)),
+    )
+    plant.set(Attempt, "decide", lambda self: False)
+    plant.set(Attempt, "result", lambda self: _follower(self))
+
+
+def _follower(attempt: Attempt) -> Register:
+    if attempt.voting and not attempt.kill:
+        return ring.advanced(attempt.base)
+    return attempt.target
+
+
+@mistake("V2, Lamport: Paxos made simple", "I10", "I6", "I1", near=CROSSING, rare=True)
+def promise_not_kept(plant: Plant) -> None:
+    """A replica votes for a ballot lower than one that it has promised."""
+    real = paxos.on_vote
+
+    def on_vote(
+        held: Held, register: Register, ver: int, ballot: int, kill: int
+    ) -> tuple[int, Held]:
+        return real(held._replace(promised=0), register, ver, ballot, kill)
+
+    plant.set(paxos, "on_vote", on_vote)
+
+
+@mistake(
+    "the driver of a switched partition may be lost permanently",
+    "I10",
+    "I13",
+    near=BEREFT,
+    rare=True,
+)
+def phase_2_left_to_its_driver(plant: Plant) -> None:
+    """Only the node that began a move can finish phase 2."""
+    real = Moves._finishes
+
+    def finishes(self: Moves, arc: int, register: Register) -> bool:
+        return real(self, arc, register) and paxos.gaining(register) in ("", self._me)
+
+    plant.set(Moves, "_finishes", finishes)
+
+
+@mistake("R1: goals are stored, never derived again", "I10", near=SLOWLY)
+def target_derived_again(plant: Plant) -> None:
+    """Each node recomputes target owners from its own view of the ring."""
+    real = Moves._task
+
+    def task(self: Moves, arc: int) -> Task | None:
+        cluster, stored = self._cluster, self._cluster.goals
+        if not any(goal.ver for goal in stored):
+            return real(self, arc)
+        now = [register.cur for register in self._table.registers]
+        found = planner.plan(now, cluster.planned(), self._config.n)
+        cluster.goals = [Goal(1, 0, tuple(owners)) for owners in found]
+        try:
+            return real(self, arc)
+        finally:
+            cluster.goals = stored
+
+    plant.set(Moves, "_task", task)
+
+
+# --- Transfers ------------------------------------------------------------------------------------
+
+
+@mistake(
+    "V8: CASSANDRA-2434, bootstrap from one replica",
+    "I6",
+    "I4",
+    "I1",
+    "I5",
+    near=GIVEN_UP,
+    rare=True,
+)
+def copy_from_one_owner_only(plant: Plant) -> None:
+    """A transfer is considered complete after syncing with one replica, regardless of W."""
+    real = paxos.need
+    plant.set(paxos, "need", lambda *args: min(1, real(*args)))
+
+
+@mistake(
+    "X1: a new replica cannot confirm that a key is absent",
+    "I6",
+    "I4",
+    "I1",
+    near=moving(r=1, w=3),
+    rare=True,
+)
+def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
+    """A new replica counts towards quorums before it has copied any data."""
+    real = SyncStatus.follow
+
+    def judge(self: SyncStatus, arc: int, before: Register, register: Register) -> None:
+        real(self, arc, before, register)
+        if paxos.gaining(register) == self._me:
+            self._replica.identity.set_synced(arc, True)
+
+    plant.set(SyncStatus, "follow", judge)
+
+
+# --- Rows left behind -----------------------------------------------------------------------------
+
+
+@mistake("O1: they may be the only copy", "I1", "I3", near=moving(forced=LONELY))
+def dropped_before_proof(plant: Plant) -> None:
+    """A former owner drops its rows without handing them off."""
+
+    def step(
+        self: RowHandover, orphan: Any, name: str, walk: Any, now_ms: int, may_send: bool
+    ) -> None:
+        walk.rows = len(list(self._store.scan(OBJECTS, *ring.arc_range(orphan.arc))))
+        walk.done_ms = now_ms
+
+    plant.set(RowHandover, "_step", step)
+
+
+@mistake(
+    "O1",
+    "I1",
+    "I3",
+    near=moving(
+        partitions=16,
+        transfer_arcs=16,
+        replica_timeout_ms=400,
+        timeout_ms=900,
+        forced=(("copies lost", 0.4), ("offer lost", 0.5), ("repair lost", 0.7)),
+    ),
+)
+def orphan_dropped_when_one_owner_confirmed(plant: Plant) -> None:
+    """A former owner drops its rows after only one replica has confirmed them."""
+    real = RowHandover._confirm
+
+    def confirm(self: RowHandover, orphan: Any, walk: Any, want: list[bytes]) -> None:
+        real(self, orphan, walk, want)
+        if walk.done_ms >= 0:
+            for other in orphan.walks.values():
+                self._sent.pop(other.req, None)
+                other.req, other.rows, other.done_ms = 0, walk.rows, walk.done_ms
+
+    plant.set(RowHandover, "_confirm", confirm)
+
+
+@mistake("M1, riak_core#828", "I5", "I10", "N0", near=moving())
+def emptied_leaf_differs(plant: Plant) -> None:
+    """An emptied Merkle leaf differs from one that never had rows."""
+    real = Trees.drop
+
+    def drop(self: Trees, arc: int) -> None:
+        real(self, arc)
+        self.change(arc.to_bytes(2, "big") + b"\0\0", 1, 1)
+        self.tree(arc).rows = 0
+
+    plant.set(Trees, "drop", drop)

@@ -1,0 +1,186 @@
+"""Injected bugs in which a put overwrites values that its caller has not seen."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.client.calls import overwrite, writing
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.queues import Queues
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.ringtime import RingTime
+from dynamo.core.coordinator.writes import Writes
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import LONELY, dying, near
+
+mistake = Shelf()
+
+# Constant siblings, and clients that overwrite them unread through varying nodes.
+UNREAD = near("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
+# Clients read a key and then save it repeatedly while others write to it.
+SAVING = near(weights={"save": 4, "blind": 1})
+# Each client has its own coordinator, and the replicas stay divergent for a long time.
+APART = near(
+    apart=True,
+    weights={"blind": 1, "auto": 2, "modify": 2},
+    keys=8,
+    load_ms=3_000,
+    forced=LONELY,
+    exchange_ms=100_000,
+)
+
+
+def _covering_all(plant: Plant, if_same: bool) -> None:
+    """Make such puts replace everything that their coordinator holds."""
+    real = Writes._context
+
+    def context(self: Writes, op: Any, clock: dvv.Clock) -> dvv.Context | None:
+        if op.mode == m.AUTO and bool(op.flags & m.IF_SAME) == if_same:
+            return {**op.context, **dvv.context_of(clock)}
+        return real(self, op, clock)
+
+    plant.set(Writes, "_context", context)
+
+
+@mistake(
+    "D4: nothing is replaced that its client was not shown",
+    "I1",
+    "I6",
+    near=near(weights={"auto": 1}),
+)
+def auto_put_covers_what_is_held(plant: Plant) -> None:
+    """A put without a prior read replaces values that its client never received."""
+    _covering_all(plant, if_same=False)
+
+
+@mistake(
+    "D4: a compare-and-set that compares nothing", "I1", "I6", near=near(weights={"change": 1})
+)
+def changed_though_it_was_not_the_same(plant: Plant) -> None:
+    """A conditional write succeeds although the value has changed."""
+    _covering_all(plant, if_same=True)
+
+
+@mistake("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
+def each_round_another_put(plant: Plant) -> None:
+    """A put that encounters unseen values continues under a new id."""
+    real = overwrite.again
+
+    def again(op: Op, context: bytes, mode: int, flags: int) -> Op:
+        following = real(op, context, mode, flags)
+        following.put_id = b""
+        return following
+
+    plant.set(overwrite, "again", again)
+    plant.set(writing, "again", again)
+
+
+@mistake("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)
+def changed_anew_though_it_may_be_stored(plant: Plant) -> None:
+    """`modify` reapplies its function to a value that may already include the change."""
+    real = writing._sent
+
+    def sent(view: Any, op: Op, memory: Any) -> Any:
+        answer = yield from real(view, op, memory)
+        if isinstance(answer, m.Conflict):
+            op.uncertain = False
+        return answer
+
+    plant.set(writing, "_sent", sent)
+
+
+@mistake("D4", "I1", "I6", near=UNREAD)
+def unread_siblings_replaced(plant: Plant) -> None:
+    """A put without a prior read replaces all siblings that its client received."""
+    plant.set(dvv, "overwritten", lambda clock, context: context)
+
+
+@mistake("D4", "I1", "I6", near=APART)
+def siblings_that_are_missing_replaced(plant: Plant) -> None:
+    """A node that holds only one of two siblings lets a put replace both without reading them."""
+    real = dvv.overwritten
+
+    def overwritten(clock: dvv.Clock, context: dvv.Context) -> dvv.Context:
+        held = dvv.context_of(clock)
+        if all(held.get(actor, 0) >= n for actor, n in context.items()):
+            return real(clock, context)
+        plain = [v for v in dvv.values_of(clock) if not v[dvv.FLAGS] & (dvv.UNREAD | dvv.TOMBSTONE)]
+        return context if len(plain) < 2 else real(clock, context)
+
+    plant.set(dvv, "overwritten", overwritten)
+
+
+@mistake("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
+def turn_handed_on_with_siblings(plant: Plant) -> None:
+    """A put queued behind another for the same key replaces the siblings that the first found."""
+    real = Queues.ended
+
+    def ended(self: Queues, op: Op) -> Op | None:
+        following = real(self, op)
+        if following is not None and op.answer is not None and following.mode == m.AUTO:
+            following.context = op.answer.context
+        return following
+
+    plant.set(Queues, "ended", ended)
+
+
+def _never_apart(plant: Plant) -> None:
+    real = Replica.mint
+
+    def mint(
+        self: Replica,
+        arc: int,
+        clock: dvv.Clock,
+        context: dvv.Context,
+        value: dvv.Value,
+        update: dvv.Mintable | None = None,
+        apart: bool = False,
+        purged_actor: bytes = b"",
+    ) -> tuple[dvv.Clock, bytes, int]:
+        return real(self, arc, clock, context, value, update, False, purged_actor)
+
+    plant.set(Replica, "mint", mint)
+
+
+@mistake("D4: no version vector covers one of them without the other", "I4", near=SAVING)
+def values_not_kept_apart(plant: Plant) -> None:
+    """A value shares an actor with older siblings, so it cannot be replaced on its own."""
+    _never_apart(plant)
+
+
+@mistake("D4", "I1", "I6", near=SAVING)
+def own_context_covers_siblings(plant: Plant) -> None:
+    """The context for replacing a writer's own value also covers older siblings."""
+
+    def dot_of(clock: dvv.Clock, put_id: bytes) -> dvv.Context:
+        return {
+            actor: n for actor, n, values in clock if values and values[0][dvv.PUT_ID] == put_id
+        }
+
+    _never_apart(plant)
+    plant.set(dvv, "dot_of", dot_of)
+
+
+@mistake("L3", "L3", "I1", near=near("skew"))
+def own_clock_believed(plant: Plant) -> None:
+    """Nodes use their local wall clocks for timestamps and expiry."""
+    plant.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
+
+
+@mistake("Equal results of two updates are a conflict", "I14", near=near(weights={"repeat": 1}))
+def equal_updates_read_as_one(plant: Plant) -> None:
+    """Equal siblings are reported as identical even if they are not plain puts."""
+    real = dvv.are_identical
+
+    def are_identical(values: list[dvv.Value]) -> bool:
+        return real([dvv.with_flags(value, dvv.PLAIN) for value in values])
+
+    plant.set(dvv, "are_identical", are_identical)
+
+
+@mistake("A repeated plain put is not a conflict", "I14", near=near(weights={"repeat": 1}))
+def plain_puts_not_marked(plant: Plant) -> None:
+    """The coordinator stores a plain put without its mark."""
+    plant.set(dvv, "PLAIN", 0)

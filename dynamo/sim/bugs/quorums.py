@@ -1,0 +1,291 @@
+"""Injected quorum bugs: miscounted responses and wrongly reported outcomes."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from msgspec.structs import replace
+
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator.fanout import Fanout
+from dynamo.core.coordinator.forwarding import Forwarding
+from dynamo.core.coordinator.put_state import Put
+from dynamo.core.coordinator.reads import Get, Reads
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.serving import Serving
+from dynamo.core.coordinator.writes import Writes
+from dynamo.core.node import Node
+from dynamo.core.quorum.write_quorum import WriteQuorum
+from dynamo.core.rows.identity import Identity
+from dynamo.core.values import dvv
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import FALLS, FORWARDS, LATE, LONELY, LOSSY, RACES, near
+from dynamo.sim.clients.client_profiles import Levels
+from dynamo.sim.hardware.machine import Disk
+from dynamo.sim.hardware.network import Weather
+
+mistake = Shelf()
+
+
+# --- W --------------------------------------------------------------------------------------------
+
+
+@mistake("C2", "I12")
+def answer_counted_twice(plant: Plant) -> None:
+    """A duplicated acknowledgement counts twice towards W."""
+    real = Fanout.on_replicate_ok
+
+    def on_replicate_ok(self: Fanout, op: Put, sender: str, message: Any) -> None:
+        if not op.done and sender in op.waiting:
+            op.acked.append(f"{sender} again")
+        real(self, op, sender, message)
+
+    plant.set(Fanout, "on_replicate_ok", on_replicate_ok)
+
+
+@mistake("C2: an unsolicited response", "N0", "I12", near=near("slow", weather=LOSSY))
+def answer_of_a_stranger(plant: Plant) -> None:
+    """A put counts unsolicited acknowledgements that carry its request number."""
+    real = Fanout.on_replicate_ok
+
+    def on_replicate_ok(self: Fanout, op: Put, sender: str, message: Any) -> None:
+        if sender not in op.waiting:
+            op.acked.append(sender)
+        real(self, op, sender, message)
+
+    plant.set(Fanout, "on_replicate_ok", on_replicate_ok)
+
+
+@mistake(
+    "C2: W met by one disk under two names",
+    "I12",
+    near=near(nodes=6, r=1, w=3, weather=LATE, weights={"cold": 1}, load_ms=3_000),
+    rare=True,
+)
+def names_counted_and_not_disks(plant: Plant) -> None:
+    """A replica and the fallback node that handed off to it count as two."""
+
+    def count(self: Put, node: str, home: str) -> None:
+        op = self
+        if node in op.acked or (home and not op.flags & m.SLOPPY):
+            return
+        op.acked.append(node)
+        if home:
+            op.stand_ins.append([node, home])
+        if not home or home not in op.homes:
+            op.homes[home or node] = node
+
+    plant.set(Put, "count", count)
+
+
+@mistake("C2", "I12", near=RACES)
+def acknowledged_by_the_coordinator_alone(plant: Plant) -> None:
+    """A put is acknowledged after one replica, regardless of W."""
+    real = Fanout.progress
+
+    def progress(self: Fanout, op: Put) -> None:
+        op.quorum = WriteQuorum((names, min(w, 1), pw) for names, w, pw in op.quorum.lists)
+        real(self, op)
+
+    plant.set(Fanout, "progress", progress)
+
+
+@mistake("C3", "I12", near=FALLS)
+def stand_in_counts_for_a_strict_put(plant: Plant) -> None:
+    """A fallback node counts towards a put that requires primary replicas."""
+    real, aim = Put.count, Put.aim
+
+    def count(self: Put, node: str, home: str) -> None:
+        flags, self.flags = self.flags, self.flags | m.SLOPPY
+        real(self, node, home)
+        self.flags = flags
+
+    def aim_for_anybody(self: Put, routing: Routing, default_w: int) -> None:
+        aim(self, routing, default_w)
+        self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.lists)
+
+    plant.set(Put, "count", count)
+    plant.set(Put, "aim", aim_for_anybody)
+
+
+@mistake(
+    "C2: an acknowledgement from before a disk was wiped",
+    "D1",
+    "I12",
+    "I1",
+    "I2",
+    "I9",
+    near=near(
+        "kill",
+        nodes=3,
+        apart=True,
+        every_ms=25,
+        longest_ms=6,
+        weather=Weather(straggle=0.6, straggle_ms=40),
+        forced=(("copies lost", 0.5),),
+    ),
+)
+def numbers_begin_alike(plant: Plant) -> None:
+    """Request numbers repeat after a restart, so a late response matches a new request."""
+    real = Node.__init__
+
+    def init(
+        self: Node,
+        config: Any,
+        me: Any,
+        founders: Any,
+        cluster: Any,
+        store: Any,
+        rng: random.Random,
+        *rest: Any,
+    ) -> None:
+        rng.getrandbits = lambda k: 0  # type: ignore[method-assign]
+        try:
+            real(self, config, me, founders, cluster, store, rng, *rest)
+        finally:
+            del rng.getrandbits
+
+    plant.set(Node, "__init__", init)
+
+
+@mistake(
+    "N1",
+    "I12",
+    "I1",
+    "D1",
+    "I6",
+    near=near("kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)),
+)
+def sent_before_the_commit(plant: Plant) -> None:
+    """Responses are sent before the rows are committed."""
+    real = Node.prepare
+
+    def prepare(self: Node, *given: Any) -> Any:
+        self._store.commit()
+        return real(self, *given)
+
+    def commit(self: Node) -> Any:
+        return self._take(self.replies.ahead) + self._take(self._outbox)
+
+    plant.set(Node, "prepare", prepare)
+    plant.set(Node, "commit", commit)
+    plant.set(Disk, "dirty", False)  # otherwise the world's own assertion would fire first
+
+
+# --- R --------------------------------------------------------------------------------------------
+
+
+@mistake(
+    "R4, riak_cs#170",
+    "I6",
+    near=near("kill", n=1, every_ms=60, longest_ms=600, keys=6, levels=Levels(pw=1)),
+)
+def empty_stand_in_counts(plant: Plant) -> None:
+    """A 'not found' from a non-replica counts towards the read quorum."""
+    real = Serving.on_fetch
+
+    def on_fetch(self: Serving, sender: str, message: Any, born_ms: int) -> None:
+        before = len(self._replies.outbox)
+        real(self, sender, message, born_ms)
+        for at in range(before, len(self._replies.outbox)):
+            to, answer = self._replies.outbox[at]
+            if isinstance(answer, m.Fetched):
+                self._replies.outbox[at] = (to, replace(answer, counts=1))
+
+    plant.set(Serving, "on_fetch", on_fetch)
+
+
+@mistake(
+    "X1",
+    "I6",
+    "I5",
+    near=near(
+        "wipe",
+        nodes=3,
+        apart=True,
+        strictly=True,
+        every_ms=40,
+        longest_ms=20,
+        keys=12,
+        forced=LONELY,
+    ),
+)
+def blank_owner_counts(plant: Plant) -> None:
+    """A 'not found' from a freshly wiped node counts towards the read quorum."""
+    plant.set(Identity, "counts", lambda self, arc: True)
+
+
+@mistake(
+    "R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY)
+)
+def first_answer_decides(plant: Plant) -> None:
+    """A read returns after the first response, regardless of R."""
+    real = Reads._reach
+
+    def reach(self: Reads, op: Get) -> None:
+        op.r, op.pr = 1, min(op.pr, 1)
+        real(self, op)
+
+    plant.set(Reads, "_reach", reach)
+
+
+@mistake("a put may overtake a get", "I6", "I1", near=RACES)
+def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
+    """A get hides a concurrently superseded value without returning its successor."""
+
+    def answer(self: Reads, op: Get) -> None:
+        op.done = True
+        op.repairing = False
+        wall_ms, dead = self._turn.wall_ms, self._replica.dead
+        shown = [value for value in dvv.live(op.result, wall_ms) if value[dvv.PUT_ID] not in dead]
+        values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
+        context = self._visibility.sealed(op.key, op.result)
+        self.replies.reply(op.client, m.GetOk(op.creq, context, values, op.acked[:]))
+
+    plant.set(Reads, "answer", answer)
+
+
+# --- Reported outcomes ----------------------------------------------------------------------------
+
+
+@mistake("an earlier owner may have applied the put", "I2", near=FORWARDS)
+def second_refusal_passed_on(plant: Plant) -> None:
+    """A second replica's rejection is reported while the slow first replica stores the put."""
+    real = Forwarding.on_forwarded
+
+    def on_forwarded(self: Forwarding, sender: str, message: Any, born_ms: int) -> None:
+        op = self._operations.pending.get(message.req)
+        if op is not None and sender in op.waiting:
+            op.waiting = {sender: ""}
+        real(self, sender, message, born_ms)
+
+    plant.set(Forwarding, "on_forwarded", on_forwarded)
+
+
+@mistake("an owner that is slow may still store it", "I2", near=FORWARDS)
+def stand_in_forgets_the_forward(plant: Plant) -> None:
+    """A node rejects a put as not applied after forwarding it to slow replicas."""
+    real = Writes._refuse
+
+    def refuse(self: Writes, op: Put, refusal: Any) -> None:
+        op.maybe = False
+        real(self, op, refusal)
+
+    plant.set(Writes, "_refuse", refuse)
+
+
+@mistake(
+    "jepsen: 'failed' of a write that succeeded",
+    "I2",
+    near=near("kill", r=1, w=3, strictly=True, sloppy=False),
+)
+def minted_and_denied(plant: Plant) -> None:
+    """A coordinator reports a timed-out put as not applied."""
+    real = Put.expired
+
+    def expired(self: Put) -> None:
+        self.minted = self.maybe = False
+        real(self)
+
+    plant.set(Put, "expired", expired)

@@ -1,0 +1,492 @@
+"""Injected replication bugs: rows, Merkle roots, hinted handoff, anti-entropy and node limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from dynamo.core.antientropy.gaps import Gaps
+from dynamo.core.antientropy.merkle_diff import MerkleDiff
+from dynamo.core.antientropy.schedule import Schedule
+from dynamo.core.base import messages as m
+from dynamo.core.base.pace import Pace
+from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
+from dynamo.core.coordinator.dispatch import Dispatch
+from dynamo.core.coordinator.requests import Operations
+from dynamo.core.coordinator.writes import Writes
+from dynamo.core.hints.hint_delivery import HintDelivery
+from dynamo.core.hints.hints import Hints
+from dynamo.core.node import Node
+from dynamo.core.rebalancing.row_handover import RowHandover
+from dynamo.core.rows.identity import Identity
+from dynamo.core.rows.put_ids import PutIds
+from dynamo.core.rows.recount import LIFE, Recount
+from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.trees import Trees
+from dynamo.core.safety.rollback import Rollback
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECK_BYTES, counted
+from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.needs import FALLS, RACES, UNREPAIRED, near
+from dynamo.storage.contract import StoreError
+from dynamo.storage.memory import MemoryStore
+
+mistake = Shelf()
+
+
+# --- Hints ----------------------------------------------------------------------------------------
+
+
+@mistake("H1: a lost message is a lost write", "I9", "I12", near=FALLS)
+def hint_erased_on_send(plant: Plant) -> None:
+    """A hint is deleted when it is sent, before its target replica has stored it."""
+    real = HintDelivery._deliver
+
+    def deliver(self: HintDelivery, home: str, skey: bytes, now_ms: int) -> int:
+        size = real(self, home, skey, now_ms)
+        row = self._hints.row(skey)
+        if row is not None and home in row[0]:
+            self._hints.erase(home, skey, row)
+        return size
+
+    plant.set(HintDelivery, "_deliver", deliver)
+
+
+@mistake("H1", "I9", near=FALLS)
+def hint_erased_though_it_grew(plant: Plant) -> None:
+    """A delivered hint is deleted along with writes added to it during delivery."""
+
+    def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
+        sent = self._sent.pop(message.req, None)
+        if sent is None or sent[0] != sender:
+            return
+        home, skey = sent[:2]
+        row = self._hints.row(skey)
+        if message.status == m.STORED and row is not None and home in row[0]:
+            self._hints.erase(home, skey, row)
+
+    plant.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
+
+
+@mistake(
+    "H1: a rejection is not an acknowledgement",
+    "I9",
+    near=near("full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)),
+)
+def hint_erased_by_a_refusal(plant: Plant) -> None:
+    """A full replica's rejection of a hint is treated as an acknowledgement."""
+    real = HintDelivery.on_replicate_ok
+
+    def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
+        real(self, sender, replace(message, status=m.STORED))
+
+    plant.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
+
+
+@mistake("H4, riak_core#154", "N0", "I9", near=FALLS)
+def hints_forgotten_at_restart(plant: Plant) -> None:
+    """Pending hints are forgotten on restart."""
+    real = Hints.__init__
+
+    def init(self: Hints, *args: Any) -> None:
+        real(self, *args)
+        self.owed.clear()
+        self._bytes.clear()
+        self._oldest.clear()
+
+    plant.set(Hints, "__init__", init)
+
+
+@mistake("riak#1135: hints that are never delivered", "I9", near=FALLS)
+def hints_never_delivered(plant: Plant) -> None:
+    """Hints are stored but never delivered."""
+    plant.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
+
+
+@mistake("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
+def needed_hint_dropped_at_the_limit(plant: Plant) -> None:
+    """Past the hint window or size limit, even required hints are acknowledged and dropped."""
+    real = Hints.take
+
+    def take(self: Hints, skey: bytes, home: str, obj: bytes, needed: bool, *rest: Any) -> bool:
+        real(self, skey, home, obj, False, *rest)
+        return True
+
+    plant.set(Hints, "take", take)
+
+
+@mistake("H3", "I5", "I1", "I10", near=FALLS)
+def hint_kept_as_an_own_row(plant: Plant) -> None:
+    """A fallback node stores a hint as its own row and never hands it off."""
+
+    def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
+        self._replica.merge(skey_arc(skey), skey, obj)
+        return True
+
+    plant.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
+
+    plant.set(Hints, "take", take)
+
+
+@mistake("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
+def deletes_not_handed_off(plant: Plant) -> None:
+    """A fallback node discards tombstones."""
+    real = Hints.take
+
+    def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
+        values = dvv.values_of(dvv.decode(obj))
+        if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
+            return True
+        return real(self, skey, home, obj, *rest)
+
+    plant.set(Hints, "take", take)
+
+
+@mistake(
+    "scylladb#8863: hint storm",
+    "I15",
+    near=near("kill", longest_ms=800, keys=16, hint_batch=1),
+)
+def hints_sent_all_at_once(plant: Plant) -> None:
+    """A returning replica is sent all its hints at once."""
+
+    def send(
+        self: HintDelivery, home: str, owed: dict[bytes, int], now_ms: int, window: int
+    ) -> None:
+        flying = {skey for to, skey, _, _ in self._sent.values() if to == home}
+        for skey in list(owed):
+            if skey not in flying:
+                self._deliver(home, skey, now_ms)
+
+    plant.set(HintDelivery, "_send", send)
+
+
+# --- Rows and their trees -------------------------------------------------------------------------
+
+
+@mistake("M1, riak_kv#473", "N0", "I5", near=RACES)
+def leaf_not_updated(plant: Plant) -> None:
+    """Overwriting a row does not update the Merkle tree."""
+    real = Trees.change
+
+    def change(self: Trees, skey: bytes, delta: int, rows: int) -> None:
+        if rows:
+            real(self, skey, delta, rows)
+
+    plant.set(Trees, "change", change)
+
+
+@mistake("M2, riak_kv#473", "N0", "I5", near=FALLS)
+def old_tree_believed(plant: Plant) -> None:
+    """Saved Merkle trees are reused at every later start, even after a crash."""
+    real = Recount.__init__
+
+    def init(self: Recount, replica: Replica, store: Any, pace: Pace) -> None:
+        kept = list(store.scan(TREES))
+        real(self, replica, store, pace)
+        for name, record in kept:
+            store.put(TREES, name, record)
+
+    def load(self: Recount) -> bool:
+        rows = self._store.scan(TREES, b"", LIFE)
+        self._trees.unpack({int.from_bytes(name, "big"): row[CHECK_BYTES:] for name, row in rows})
+        return self._store.get(TREES, LIFE) is not None
+
+    plant.set(Recount, "__init__", init)
+    plant.set(Recount, "_load", load)
+
+
+@mistake("M2, riak_kv#478", "N0", "I5", near=FALLS)
+def tree_committed_apart(plant: Plant) -> None:
+    """Merkle trees are saved periodically instead of atomically with their last row."""
+    real = Recount.run
+
+    def run(self: Recount, now_ms: int, is_missed: Callable[[], bool]) -> None:
+        real(self, now_ms, is_missed)
+        if now_ms % 64 == 0:
+            self.save()
+
+    plant.set(Recount, "run", run)
+
+
+@mistake(
+    "R4, riak_kv#679: a corrupt row is not an absent row",
+    "I6",
+    "I1",
+    "N0",
+    "I12",
+    near=near("rot", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
+    rare=True,
+)
+def corrupt_taken_for_absent(plant: Plant) -> None:
+    """A corrupt record is dropped, and its key is reported as absent."""
+
+    def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
+        self._store.delete(OBJECTS, skey)
+        self.trees.forget(skey_arc(skey))
+        self.stats["records_corrupt"] += 1
+
+    plant.set(Replica, "_quarantine", quarantine)
+
+
+@mistake(
+    "R4: what cannot be read is not absent",
+    "I6",
+    "I1",
+    "I12",
+    near=near("block", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
+    rare=True,
+)
+def lost_rows_taken_for_absent(plant: Plant) -> None:
+    """The keys in an unreadable block are reported as absent."""
+    plant.set(Gaps, "_is_alone", lambda self, arc: True)
+
+
+@mistake("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
+def trees_keep_lost_rows(plant: Plant) -> None:
+    """The rows of an unreadable block remain in the Merkle tree."""
+    real = Gaps.hear
+
+    def hear(self: Gaps, space: int, start: bytes, end: bytes | None) -> None:
+        trees = self._replica.trees
+        self._replica.trees = Trees()
+        real(self, space, start, end)
+        self._replica.trees = trees
+
+    plant.set(Gaps, "hear", hear)
+
+
+@mistake(
+    "R4: a restart brings no row back",
+    "I6",
+    "I1",
+    "I12",
+    near=near(
+        "block",
+        "kill",
+        nodes=3,
+        r=1,
+        w=3,
+        strictly=True,
+        every_ms=15,
+        longest_ms=20,
+        keys=8,
+        forced=UNREPAIRED,
+    ),
+    rare=True,
+)
+def loss_not_written_down(plant: Plant) -> None:
+    """The loss of a block is forgotten on restart."""
+    real = Identity.set_synced
+
+    def set_synced(self: Identity, arc: int, synced: bool) -> None:
+        if synced or arc not in self._doubted:
+            real(self, arc, synced)
+
+    plant.set(Identity, "set_synced", set_synced)
+
+
+@mistake(
+    "disks return other bytes than were written",
+    "I14",
+    "N0",
+    "D1",
+    "I9",
+    "I1",
+    "I2",
+    "I5",
+    near=near("rot", every_ms=10, keys=8),
+)
+def checks_not_checked(plant: Plant) -> None:
+    """Record checksums are not verified."""
+
+    def record(self: Replica, skey: bytes) -> bytes:
+        found: bytes | None = self._store.get(OBJECTS, skey)
+        return found or b""
+
+    def rows(
+        self: Replica, start: bytes, end: bytes, limit: int, bytes_max: int = 0
+    ) -> list[tuple[bytes, bytes]]:
+        return list(self._store.scan(OBJECTS, start, end, limit))
+
+    plant.set(Replica, "record", record)
+    plant.set(Replica, "rows", rows)
+
+
+@mistake("I14: values at the limit", "I14", near=near(large=0.2))
+def long_values_cut(plant: Plant) -> None:
+    """Large values are silently truncated."""
+    real = Writes._operation
+
+    def operation(self: Writes, client: Any, asked: m.Put, *rest: Any) -> Any:
+        return real(self, client, replace(asked, value=asked.value[:1_000]), *rest)
+
+    plant.set(Writes, "_operation", operation)
+
+
+@mistake("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
+def failed_commit_ignored(plant: Plant) -> None:
+    """A failed commit is retried in the next step, after the disk has dropped its data."""
+    real = Node.commit
+
+    def commit(self: Node) -> Any:
+        try:
+            return real(self)
+        except StoreError:
+            cast(MemoryStore, self._store).crash()
+            return real(self)
+
+    plant.set(Node, "commit", commit)
+
+
+# --- Anti-entropy ---------------------------------------------------------------------------------
+
+
+@mistake(
+    "Dynamo §4.7: hints and read repair do not reach every row",
+    "I5",
+    near=near("wipe", every_ms=100, longest_ms=100),
+)
+def owners_never_compare(plant: Plant) -> None:
+    """Anti-entropy never runs, so replicas never recover missed writes."""
+    plant.set(Schedule, "start", lambda self, now_ms: None)
+
+
+@mistake("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)
+def copied_and_not_merged(plant: Plant) -> None:
+    """Anti-entropy overwrites the local row instead of merging."""
+
+    def take(self: MerkleDiff, walk: Any, skey: bytes, obj: bytes) -> None:
+        replica = self._replica
+        replica._write(skey, replica.record(skey), obj)
+
+    plant.set(MerkleDiff, "_take", take)
+
+
+@mistake("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", near=RACES)
+def newest_row_wins(plant: Plant) -> None:
+    """A replica keeps the row with the later timestamp instead of merging both."""
+
+    def newest(obj: bytes) -> int:
+        return max((value[dvv.STAMP_MS] for value in dvv.values_of(dvv.decode(obj))), default=0)
+
+    def accept(self: Replica, arc: int, skey: bytes, obj: bytes, *rest: Any) -> tuple[bytes, int]:
+        old = self.record(skey)
+        held = old[CHECK_BYTES:]
+        if held and newest(held) >= newest(obj):
+            return held, 0
+        return self._write(skey, old, obj), 0
+
+    plant.set(Replica, "accept", accept)
+
+
+@mistake("O1: rows on the move", "I1", "I3", near=FALLS)
+def moved_and_not_copied(plant: Plant) -> None:
+    """A replica deletes a row after sending it to another replica."""
+    real = MerkleDiff._push
+
+    def push(self: MerkleDiff, walk: Any, skey: bytes, theirs: bytes) -> None:
+        real(self, walk, skey, theirs)
+        replica = self._replica
+        record = replica.record(skey)
+        if record:
+            replica._store.delete(OBJECTS, skey)
+            replica.trees.change(skey, counted(record), -1)
+
+    plant.set(MerkleDiff, "_push", push)
+
+
+@mistake(
+    "a tombstone is a write",
+    "I5",
+    near=near("wipe", longest_ms=100, keys=24, weights={"modify": 1, "remove": 1}),
+)
+def deletes_not_exchanged(plant: Plant) -> None:
+    """Anti-entropy skips rows that contain only a tombstone."""
+    real = Replica.rows
+
+    def rows(
+        self: Replica, start: bytes, end: bytes, limit: int, bytes_max: int = 1 << 62
+    ) -> list[tuple[bytes, bytes]]:
+        found = []
+        for skey, record in real(self, start, end, limit, bytes_max):
+            values = dvv.values_of(dvv.decode(record[CHECK_BYTES:]))
+            if not values or any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
+                found.append((skey, record))
+        return found
+
+    plant.set(Replica, "rows", rows)
+
+
+# --- The process ----------------------------------------------------------------------------------
+
+
+@mistake("a flag that sticks", "I5", "I9", near=FALLS)
+def once_down_always_down(plant: Plant) -> None:
+    """A peer that was marked down is never marked up again."""
+    real = FailureDetector.heard
+
+    def heard(self: FailureDetector, name: str, now_ms: int) -> None:
+        if self.state(name) is not DOWN:
+            real(self, name, now_ms)
+
+    plant.set(FailureDetector, "heard", heard)
+
+
+@mistake("B1, riak_core#314: no cap", "I15", near=near(lanes=4, pending_ops_max=2))
+def no_limit_to_operations(plant: Plant) -> None:
+    """A coordinator admits every request and never returns OVERLOADED."""
+    real = Dispatch._admit
+
+    def admit(self: Dispatch, key: bytes) -> None:
+        operations = self._operations
+        pending, operations.pending = operations.pending, {}
+        size, operations.bytes_held = operations.bytes_held, 0
+        try:
+            real(self, key)
+        finally:
+            operations.pending, operations.bytes_held = pending, size
+
+    plant.set(Dispatch, "_admit", admit)
+
+
+@mistake("I15", "I15", near=near(ids_max=8))
+def put_ids_kept_for_ever(plant: Plant) -> None:
+    """The ids of superseded puts accumulate without limit."""
+    plant.set(PutIds, "forget_ids", lambda self: None)
+
+
+@mistake("a generation that does not rise", "I11", near=FALLS)
+def start_counter_stands_still(plant: Plant) -> None:
+    """A node's boot counter does not increase on restart."""
+    real = Rollback._begin
+    plant.set(Rollback, "_begin", lambda self, number: real(self, max(1, number - 1)))
+
+
+@mistake("B1, riak_core#314", "I15", "I5", near=FALLS)
+def operations_never_forgotten(plant: Plant) -> None:
+    """Completed requests stay in the request table."""
+    real = Operations.close
+
+    def close(self: Operations, op: Any) -> None:
+        if op.done and op.waiting:
+            return
+        real(self, op)
+
+    plant.set(Operations, "close", close)
+
+
+@mistake("N2", "I16", twice=True, near=RACES)
+def numbered_by_address(plant: Plant) -> None:
+    """Request numbers depend on memory addresses."""
+    real = Operations.enter
+
+    def enter(self: Operations, op: Any, due_ms: int) -> None:
+        self._seq += object.__hash__(op) % 7
+        real(self, op, due_ms)
+
+    plant.set(Operations, "enter", enter)

@@ -1,0 +1,120 @@
+"""Checks each write acknowledgement against the disks before the client receives it (I12).
+
+A put acknowledged at level W, or a write that supersedes it, must be on W disks. A durable put must
+also be synced. A disk that has lost data since the put began is assumed to have held it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.messages import Message
+from dynamo.core.base.spaces import IDS
+from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.ring import FIRST_VER
+from dynamo.core.quorum.levels import quorum
+from dynamo.core.values import dvv
+from dynamo.sim.checkers.disks import Dots, clock_of
+from dynamo.sim.checkers.oracle import OK, Write
+from dynamo.sim.hardware.machine import Disk
+
+if TYPE_CHECKING:
+    from dynamo.sim.cluster.world import World
+
+
+class Acks:
+    """Tracks in-flight puts and checks their acknowledgements."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._puts: dict[tuple[str, int], tuple[Write, m.Put, int]] = {}
+        self._dots: Dots | None = None  # the judge that knows each put's dots
+        self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
+
+    def watch(self, client: str, write: Write, put: m.Put) -> None:
+        """Remember a put attempt, so that the disks can be checked when it is acknowledged."""
+        w = self._needed(put.key, put.w)
+        self._puts[client, put.req] = (write, put, w)
+
+    def _needed(self, key: bytes, asked: int) -> int:
+        """Return how many disks must hold a put, given its partition's current replicas."""
+        world = self._world
+        owners = len(world.table.owners(ring.arc_of(key, world.config.partitions)))
+        w = asked if asked > 0 else world.config.w or quorum(owners)
+        return {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
+
+    def before_answer(self, client: str, message: Message) -> None:
+        """Check a response that a node is about to send to a client."""
+        if not isinstance(message, m.PutOk) or (client, message.req) not in self._puts:
+            return
+        world = self._world
+        write, put, w = self._puts[client, message.req]
+        key, put_id, flags = put.key, put.put_id, put.flags
+        w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
+        durable = bool(flags & m.DURABLE)
+        skey = ring.storage_key(key, world.config.partitions)
+        register = world.table.registers[skey_arc(skey)]
+        owners = register.readers
+        names = list(owners)
+        # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica
+        # from one phase before or after the one that the coordinator knows.
+        if flags & m.SLOPPY or register.ver != FIRST_VER:
+            names += [name for name in world.hosts if name not in owners]
+        disks: list[str] = []
+        for name in names:
+            host = world.hosts[name]
+            lost = host.lost_ms >= write.begun_ms
+            if lost or self._has(host.disk, skey, put_id, durable):
+                disks.append(name)
+                if len(disks) >= w:
+                    return
+        for alias, host in world.clones.hosts.items():
+            if host.node is not None and self._has(host.disk, skey, put_id, durable):
+                disks.append(alias)
+        world.oracle.on_disks(write, w, disks)
+
+    def note_collected(self, skey: bytes, clock: dvv.Clock) -> None:
+        """Record a valid purge of a deleted key: all writes in its row had reached the hosts."""
+        for actor, n, _ in clock:
+            self._collected[skey, actor] = max(n, self._collected.get((skey, actor), 0))
+
+    def purged_up_to(self, skey: bytes, actor: bytes) -> int:
+        """Return an actor's last counter that was validly purged from a key, or 0."""
+        return self._collected.get((skey, actor), 0)
+
+    def only_on(self, disk: Disk) -> list[Write]:
+        """Return acknowledged writes that this disk has, and that no host has or ever purged."""
+        found: dict[str, Write] = {}
+        for write, put, _ in self._puts.values():
+            skey = ring.storage_key(put.key, self._world.config.partitions)
+            if write.status == OK and self._has(disk, skey, put.put_id, False):
+                others = [host.disk for host in self._world.hosts.values()]
+                if not self._was_collected(skey, put.put_id) and not any(
+                    self._has(other, skey, put.put_id, False) for other in others
+                ):
+                    found[write.uid] = write
+        return list(found.values())
+
+    def _was_collected(self, skey: bytes, put_id: bytes) -> bool:
+        return any(self.purged_up_to(skey, actor) >= n for actor, n in self._dots_of(put_id))
+
+    def _has(self, disk: Disk, skey: bytes, put_id: bytes, durable: bool) -> bool:
+        """Whether this disk has a dot of the put: its value, or one that superseded it."""
+        read = disk.synced if durable else disk.peek
+        if read(IDS, put_id) is not None:
+            return True
+        dots = self._dots_of(put_id)
+        for obj in disk.held(skey, durable):
+            clock = clock_of(obj)
+            for actor, n in dots:
+                if dvv.counter(clock, actor) >= n:
+                    return True
+        return False
+
+    def _dots_of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
+        if self._dots is None:
+            self._dots = next(x for x in self._world.judges if isinstance(x, Dots))
+        return self._dots.of(put_id)

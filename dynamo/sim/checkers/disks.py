@@ -1,0 +1,539 @@
+"""Invariant checkers for disks and internal node state.
+
+The oracle checks what clients observe. Judges check each disk commit, the nodes' tables after
+steps, and the converged ring. To add one, list its class in `JUDGES`. Invariant ids are defined in
+`oracle`.
+
+    Dots       D1 I2 I14   every committed value was written by a client and has a unique dot
+    Rows       I1 I3       a row never vanishes or resurrects a superseded value
+    Hints      I9          a hint is deleted only once its target has the data; counts add up
+    Counters   I11         a store's boot counter increases
+    Bounds     I15         every table is within its limit, and empty when idle
+    Reach      I13         see `reach`
+    Registers  I10 I11     see `ownership`
+    Merging    I7 I8       see `merging`
+    Lasting    I1 I4 I5    see `lasting`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
+from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, QUARANTINE
+from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import REMOVED
+from dynamo.core.node import EVENTS_MAX, Node
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECK_BYTES, HintRow, decode_hint, intact
+from dynamo.sim.checkers.checker import Changes, Drafts, Judge
+from dynamo.sim.checkers.lasting import Lasting
+from dynamo.sim.checkers.merging import Merging
+from dynamo.sim.checkers.ownership import Registers
+from dynamo.sim.checkers.reach import Reach
+from dynamo.sim.hardware.machine import Host
+
+if TYPE_CHECKING:
+    from dynamo.sim.cluster.world import World
+
+CLOCKS_MAX = 4_096
+
+
+class Broken(NamedTuple):
+    """When a violation was detected, and what each host then stored for its key."""
+
+    at_ms: int
+    rows: dict[str, bytes]
+    hints: dict[str, tuple[list[str], bytes]]
+
+
+_clocks: dict[bytes, dvv.Clock] = {}
+
+
+def clock_of(obj: bytes) -> dvv.Clock:
+    """A cached `dvv.decode`, since each object is seen once per replica."""
+    clock = _clocks.get(obj)
+    if clock is None:
+        if len(_clocks) >= CLOCKS_MAX:
+            _clocks.clear()
+        clock = _clocks[obj] = dvv.decode(obj)
+    return clock
+
+
+def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
+    """Return why `after` cannot result from adding to `before`, or "" if it can."""
+    counts = {actor: (n, n - len(values)) for actor, n, values in after}
+    for actor, n, values in before:
+        now, low = counts.get(actor, (0, 0))
+        if now < n:
+            return f"rolled the counter of {actor.hex()} back from {n} to {now}"
+        if low < n - len(values):
+            return f"resurrected superseded values of {actor.hex()}, from {low + 1} on"
+    return ""
+
+
+def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
+    """Return each replica's stored row for a key, or b"" if it has none."""
+    owners = world.table.writers(skey_arc(skey))
+    records = {name: world.hosts[name].disk.peek(OBJECTS, skey) for name in owners}
+    return {name: record[CHECK_BYTES:] if record else b"" for name, record in records.items()}
+
+
+def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
+    """Return the targets and content of each host's hint for a key."""
+    found = {}
+    for name, host in world.hosts.items():
+        record = host.disk.peek(HINTS, skey)
+        if record is not None and intact(skey, record):
+            homes, _, obj, _ = decode_hint(record[CHECK_BYTES:])
+            found[name] = (homes, obj)
+    return found
+
+
+def note_broken(world: World, key: bytes) -> None:
+    """Snapshot a key's rows and hints at a violation, for the report."""
+    if world.broke_ms < 0:
+        world.broke_ms = world.now_ms
+    if key:
+        skey = ring.storage_key(key, world.config.partitions)
+        world.broken = Broken(world.now_ms, rows_of(world, skey), hints_of(world, skey))
+
+
+def _set_aside(first: Changes, skey: bytes) -> bool:
+    """Return whether a commit quarantines a row, because it was corrupt or from an old disk."""
+    return (QUARANTINE, skey) in first or (ASIDE, skey) in first
+
+
+NO_ROW = HintRow([], 0, b"")
+FEW_IDS = 100  # with fewer remembered put ids per node, D5 does not hold
+
+
+class Dots(Judge):
+    """Checks that each committed value was put to its key, byte for byte, under a dot that
+    identifies no other put on any disk at any time.
+    """
+
+    numbers = ("D1", "I2", "I14")
+    spaces = (OBJECTS, HINTS)
+    judges_clones = True
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._dots: dict[tuple[bytes, bytes], dict[int, bytes]] = {}  # (key, actor) -> n -> put id
+        self._of: dict[bytes, dict[tuple[bytes, int], None]] = {}  # put id -> its dots
+        self._known: dict[bytes, None] = {}  # objects already checked
+        self._records: dict[bytes, None] = {}  # likewise records, whose checksums cover their keys
+        self._few_ids = world.config.ids_max < FEW_IDS
+
+    def of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
+        """The dots under which any node has ever stored a put, if only within a step."""
+        return self._of.get(put_id, ())
+
+    def committed(self, host: Host, first: Changes) -> None:
+        for space, skey in first:
+            if space != OBJECTS and space != HINTS:
+                continue
+            record = host.disk.peek(space, skey)
+            if record is None or record in self._records:
+                continue  # already checked on another disk
+            if not intact(skey, record):
+                self.oracle.accuse("I14", skey_key(skey), f"{host.name} commits a corrupt record")
+                continue
+            if len(self._records) >= CLOCKS_MAX:
+                self._records.clear()
+            self._records[record] = None
+            body = record[CHECK_BYTES:]
+            obj = body if space == OBJECTS else decode_hint(body).obj
+            if obj and obj not in self._known:
+                if len(self._known) >= CLOCKS_MAX:
+                    self._known.clear()
+                self._known[obj] = None
+                self._judge(host, skey, clock_of(obj))
+
+    def drafted(self, drafts: Drafts) -> None:
+        for space, record in drafts:
+            if space not in self.spaces:
+                continue
+            body = record[CHECK_BYTES:]
+            obj = body if space == OBJECTS else decode_hint(body).obj
+            for actor, n, values in clock_of(obj):
+                for i, value in enumerate(values):
+                    self._note(value[dvv.PUT_ID], actor, n - i)
+
+    def _note(self, put_id: bytes, actor: bytes, n: int) -> None:
+        known = self._of.setdefault(put_id, {})
+        known[actor, n] = None
+        if len(known) > 1:
+            self._note_again(put_id)
+
+    def _judge(self, host: Host, skey: bytes, clock: dvv.Clock) -> None:
+        for actor, n, values in clock:
+            if not values:
+                continue
+            dots = self._dots.setdefault((skey, actor), {})
+            for i, value in enumerate(values):
+                first = dots.setdefault(n - i, value[dvv.PUT_ID])
+                self._note(value[dvv.PUT_ID], actor, n - i)
+                if first != value[dvv.PUT_ID]:
+                    self.oracle.accuse(
+                        "D1",
+                        skey_key(skey),
+                        f"({actor.hex()}, {n - i}) is {self._named(value[dvv.PUT_ID])} on "
+                        f"{host.name}, and was {self._named(first)} before: one dot, two writes",
+                    )
+                self._judge_value(host, skey, value)
+
+    def _note_again(self, put_id: bytes) -> None:
+        """Record that a put has a second dot.
+
+        If very few ids are remembered, it is treated as retried, since it may not be known as
+        superseded. If no disk has lost data, a peer may have misjudged its first dot: the put's
+        replacement arrived first, and the dot appeared reused. The put may then reappear as a
+        sibling of that replacement, and nothing else is excused.
+        """
+        write = self.oracle.writes.get(self._named(put_id))
+        if write is None or write.attempts > 1:
+            return
+        if self._few_ids:
+            write.attempts = 2
+        elif self.oracle.loss_ms < 0:
+            write.anew = True
+
+    def _named(self, put_id: bytes) -> str:
+        return self.world.uids.get(put_id, put_id.hex())
+
+    def _judge_value(self, host: Host, skey: bytes, value: dvv.Value) -> None:
+        oracle, key = self.oracle, skey_key(skey)
+        uid = self._named(value[dvv.PUT_ID])
+        write = oracle.writes.get(uid)
+        if write is None or write.key != key:
+            oracle.accuse(
+                "I2", key, f"{host.name} stores {uid}, which was never written to this key"
+            )
+            return
+        if not write.delete:
+            oracle.compare(key, write, value[dvv.PAYLOAD], host.where)
+        if not write.kept:
+            oracle.committed(write)
+
+
+class Rows(Judge):
+    """Checks that each stored row only advances, by adding dots and superseding values.
+
+    Injected faults are excluded. A corrupt row may be quarantined, and a former owner may drop a
+    row once all current owners have it.
+    """
+
+    numbers = ("I1", "I3")
+    spaces = (OBJECTS,)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._grown: dict[tuple[bytes, bytes], None] = {}  # (before, after) pairs found valid
+
+    def committed(self, host: Host, first: Changes) -> None:
+        for (space, skey), before in first.items():
+            if space != OBJECTS or before is None:
+                continue
+            after = host.disk.peek(OBJECTS, skey)
+            if after is not None and (before, after) in self._grown:
+                continue  # already checked on another disk
+            if not intact(skey, before):
+                continue
+            mine = clock_of(before[CHECK_BYTES:])
+            if after is None:
+                if not _set_aside(first, skey) and not (
+                    self._handed_over(host, skey, mine) or self._collected(host, skey, mine)
+                ):
+                    flags = [value[dvv.FLAGS] & ~dvv.PLAIN for value in dvv.values_of(mine)]
+                    number = "I3" if all(flags) else "I1"
+                    self.oracle.accuse(
+                        number, skey_key(skey), f"{host.name} drops its row of the key"
+                    )
+                continue
+            now = clock_of(after[CHECK_BYTES:])
+            why = fallen(mine, now)
+            if why and not (
+                # Purged or quarantined, and written again within one step.
+                _set_aside(first, skey)
+                or (not dvv.lost_ids(now, mine) and self._collected(host, skey, mine))
+            ):
+                number = "I3" if "resurrected" in why else "I1"
+                self.oracle.accuse(number, skey_key(skey), f"{host.name} {why}")
+                continue
+            if len(self._grown) >= CLOCKS_MAX:
+                self._grown.clear()
+            self._grown[before, after] = None
+
+    def _collected(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
+        """Return whether the row has no live value. No disk may still have what it supersedes."""
+        world, node = self.world, host.node
+        if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.dead):
+            return False
+        world.mark("rows collected")
+        world.acks.note_collected(skey, mine)
+        for name, other in world.hosts.items():
+            if other.forsaken or not world.census.inside(name):
+                continue
+            for obj in other.disk.held(skey):
+                left = dvv.lost_ids(clock_of(obj), mine)
+                if left:
+                    ids = ", ".join(world.uids.get(put_id, put_id.hex()) for put_id in left)
+                    self.oracle.accuse(
+                        "I3",
+                        skey_key(skey),
+                        f"{host.name} purges the row that superseded {ids}, which {name} still has",
+                    )
+        return True
+
+    def _handed_over(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
+        """Whether this node no longer owns the row, and every replica has its contents."""
+        world, arc = self.world, skey_arc(skey)
+        if world.census.discarded(host.name) or host.node is None:
+            return True
+        if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
+            return True  # it may have been told that the key was deleted; checked at rest
+        owners = host.node.table.writers(arc)  # in its own view, which may be outdated
+        return host.name not in owners and all(holds(world, name, skey, mine) for name in owners)
+
+
+def holds(world: World, name: str, skey: bytes, clock: dvv.Clock) -> bool:
+    """Return whether a disk covers a clock. A permanently lost disk is assumed to."""
+    host = world.hosts[name]
+    return host.forsaken or _has_all(host, skey, clock)
+
+
+def held_by(host: Host, skey: bytes, record: bytes) -> bool:
+    """Whether a disk covers another disk's row. A corrupt row needs no coverage."""
+    return not intact(skey, record) or _has_all(host, skey, clock_of(record[CHECK_BYTES:]))
+
+
+def _has_all(host: Host, skey: bytes, clock: dvv.Clock) -> bool:
+    record = host.disk.peek(OBJECTS, skey)
+    if record is None or not intact(skey, record):
+        return False
+    return not fallen(clock, clock_of(record[CHECK_BYTES:]))
+
+
+class Hints(Judge):
+    """Checks that a hint is deleted only once its target has the data (H1) or it was rerouted to
+    all current owners (H5), and that every hint is delivered, rerouted or pending.
+
+    The data of a hint that refers to the local row is that row when the hint was last written.
+    """
+
+    numbers = ("I9",)
+    spaces = (HINTS, OBJECTS)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._since_ms: dict[tuple[str, bytes], int] = {}  # when a hint row last grew
+        # The row as of its hint's last write, for rows that have changed since.
+        self._rows: dict[tuple[str, bytes], bytes] = {}
+
+    def started(self, host: Host) -> None:
+        # A new process sends the current rows, and its disk may have been replaced.
+        self._rows = {at: row for at, row in self._rows.items() if at[0] != host.name}
+
+    def _note_rows(self, host: Host, first: Changes) -> None:
+        for (space, skey), before in first.items():
+            if space == OBJECTS and first.get((HINTS, skey), host.disk.peek(HINTS, skey)):
+                self._rows[host.name, skey] = self._deliverable(host, skey, before)
+
+    def _deliverable(self, host: Host, skey: bytes, default: bytes | None) -> bytes:
+        """The row as of its hint's last write, or b"" if it is corrupt or the disk has lost it."""
+        row = self._rows.get((host.name, skey), default)
+        return row if row and intact(skey, row) and held_by(host, skey, row) else b""
+
+    def committed(self, host: Host, first: Changes) -> None:
+        self._note_rows(host, first)
+        touched = False
+        for (space, skey), before in first.items():
+            if space != HINTS:
+                continue
+            touched = True
+            after = host.disk.peek(HINTS, skey)
+            left, _, now, _ = decode_hint(after[CHECK_BYTES:]) if after else NO_ROW
+            obj = None
+            gone: list[str] = []
+            if before is not None and intact(skey, before):
+                homes, _, obj, _ = decode_hint(before[CHECK_BYTES:])
+                gone = [home for home in homes if home not in left]
+                if gone and not _set_aside(first, skey):
+                    own = self._deliverable(host, skey, host.disk.peek(OBJECTS, skey))
+                    if obj or own:
+                        self._judge(host, skey, gone, obj or own[CHECK_BYTES:])
+            if not (gone and left):  # it was written, not just delivered to some of its targets
+                self._rows.pop((host.name, skey), None)
+            if now != obj:
+                self._since_ms[host.name, skey] = self.world.now_ms
+        if touched and host.node is not None:
+            self._balance(host.name, host.node)
+
+    def _judge(self, host: Host, skey: bytes, gone: list[str], owed: bytes) -> None:
+        since_ms = self._since_ms.get((host.name, skey), 0)
+        for home in gone:
+            target = self.world.hosts[home]
+            if self._rerouted(host, skey, home, owed):
+                continue
+            if target.lost_ms >= since_ms or self.world.clones.serve(home):
+                continue  # it may have acknowledged, and lost its disk since
+            if self._passed_on(skey, home, owed):
+                continue
+            record = target.disk.peek(OBJECTS, skey)
+            why = "does not have the key"
+            if record is not None and intact(skey, record):
+                why = fallen(clock_of(owed), clock_of(record[CHECK_BYTES:]))
+            if why:
+                self.oracle.accuse(
+                    "I9", skey_key(skey), f"{host.name} erases its hint for {home}, which {why}"
+                )
+
+    def _passed_on(self, skey: bytes, home: str, owed: bytes) -> bool:
+        """Return whether the hint's target is a former owner and all current owners have the data.
+
+        The target may have stored the hint, handed off the partition and dropped the row while its
+        acknowledgement was in flight.
+        """
+        owners = self.world.table.writers(skey_arc(skey))
+        clock = clock_of(owed)
+        return home not in owners and all(holds(self.world, name, skey, clock) for name in owners)
+
+    def _rerouted(self, host: Host, skey: bytes, home: str, owed: bytes) -> bool:
+        """Return whether the target is a former owner and each current one has the data or a hint.
+
+        A non-member converts its hints to rows and offers them to all owners.
+        """
+        world = self.world
+        if host.node is None:
+            return True
+        cluster = host.node.cluster
+        if not cluster.belongs(host.name) and holds(world, host.name, skey, clock_of(owed)):
+            return True
+        writers = cluster.table.writers(skey_arc(skey))
+        owners = [name for name in writers if not cluster.gone(name)]
+        if home in owners:
+            return False
+        record = host.disk.peek(HINTS, skey)
+        left = decode_hint(record[CHECK_BYTES:]).homes if record else []
+        clock = clock_of(owed)
+        return all(name in left or holds(world, name, skey, clock) for name in owners)
+
+    def _balance(self, name: str, node: Node) -> None:
+        stats = node.stats
+        if stats["hints_corrupt"]:
+            return
+        pending = sum(node.hints.counts().values())
+        created = stats["hints_created"]
+        ways = ("hints_delivered", "hints_rerouted", "hints_discarded", "hints_lost")
+        delivered = sum(stats[way] for way in ways)
+        if created != delivered + pending:
+            self.oracle.accuse(
+                "I9", b"", f"{name} created {created} hints, delivered {delivered}, keeps {pending}"
+            )
+
+
+class Counters(Judge):
+    """Checks that the boot counter increases with every start on the same disk."""
+
+    numbers = ("I11",)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._boots: dict[str, tuple[int, int]] = {}  # host -> its last boot counter, and when
+
+    def started(self, host: Host) -> None:
+        record = host.disk.peek(META, b"boot") or b""
+        boot = int.from_bytes(record, "big")
+        last, when_ms = self._boots.get(host.name, (0, 0))
+        if boot <= last and host.lost_ms < when_ms:
+            self.oracle.accuse(
+                "I11",
+                b"",
+                f"{host.name} starts with boot counter {boot}, but previously had {last}",
+            )
+        self._boots[host.name] = (boot, self.world.now_ms)
+
+
+def _walks(exchange: Exchange) -> int:
+    """Count the ordinary partition syncs in progress."""
+    return sum(1 for _ in exchange.schedule.ordinary())
+
+
+class Bounds(Judge):
+    """Checks that each node's tables are within their limits after a step, and empty at rest."""
+
+    numbers = ("I15",)
+
+    def stepped(self, host: Host, node: Node) -> None:
+        config, peers = node.config, len(self.world.hosts) - 1
+        operations, hint_delivery, exchange, replica = (
+            node.operations,
+            node.hint_delivery,
+            node.exchange,
+            node.replica,
+        )
+        if (
+            len(operations.pending) > config.pending_ops_max
+            or operations.bytes_held > config.pending_bytes_max + config.value_bytes_max
+            or len(hint_delivery._sent) > config.hint_batch * peers
+            or _walks(exchange) > config.exchange_arcs * peers
+            or len(exchange.asked) > QUESTIONS_KEPT * peers
+            or len(replica.dead) > config.ids_max + len(replica.ids._ghosts)
+            or len(node.events) > EVENTS_MAX
+        ):
+            self.oracle.accuse(
+                "I15",
+                b"",
+                f"{host.name} is over a limit: {len(operations.pending)} operations of "
+                f"{operations.bytes_held} bytes, {len(hint_delivery._sent)} hints on the wire, "
+                f"{_walks(exchange)} walks, {len(exchange.asked)} questions, "
+                f"{len(replica.dead)} ids, {len(node.events)} events",
+            )
+
+    def is_idle(self) -> bool:
+        return not any(self._left(host) for host in self.world.hosts.values())
+
+    def at_rest(self) -> None:
+        for name, host in self.world.hosts.items():
+            left = self._left(host)
+            if left:
+                self.oracle.accuse("I15", b"", f"{name} is idle but still holds {left}")
+        for client in self.world.clients.values():
+            waiting = getattr(client, "session", None)
+            if waiting is not None and (waiting.in_flight or waiting.queued_bytes):
+                self.oracle.accuse(
+                    "I15",
+                    b"",
+                    f"{client.name} is idle but holds {waiting.in_flight} operations of "
+                    f"{waiting.queued_bytes} bytes",
+                )
+
+    @staticmethod
+    def _left(host: Host) -> dict[str, int]:
+        node = host.node
+        if node is None:
+            return {}
+        left = {
+            "operations": len(node.operations.pending),
+            "bytes": node.operations.bytes_held,
+            "hints on the wire": len(node.hint_delivery._sent),
+            "walks": _walks(node.exchange),
+        }
+        return {what: count for what, count in left.items() if count}
+
+
+JUDGES: tuple[type[Judge], ...] = (
+    Dots,
+    Rows,
+    Hints,
+    Counters,
+    Bounds,
+    Reach,
+    Registers,
+    Merging,
+    Lasting,
+)

@@ -1,0 +1,187 @@
+"""Checks the values of CRDT counters, sets and maps.
+
+The allowed values follow from the client calls alone, without inspecting CRDT state (I7, I8):
+
+    a strict read       includes all that W replicas acknowledged before it began, and at most what
+                        was attempted before it ended
+    after convergence   each acknowledged update counts once, and each with an unknown outcome at
+                        most once
+
+Increments vary widely in size, so a lost or repeated one gives a sum that no subset of the unknown
+updates explains. Each set element is added only once. A client that sees it has thus observed that
+add, and after a remove it must stay absent. The exception is an add that two nodes may have
+applied, if the remover observed only one (T4, `doubled`).
+
+Each map update adds an element to one field and an amount to a nested field in a single write. Any
+read that includes the element must include the amount, at every consistency level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import ring
+from dynamo.core.values import convergent as cv
+from dynamo.sim.checkers.checker import Judge
+from dynamo.sim.checkers.history import FAIL, OK, Write
+
+if TYPE_CHECKING:
+    from dynamo.client.protocol.op import Op
+    from dynamo.sim.cluster.world import World
+
+BUCKET = b"merged"
+PREFIX = ring.full_key(BUCKET, b"")
+SETS = ring.full_key(BUCKET, b"tags")
+MAPS = ring.full_key(BUCKET, b"maps")  # all others are counters
+# The fields that each map update changes.
+ELEMENTS, INNER, TOTAL = "elements", "inner", "total"
+
+
+class Change(NamedTuple):
+    """One update of a key: a counter amount, or an element that is added (1) or removed (-1).
+
+    A map update has both an element and an amount.
+    """
+
+    write: Write
+    amount: int
+    element: str = ""
+    twice: Callable[[], bool] = lambda: False  # whether two nodes may have applied it
+    # Whether a clone of its node, unaware of an earlier attempt, may have applied it.
+    copied: Callable[[], bool] = lambda: False
+
+
+def doubled(op: Op) -> bool:
+    """Whether a client sent a write to another node when the previous one may have applied it.
+
+    A rejection with nothing done does not count. Nor does a retry at the same node, unless that
+    node finally acted as a fallback: it had forwarded the earlier attempts to a silent replica,
+    which may still apply them. If one node rejected the write and only the next is in doubt, the
+    result is a false positive.
+    """
+    stood_in = (
+        op.answer is not None and isinstance(op.answer, m.PutOk) and bool(op.answer.stand_ins)
+    )
+    # Attempts beyond those in `asked` were made in another session.
+    further = len(set(op.asked)) > 1 or op.sent > len(op.asked)
+    return op.maybe_applied and (further or (stood_in and op.sent > 1))
+
+
+def merged_of(values: list[Any], kind: int) -> cv.State:
+    """Merge the values of a response, as clients do."""
+    return cv.merge([cv.State(kind), *(cv.decode(payload) for _, payload, *_ in values)])
+
+
+def shown(state: cv.State) -> Any:
+    """Return a state's number, elements or fields."""
+    return cv.value(state, bytes.decode)
+
+
+def kind_of(key: bytes) -> int:
+    """Return the CRDT type of a key in this bucket."""
+    return cv.SET if key.startswith(SETS) else cv.MAP if key.startswith(MAPS) else cv.COUNTER
+
+
+class Merging(Judge):
+    """Records each key's updates, and checks that reads are consistent with them."""
+
+    numbers = ("I7", "I8")
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._changes: dict[bytes, list[Change]] = {}
+
+    def note(self, key: bytes, change: Change) -> None:
+        """Record an update that is about to be sent."""
+        self._changes.setdefault(key, []).append(change)
+
+    def read(self, key: bytes, value: Any, begun_ms: int, strict: bool) -> None:
+        """Check a read that began at `begun_ms`. `strict` means R replicas overlap with W."""
+
+        def sure(write: Write) -> bool:
+            return strict and write.strict and write.ended_ms < begun_ms
+
+        found = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
+        where = f"in a read from {begun_ms} to {self.world.now_ms}"
+        if isinstance(value, int):
+            low = sum(c.amount for c in found if sure(c.write) or c.amount < 0)
+            high = sum(c.amount for c in found if sure(c.write) or c.amount > 0)
+            if not low <= value <= high:
+                self.oracle.accuse(
+                    "I7", key, f"the counter is {value} {where}; expected {low} to {high}"
+                )
+        else:
+            self._judge_elements(key, value, found, sure, where)
+
+    def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
+        """Check the values that each node returned at rest."""
+        kind = kind_of(key)
+        self.settled(key, [(node, shown(merged_of(values, kind))) for node, values in answers])
+
+    def settled(self, key: bytes, answers: Iterable[tuple[str, Any]]) -> None:
+        """Check the number, elements or fields that each node returned at rest."""
+        found = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
+        loss_ms = self.oracle.loss_ms
+
+        def sure(write: Write) -> bool:
+            return write.status == OK and (not write.frail or loss_ms < write.begun_ms)
+
+        for node, value in answers:
+            where = f"at rest, to {node}"
+            if kind_of(key) == cv.COUNTER:
+                self._judge_sum(key, value, found, sure, where)
+            else:
+                self._judge_elements(key, value, found, sure, where)
+
+    def _judge_sum(
+        self, key: bytes, value: int, found: list[Change], sure: Callable[[Write], bool], where: str
+    ) -> None:
+        known = sum(change.amount for change in found if sure(change.write))
+        open_ = [change.amount for change in found if not sure(change.write)]
+        open_ += [change.amount for change in found if sure(change.write) and change.copied()]
+        low = known + sum(amount for amount in open_ if amount < 0)
+        sums = 1  # bit i is set if some subset of the unknown updates sums to `low` + i
+        for amount in open_:
+            sums |= sums << abs(amount)
+        if value < low or not sums >> (value - low) & 1:
+            self.oracle.accuse(
+                "I7",
+                key,
+                f"the counter is {value} {where}, which is not the acknowledged {known} plus "
+                f"any subset of {open_}",
+            )
+
+    def _judge_elements(
+        self, key: bytes, value: Any, found: list[Change], sure: Callable[[Write], bool], where: str
+    ) -> None:
+        if isinstance(value, dict):
+            total = value.get(INNER, {}).get(TOTAL, 0)
+            value = value.get(ELEMENTS, ())
+            belongs = sum(change.amount for change in found if change.element in value)
+            if total != belongs:
+                self.oracle.accuse(
+                    "I7",
+                    key,
+                    f"the map's counter is {total} {where}, but its elements imply {belongs}",
+                )
+        held = dict.fromkeys(value)
+        added = {change.element: change for change in found if change.amount > 0}
+        taken: dict[str, bool] = {}  # element -> whether it is certain
+        for change in found:
+            if change.amount < 0:
+                taken[change.element] = taken.get(change.element, False) or sure(change.write)
+        for element, add in added.items():
+            if element not in held and sure(add.write) and element not in taken:
+                self.oracle.accuse("I8", key, f"{element} is missing {where}: {add.write}")
+        for element in held:
+            if element not in added:
+                self.oracle.accuse("I8", key, f"{element} is present {where}, but was never added")
+            elif taken.get(element) and not added[element].twice():
+                self.oracle.accuse("I8", key, f"{element} was removed, but is present {where}")
+
+
+def merging_of(world: World) -> Merging:
+    """Return a world's CRDT judge."""
+    return next(judge for judge in world.judges if isinstance(judge, Merging))

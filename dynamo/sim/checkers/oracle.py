@@ -1,0 +1,517 @@
+"""Checks the ring's guarantees against the client history, without trusting the nodes.
+
+For each key, the oracle keeps every write and its *past*: the writes that it transitively covers
+(see `history`). A read that returned S has *seen* `S ∪ past(S)`, and a write with that read's
+context covers exactly that set.
+
+The ring is *at rest* once faults and clients have stopped and it has converged. The check is then
+exact: a key's values must be the maximal elements of the acknowledged writes and of the
+unknown-outcome writes that took effect. A delete is a write without a value.
+
+Invariants that clients cannot observe are checked by the classes in `disks` and `reach`.
+`verdict` checks the whole ring at rest. A new invariant is a class there or a method here.
+
+Violations are reported under these ids, each checked in whole or in part:
+
+  I1   whole    an acknowledged write is readable or covered at rest; if no disk lost data, so is
+                any committed write with an unknown outcome; no row vanishes from a disk
+  I2   whole    a value is returned or stored only under its key, only after its write began, and
+                never if the write was reported as failed
+  I3   whole    a deleted value is not returned at rest, or by a strict read that follows the
+                delete's acknowledgement; no row resurrects a superseded value
+  I4   whole    siblings are concurrent and distinct; a strict read by a key's only writer returns
+                none of its acknowledged writes except the last
+  I5   whole    within a time derived from the settings, replicas have equal bytes and Merkle
+                roots, other nodes hold nothing, and all nodes agree on data and cluster state
+  I6   part     a strict read returns earlier acknowledged strict writes or their successors, and
+                nothing they cover; a session has monotonic reads and read-your-writes through one
+                coordinator that did not restart; a scan includes every earlier strict write. Not
+                guaranteed: monotonic reads across coordinators below strict levels
+  I7   whole    a strict counter read includes earlier acknowledged increments and no more than
+                was attempted; at rest, each increment counts once (at most once if its outcome
+                is unknown), as does each `modify` call (`modifying`)
+  I8   whole    no acknowledged set element is missing and no removed one returns, in CRDT sets,
+                maps and sets stored as siblings (an add sent to two nodes may arrive late and
+                restore its element: see `merging`)
+  I9   whole    no hint is deleted before its target replica has the data; created always equals
+                delivered plus pending; no hint remains at rest
+  I10  whole    a partition's owners are distinct, registers never regress, switched versions form
+                one chain per partition (`ownership`), and all tables are equal at rest
+  I11  whole    a departed node never rejoins and owns nothing at rest; incarnations and boot
+                counters increase; peers detect a rolled-back disk; if two processes with one name
+                reach the ring, only one serves
+  I12  whole    a put is on W disks when it is acknowledged, and synced if it requested that
+  I13  whole    an operation finishes by its deadline, and succeeds if enough nodes were reachable
+                throughout (`reach`)
+  I14  whole    every response and commit has exactly the bytes that were written; no record is
+                corrupt at rest
+  I15  part     the tables, caches and queues of nodes and clients stay within their limits and are
+                empty at rest; tombstones are purged if deadlines are short enough to wait for
+                (profile `deletes`); a purge adds no entry to a key's vector clock (`expiry`)
+  I16  whole    two runs of a seed are identical; see `simulation`
+  I17  whole    conditional writes and `delete_all` report what they did, see `conditions`
+  I18  whole    a range read is ordered, bounded and as complete as quorum reads, see `groups`
+  I19  whole    a watch is monotonic, reaches the latest state and is never silent, see `watchers`
+  I20  part     `modify` keeps a key's expiry or its absence, see `expiry`
+  I21  part     a session accepts the loss of a version exactly if it was purged, also with `via=`
+  L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
+  D1            a dot permanently identifies one write
+  D4   part     a corrupt context, or one issued for another key, is rejected
+  N0            no node or client engine raises an exception
+
+A retried put may be stored under two dots, and a copy isolated by a network partition may reappear
+after the other was superseded. This is unavoidable, so it is counted instead of reported. The
+exemption applies only to writes with several attempts, and only when messages can be lost or held
+(`cuts`) or once a host serves clients but cannot reach its peers (`endure`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from dynamo.core.base.messages import UNREAD
+from dynamo.sim.checkers.history import (
+    FAIL,
+    INFO,
+    NEVER_MS,
+    OK,
+    OPEN,
+    KeyHistory,
+    Seen,
+    Violation,
+    Write,
+    bits_of,
+)
+
+__all__ = [
+    "FAIL",
+    "INFO",
+    "NEVER_MS",
+    "OK",
+    "OPEN",
+    "Enough",
+    "KeyHistory",
+    "Oracle",
+    "Seen",
+    "Violation",
+    "Write",
+]
+
+OF_READS = ("I3", "I4", "I6", "I7", "I8")  # invariants that a read can violate
+_EMPTY = KeyHistory()
+
+
+class Enough(BaseException):  # not an Exception, so that no handler catches it
+    """Raised to end a brief run at its first violation."""
+
+
+class Oracle:
+    """Records calls as they happen. The run and the final checks add to `violations`.
+
+    With `brief`, the first violation ends the run by raising `Enough`.
+    """
+
+    def __init__(self, cuts: bool = True, brief: bool = False) -> None:
+        self._cuts = cuts  # whether messages may be lost or held; see above
+        self.unheard_ms = NEVER_MS  # since when a running host's messages have been lost
+        self._brief = brief
+        self.violations: list[Violation] = []
+        self.retry_siblings = 0
+        self.writes: dict[str, Write] = {}  # by uid
+        self._keys: dict[bytes, KeyHistory] = {}
+        self._shown: dict[str, int] = {}  # uid -> when a read first returned it
+        # In flight -> description, deadline.
+        self._due: dict[tuple[str, int], tuple[object, int]] = {}
+        self.loss_ms = -1  # when a disk last lost data
+        # Two processes serve under one name, so reads are checked only at rest.
+        self.two_serve = False
+
+    def keys(self) -> list[bytes]:
+        return sorted(self._keys)
+
+    def writes_of(self, key: bytes) -> list[Write]:
+        return self.of(key).writes
+
+    def of(self, key: bytes) -> KeyHistory:
+        """Return a key's history, which is empty if it was never written."""
+        return self._keys.get(key, _EMPTY)
+
+    def accuse(self, number: str, key: bytes, text: str) -> None:
+        if self.two_serve and number in OF_READS:
+            return
+        self.violations.append(Violation(number, key, text))
+        if self._brief:
+            raise Enough
+
+    def note_loss(self, now_ms: int) -> None:
+        """Record that a fault made a disk lose data."""
+        self.loss_ms = now_ms
+
+    # --- operations -----------------------------------------------------------------------------
+
+    def begin(self, op: tuple[str, int], what: object, deadline_ms: int) -> None:
+        """Record an operation that must finish by `deadline_ms`. `what` describes it in reports."""
+        self._due[op] = (what, deadline_ms)
+
+    def end(self, op: tuple[str, int], now_ms: int) -> None:
+        what, deadline_ms = self._due.pop(op)
+        if now_ms > deadline_ms:
+            late_ms = now_ms - deadline_ms
+            self.accuse("I13", b"", f"{op[0]}: {what} ended {late_ms} ms after its deadline")
+
+    def last_due_ms(self) -> int:
+        """The latest deadline of any in-flight operation, or -1 if there is none."""
+        return max((deadline_ms for _, deadline_ms in self._due.values()), default=-1)
+
+    def nothing_open(self, now_ms: int) -> None:
+        """Report the operations that are still unfinished after all clients have stopped."""
+        for op, (what, deadline_ms) in self._due.items():
+            self.accuse("I13", b"", f"{op[0]}: {what} never ended; due {deadline_ms}, now {now_ms}")
+        self._due.clear()
+
+    def begin_write(
+        self, key: bytes, uid: str, seen: Seen | None, now_ms: int, delete: bool = False
+    ) -> Write:
+        """Record the start of a put or delete.
+
+        `seen` is what its context covers: 0 for a blind write, and None if unknown.
+        """
+        assert uid not in self.writes, "values are unique"
+        history = self._keys.get(key)
+        if history is None:
+            history = self._keys[key] = KeyHistory()
+        write = self.writes[uid] = history.begin(key, uid, seen, delete, now_ms)
+        return write
+
+    def further(
+        self, write: Write, covers: Seen, shown: Iterable[str], doubtful: bool, flags: int
+    ) -> None:
+        """Record another round of a put that encountered unseen values.
+
+        `covers` is what its context covers, and `shown` the values returned with that context. With
+        UNREAD, the node decides which of them it replaces.
+        """
+        history = self._keys[write.key]
+        if flags & UNREAD:
+            plain = [uid for uid in shown if not self.writes[uid].unread]
+            if len(plain) > 1:  # these remain as siblings
+                covers = self.seen(write.key, [uid for uid in shown if self.writes[uid].unread])
+            write.unread = True
+            history.perhaps |= covers
+            covers = 0
+        if doubtful:  # one of the rounds was stored, but it is unknown which
+            history.perhaps |= covers ^ write.past
+            covers &= write.past
+        write.past = covers
+        if write.delete or write.mortal:
+            history.deleted |= covers
+
+    def end_write(self, write: Write, status: str, now_ms: int, strict: bool = False) -> None:
+        """Record an outcome: OK (acknowledged), FAIL (not applied) or INFO (unknown).
+
+        `strict` means that W replicas acknowledged it, so reads from R replicas must include it.
+        """
+        write.status = status
+        history = self._keys[write.key]
+        history.end(write)
+        if status == OK:
+            write.ended_ms = now_ms
+            if strict:
+                history.note_strict(write)
+        elif status == FAIL and write.uid in self._shown:
+            self.accuse("I2", write.key, f"{write} was shown at {self._shown[write.uid]}")
+        elif status == FAIL and write.kept:
+            self.accuse("I2", write.key, f"{write} is on a disk, but was reported as not applied")
+
+    def committed(self, write: Write) -> None:
+        """Record that a disk has committed the write."""
+        write.kept = True
+        if write.status == FAIL:
+            self.accuse("I2", write.key, f"{write} is on a disk, but was reported as not applied")
+
+    # --- responses ------------------------------------------------------------------------------
+
+    def seen(self, key: bytes, uids: Iterable[str]) -> Seen:
+        """Return the writes covered by a context that came with exactly these values."""
+        found = [self.writes[uid] for uid in uids if uid in self.writes]
+        return bits_of(write for write in found if write.key == key)
+
+    def shown(self, key: bytes, uids: Sequence[str], now_ms: int, few: bool = False) -> Seen:
+        """Check the values of a response, and return what its context covers.
+
+        `few` means that less than a quorum responded. A node that was down may still hold the first
+        attempt of a retried put that was superseded under another dot.
+        """
+        known = [self._known(key, uid, now_ms) for uid in uids]
+        writes = [write for write in known if write is not None]
+        if len(writes) > 1:
+            self._judge_siblings(key, writes, now_ms, few)
+        return bits_of(writes)
+
+    def payloads(self, key: bytes, values: Iterable[tuple[int, bytes]], where: str) -> list[str]:
+        """Return the writes that produced a response's values, verifying their bytes (I14)."""
+        uids = []
+        for _, payload, *_ in values:
+            uid = uid_of(payload)
+            self.compare(key, self.writes.get(uid), payload, where)
+            uids.append(uid)
+        return uids
+
+    def compare(self, key: bytes, write: Write | None, payload: bytes, where: str) -> None:
+        """Check that a payload equals the bytes that were written.
+
+        `where` completes the violation message: "to c1", "on the disk of n2".
+        """
+        if write is not None and write.payload is not None and write.payload != payload:
+            self.accuse(
+                "I14",
+                key,
+                f"{write} is shown with other bytes {where}: {len(payload)} instead of "
+                f"{len(write.payload)}, {payload[:24]!r}",
+            )
+
+    def _known(self, key: bytes, uid: str, now_ms: int) -> Write | None:
+        write = self.writes.get(uid)
+        if write is None or write.key != key or write.delete:
+            self.accuse("I2", key, f"{uid} was returned at {now_ms}, but never written to this key")
+            return None
+        if write.status == FAIL:
+            self.accuse("I2", key, f"{write} was shown at {now_ms}")
+        self._shown.setdefault(uid, now_ms)
+        return write
+
+    def _judge_siblings(self, key: bytes, writes: list[Write], now_ms: int, few: bool) -> None:
+        bits = 0
+        for write in writes:
+            if bits & write.bit:
+                self._excuse_or_accuse("I4", write, f"{write} was shown twice at {now_ms}", few)
+            bits |= write.bit
+        for write in writes:
+            if not bits & write.past:
+                continue
+            for other in writes:
+                if other.bit & write.past:
+                    self._came_back(
+                        "I4",
+                        other,
+                        f"{other} was returned at {now_ms} as a sibling of {write}, which covers "
+                        "it",
+                        few,
+                    )
+
+    def may_return(self, uid: str) -> bool:
+        """Return whether a duplicate of this put is tolerated."""
+        write = self.writes.get(uid)
+        if write is None or write.attempts < 2:
+            return False
+        return self._cuts or write.ended_ms > self.unheard_ms
+
+    def _came_back(self, number: str, write: Write, text: str, few: bool = False) -> None:
+        """Handle a returned value that another write covers."""
+        if self._cuts and write.anew:
+            self.retry_siblings += 1
+        else:
+            self._excuse_or_accuse(number, write, text, few)
+
+    def _excuse_or_accuse(self, number: str, write: Write, text: str, few: bool = False) -> None:
+        if self.may_return(write.uid) or (few and write.attempts > 1):
+            self.retry_siblings += 1
+        else:
+            self.accuse(number, write.key, text)
+
+    def strict_read(self, key: bytes, uids: Iterable[str], begun_ms: int, now_ms: int) -> None:
+        """Check that a read from R replicas includes what W replicas had acknowledged (I6), and
+        nothing superseded by it (I3 for deletes).
+        """
+        history = self.of(key)
+        uids = list(uids)
+        seen = self.seen(key, uids)
+        for write in history.uncovered(history.strict, seen):
+            if write.ended_ms < begun_ms:
+                self.accuse("I6", key, f"{write} is missing from a strict read at {now_ms}")
+        for uid in uids:
+            found = self.writes.get(uid)  # a phantom has already been reported
+            if found is not None and found.bit & history.strictly_past:
+                self._judge_stale(history, found, begun_ms, now_ms)
+
+    def _judge_stale(self, history: KeyHistory, write: Write, begun_ms: int, now_ms: int) -> None:
+        for later in history.of(history.strict):
+            if write.bit & later.past and later.ended_ms < begun_ms:
+                self._came_back(
+                    "I3" if later.delete else "I6",
+                    write,
+                    f"a strict read at {now_ms} shows {write}, and {later} covers it",
+                )
+                return
+
+    def session_read(
+        self, who: str, key: bytes, uids: Iterable[str], before: Seen, now_ms: int
+    ) -> None:
+        """Check a read through the coordinator that gave this session all of `before` (I6)."""
+        for write in self.of(key).uncovered(before, self.seen(key, uids)):
+            if self.may_return(write.uid):
+                continue  # a duplicate, hidden because it is known to be superseded
+            self.accuse(
+                "I6",
+                key,
+                f"{who} has read or written {write} through the same node before, "
+                f"and misses it at {now_ms}",
+            )
+
+    def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
+        """Check a strict or final read of a set that its clients merge (I8)."""
+        found = dict.fromkeys(elements)
+        for write in self.of(key).writes:
+            due = write.status == OK and write.ended_ms < begun_ms and self._must_stay(write)
+            if due and write.uid not in found:
+                self.accuse("I8", key, f"the element of {write} is missing at {now_ms}")
+        tries: dict[str, str] = {}
+        for uid in found:
+            change = self.writes[uid].change if uid in self.writes else ""
+            if change and tries.setdefault(change, uid) != uid:
+                self.accuse("I7", key, f"one change counts twice, as {tries[change]} and as {uid}")
+
+    def scanned(
+        self, due: Iterable[bytes], found: Sequence[bytes], begun_ms: int, now_ms: int
+    ) -> None:
+        """Check a finished scan. `due` lists the keys written strictly before it began."""
+        seen = dict.fromkeys(found)
+        for key in due:
+            history = self.of(key)
+            known = any(write.ended_ms < begun_ms for write in history.of(history.strict))
+            if key not in seen and known and not history.deleted:
+                self.accuse("I6", key, f"a scan from {begun_ms} to {now_ms} misses the key")
+        if len(seen) < len(found):
+            self.accuse("I6", b"", f"a scan from {begun_ms} to {now_ms} yields a key twice")
+
+    def lone_read(self, key: bytes, uids: Sequence[str], last: str, now_ms: int) -> None:
+        """Check a strict read by a key's only writer, whose last write was acknowledged.
+
+        Only its own writes with unknown outcomes may appear as siblings (I4).
+        """
+        if last not in uids:
+            self.accuse(
+                "I6", key, f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"
+            )
+        for uid in uids:
+            write = self.writes.get(uid)
+            if write is not None and uid != last and write.status == OK:
+                self._came_back(
+                    "I4",
+                    write,
+                    f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}",
+                )
+
+    def covers(self, uids: Sequence[str], write: Write) -> bool:
+        """Whether a disk that holds these values has, or once had, that write."""
+        return bool(uids) and self.of(write.key).covers(self.seen(write.key, uids), write)
+
+    def on_disks(self, write: Write, w: int, disks: Sequence[str]) -> None:
+        """Check the disks that hold a write just before it is acknowledged at `w` (I12)."""
+        if len(disks) < w:
+            self.accuse("I12", write.key, f"{write} acknowledged at w={w}, only on {list(disks)}")
+
+    # --- at rest --------------------------------------------------------------------------------
+
+    def at_rest(
+        self, key: bytes, answers: Mapping[str, Sequence[str]], held: Sequence[str]
+    ) -> None:
+        """Run the exact check on one key.
+
+        `answers` has the values returned by a read of all replicas through a node, or by one
+        replica's own row. `held` has the uid of every value or tombstone that a replica holds.
+        """
+        shown = list(dict.fromkeys(uid for uids in answers.values() for uid in uids))
+        present = self._present(key, shown, held)
+        self._nothing_missing(key, present)
+        self._nothing_extra(key, shown, present)
+        # Some nodes remember that a put was superseded under another dot, and hide this one. Also,
+        # a value expires by the clock of the node that is asked.
+        same = [uid for uid in shown if not self.may_return(uid) and not self._mortal(uid)]
+        views = {node: [uid for uid in same if uid in uids] for node, uids in answers.items()}
+        first = next(iter(views), "")
+        for node, view in views.items():
+            if view != views[first]:
+                self.accuse("I5", key, f"{node} shows {view}, {first} shows {views[first]}")
+
+    def _mortal(self, uid: str) -> bool:
+        write = self.writes.get(uid)
+        return write is not None and write.mortal
+
+    def _present(self, key: bytes, shown: Iterable[str], held: Sequence[str]) -> list[Write]:
+        found: dict[str, Write] = {}
+        for uid in [*shown, *held]:
+            write = self.writes.get(uid)
+            if write is None or write.key != key:
+                self.accuse("I2", key, f"{uid} is present at rest, but was never written")
+            elif write.status == FAIL:
+                self.accuse("I2", key, f"{write} is present at rest")
+            else:
+                found[uid] = write
+        return list(found.values())
+
+    def _nothing_missing(self, key: bytes, present: list[Write]) -> None:
+        history = self.of(key)
+        for write in history.uncovered((1 << len(history.writes)) - 1, bits_of(present)):
+            if self._must_stay(write):
+                there = ", ".join(map(repr, present)) or "nothing"
+                self.accuse("I1", key, f"{write} is lost; at rest: {there}")
+
+    def _must_stay(self, write: Write) -> bool:
+        if write.status == OK:
+            return not write.frail or self.loss_ms < write.begun_ms
+        return write.kept and write.status != FAIL and self.loss_ms < 0
+
+    def _nothing_extra(self, key: bytes, shown: Iterable[str], present: list[Write]) -> None:
+        history = self.of(key)
+        happened = {write.uid: write for write in present}
+        # A write with too few replicas to survive a loss may be gone, exposing what it covered.
+        happened.update(
+            (write.uid, write)
+            for write in history.writes
+            if write.status == OK and self._must_stay(write)
+        )
+        covered = 0
+        for write in happened.values():
+            covered |= write.past
+        for uid in shown:
+            found = self.writes.get(uid)
+            if found is None or not found.bit & covered:
+                continue
+            other = next(write for write in happened.values() if found.bit & write.past)
+            self._came_back(
+                "I3" if other.delete else "I4",
+                found,
+                f"{found} is shown at rest; {other} covers it",
+            )
+
+    def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:
+        """Check that replicas have identical rows (I5): partition -> replica -> key -> row."""
+        for arc, owners in owned.items():
+            names = list(owners)
+            for name in names[1:]:
+                mine, theirs = owners[names[0]], owners[name]
+                if mine == theirs:
+                    continue
+                for key in sorted({**mine, **theirs}):
+                    if mine.get(key) != theirs.get(key):
+                        self.accuse(
+                            "I5", key, f"partition {arc}: {names[0]} and {name} hold different rows"
+                        )
+
+    def strays_at_rest(self, strays: Mapping[str, Iterable[bytes]]) -> None:
+        """Check that no node has object rows of partitions that it does not own (I5)."""
+        for node, keys in strays.items():
+            for key in keys:
+                self.accuse("I5", key, f"{node} holds a row for which it is not a replica")
+
+    def hints_at_rest(self, hints: Mapping[str, int]) -> None:
+        """Check that all hints have been delivered (I9)."""
+        for node, count in hints.items():
+            if count:
+                self.accuse("I9", b"", f"{node} still keeps {count} hints")
+
+
+def uid_of(payload: bytes) -> str:
+    """Return the write id in a value, found between the codec byte and the first newline."""
+    return payload[1:].split(b"\n", 1)[0].decode(errors="replace")

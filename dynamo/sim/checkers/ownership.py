@@ -1,0 +1,112 @@
+"""Checks membership and ownership invariants on every disk (I10, I11).
+
+- I10: a stored register never regresses, and its lists have at most N distinct nodes. Switched
+  versions form one chain, in which each starts from the owners that the previous one ended with.
+- I11: a departed node never rejoins or gains partitions, and incarnations increase.
+
+Paxos promises and votes maintain the chain. Without them, one side of a network partition could
+finish a move and drop the old owner's rows while the other side writes a higher version based on
+the old owners. Merging the two would reinstate an empty replica.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from dynamo.core.base.spaces import RING
+from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
+from dynamo.core.cluster.ring import DONE, SWITCHED, Register
+from dynamo.sim.checkers.checker import Changes, Judge
+from dynamo.sim.hardware.machine import Host
+
+if TYPE_CHECKING:
+    from dynamo.sim.cluster.world import World
+
+_decode = msgspec.msgpack.Decoder(list).decode
+
+
+def _alone(host: Host, owners: tuple[str, ...]) -> bool:
+    """Return whether all replicas of a partition were abandoned, so that a move takes one step."""
+    return host.node is not None and all(map(host.node.cluster.forced, owners))
+
+
+class Registers(Judge):
+    """Checks that registers, wishes and records never regress, and that versions form one chain."""
+
+    numbers = ("I10", "I11")
+    spaces = (RING,)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        # Every version that each partition has switched to.
+        self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # partition -> version -> owners
+
+    def committed(self, host: Host, first: Changes) -> None:
+        for (space, key), before in first.items():
+            if space == RING and key[1:2] == b"/" and key[:1] in b"nwr":
+                after = host.disk.peek(RING, key)
+                if after is None:
+                    self.oracle.accuse("I10", b"", f"{host.name} forgets {key.decode()}")
+                else:
+                    self._compare(host, key.decode(), before, after)
+
+    def _compare(self, host: Host, key: str, before: bytes | None, after: bytes) -> None:
+        kind = KINDS[key[0]]
+        new = kind.parse(tuple(_decode(after)))
+        if before is not None:
+            old = kind.parse(tuple(_decode(before)))
+            if kind.order(new) < kind.order(old):
+                number = "I10" if key[0] == "r" else "I11"
+                self.oracle.accuse(number, b"", f"{host.name} rolls {key} back from {old} to {new}")
+            if key[0] == "w" and old.status >= LEFT > new.status:
+                self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
+        if key[0] == "r":
+            if new.phase == DONE and before is not None and _alone(host, old.cur):
+                self._switched(host, int(key[2:]), new.ver, old.cur, new.cur)
+            self._judge_register(host, int(key[2:]), new)
+
+    def _judge_register(self, host: Host, arc: int, register: Register) -> None:
+        config = self.world.config
+        for names in (register.cur, register.next):
+            if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:
+                self.oracle.accuse(
+                    "I10",
+                    b"",
+                    f"{host.name} has an invalid register for partition {arc}: {register}",
+                )
+        if register.phase == SWITCHED:
+            self._switched(host, arc, register.ver, register.cur, register.next)
+        elif register.phase == DONE and register.ver not in self._chains.get(arc, {}):
+            self.oracle.accuse(
+                "I10", b"", f"{host.name}: partition {arc} is done but was never switched"
+            )
+
+    def _switched(
+        self, host: Host, arc: int, ver: int, cur: tuple[str, ...], coming: tuple[str, ...]
+    ) -> None:
+        chain = self._chains.setdefault(arc, {})
+        if ver in chain:
+            return
+        last = max(chain, default=0)
+        owners = chain[last] if chain else self.world.census.first[arc]
+        if ver < last or sorted(cur) != sorted(owners):
+            self.oracle.accuse(
+                "I10",
+                b"",
+                f"{host.name} switches partition {arc} from {cur} to {coming}, but {owners} "
+                f"have owned it since version {last}",
+            )
+        chain[ver] = coming
+
+    def at_rest(self) -> None:
+        census = self.world.census
+        for arc, register in enumerate(census.table.registers):
+            if register == UNKNOWN:
+                self.oracle.accuse("I10", b"", f"no node knows the owners of partition {arc}")
+            for name in register.cur:
+                if census.status(name) not in (IN, LEAVING):
+                    self.oracle.accuse(
+                        "I11", b"", f"partition {arc} is owned by {name}, which is out of the ring"
+                    )

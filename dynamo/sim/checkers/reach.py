@@ -1,0 +1,159 @@
+"""Checks availability (I13): a request must succeed if enough nodes were reachable throughout.
+
+Requests may fail while too many nodes are down or the topology is changing. A failure is a
+violation if all of these conditions hold:
+
+    stable topology   no node or link has failed or recovered since well before the operation, so
+                      all nodes have noticed the last change
+    reliable network  no frame is lost, late or corrupt
+    clean partition   the nodes that the client reaches are fully connected, and every other node is
+                      down or unreachable from all of them
+    enough nodes      W nodes can store a put, including fallback nodes for a sloppy quorum; R
+                      synced replicas can serve a get; pw and pr are met by replicas
+    enough time       each attempt can wait for a silent replica, there is an attempt for each
+                      unresponsive node, and no timeout is shorter than the response takes
+
+"Overloaded", "too many siblings" and "disk full" are correct responses at their limits, as is
+rejecting an invalid request. (A put that meets full tables is reported as a timeout if an earlier
+attempt may have been applied.)
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dynamo.client import errors
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.base.config import Config
+from dynamo.core.cluster.ring import arc_of
+from dynamo.core.quorum.levels import quorum
+from dynamo.sim.checkers.checker import Judge
+
+if TYPE_CHECKING:
+    from dynamo.sim.clients.caller import Caller
+    from dynamo.sim.cluster.world import World
+
+ANSWERS = (
+    errors.Overloaded,
+    errors.TooManySiblings,
+    errors.DiskFull,
+    errors.BadContext,
+    errors.ConfigurationError,
+    errors.KeyInvalid,
+    errors.ValueTooLarge,
+)
+# The time that peers need to adjust to a clock that was frozen.
+UNDERSTOOD_MS = 2 * frames.Ages.WINDOW_MS + frames.Ages.MOMENT_MS
+SLACK_MS = 60  # for node turns, round trips and the client's safety margin
+NOTICED_MS = 500  # beyond the suspicion timeout, for backlogs to drain and clients to retry
+
+
+def is_cramped(config: Config) -> bool:
+    """Whether a few writes fill a node's tables, so that it responds with OVERLOADED."""
+    return config.pending_ops_max < 64 or config.pending_bytes_max < 4_096
+
+
+class Reach(Judge):
+    """Checks that no request fails while enough nodes are reachable."""
+
+    numbers = ("I13",)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        config = world.config
+        self._settle_ms = (
+            config.suspicion_ms + 3 * config.probe_ms + config.probe_timeout_ms + NOTICED_MS
+        )
+
+    def answered(self, client: Caller, op: Op) -> None:
+        world = self.world
+        if op.kind not in (m.Put, m.Get, m.Range):
+            return
+        if world.changed_ms + self._settle_ms > op.started_ms:
+            return
+        if op.answer is not None:
+            if any(host.node is None for host in world.hosts.values()):
+                world.mark("served while somebody was down")
+            return
+        if op.error is None or isinstance(op.error, ANSWERS) or client.engine.ring is None:
+            return
+        if op.maybe_applied and is_cramped(world.config):
+            return
+        if op.started_ms < world.thawed_ms + UNDERSTOOD_MS:
+            return  # the thawed node's frames look old for a while, and are dropped as expired
+        if not world.network.is_clear() or any(what.startswith("forced") for what in world.marks):
+            return
+        near = self._within_reach(client.name)
+        if near is None:
+            return
+        if op.once and len(near) < len(world.hosts):
+            return  # an update waits only for the node that it was sent to (T4)
+        near = [name for name in near if world.census.inside(name)]
+        if op.pin and (op.pin not in near or op.pin in world.clones.fronts):
+            return
+        if self._had_time(op, len(world.hosts) - len(near)) and self._are_enough(op, near):
+            self.oracle.accuse(
+                "I13",
+                op.key,
+                f"{client.name} could reach {', '.join(near)} throughout, but failed: {op.error}",
+            )
+
+    def _within_reach(self, client: str) -> list[str] | None:
+        """Return the nodes on the client's side of a clean partition; None if it is not clean."""
+        world = self.world
+        joined = world.network.are_joined
+        awake = [
+            name for name, host in world.hosts.items() if host.node is not None and not host.paused
+        ]
+        near = [name for name in awake if joined(client, name)]
+        for name in near:
+            if any(other != name and not joined(name, other) for other in near):
+                return None
+        for name in awake:
+            if name not in near and any(
+                world.network.is_open(a, b)
+                for other in near
+                for a, b in ((name, other), (other, name))
+            ):
+                return None
+        return near
+
+    def _had_time(self, op: Op, silent: int) -> bool:
+        world = self.world
+        time_ms = min(op.deadline_ms - op.started_ms, world.config.timeout_ms_max)
+        if world.config.replica_timeout_ms < 2 * world.trip_ms:
+            return False  # replicas time out before they can respond
+        needed_ms = 3 * world.config.replica_timeout_ms + 6 * world.trip_ms + SLACK_MS
+        return op.tries > silent and time_ms // op.tries >= needed_ms
+
+    def _are_enough(self, op: Op, near: list[str]) -> bool:
+        config, world = self.world.config, self.world
+        arc = arc_of(op.key, config.partitions)
+        owners = world.table.owners(arc)
+        there = [name for name in owners if name in near]
+        asked, strictly = op.levels
+        if op.kind is not m.Put:
+            ready = [name for name in there if self._counts(name, arc)]
+            r = self._level(asked, config.r, len(owners))
+            pr = self._level(strictly, 0, len(owners)) if strictly else 0
+            return len(ready) >= max(r, pr, 1)
+        w = self._level(asked, config.w, len(owners))
+        pw = self._level(strictly, 0, len(owners)) if strictly else 0
+        if any(host.disk.disk_full for host in world.hosts.values()) or len(there) < pw:
+            return False
+        holders = len(there)
+        if op.flags & m.SLOPPY:
+            holders += min(len(near) - len(there), len(owners) - len(there))
+        return holders >= w and (bool(there) or bool(op.flags & m.SLOPPY and not pw))
+
+    def _counts(self, name: str, arc: int) -> bool:
+        node = self.world.hosts[name].node
+        return node is not None and node.replica.identity.counts(arc)
+
+    @staticmethod
+    def _level(asked: int, own: int, owners: int) -> int:
+        if asked == m.ALL:
+            return owners
+        return quorum(owners) if asked == m.QUORUM else min(asked or own or quorum(owners), owners)

@@ -1,5 +1,0 @@
-"""The invariants of the ring and their checkers.
-
-Start with `oracle`, which checks the client history and lists all invariants by id. Internal state
-is checked by judges: `judge` defines their interface, and `disk_judges` has most of them.
-"""

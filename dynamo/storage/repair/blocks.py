@@ -1,0 +1,296 @@
+"""Removes an unreadable block from a RocksDB table.
+
+Tables are up to 64 MiB, with a checksum for each block of about 4 KB. RocksDB can drop a corrupt
+table but not a single block, and it rejects all writes once a compaction hits one. This module
+copies the table and replaces the corrupt block with one that has no rows, in the LevelDB block
+format:
+
+    0 | key length | value length | key, 0 (a deletion with sequence 0) | value: zeros
+    0 | 1                       the offset of the only restart point, and the restart count
+    0 | checksum                uncompressed; depends on how and where the table was written
+
+The required checksum is taken from RocksDB's error message for a wrong one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shutil
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from rocksdict import Rdict
+
+from dynamo.storage.database import view
+from dynamo.storage.repair.bit_flips import flipped_bit, masked, set_log_right
+from dynamo.storage.repair.index import varint
+from dynamo.storage.repair.manifest import keep
+
+BLOCKS_MAX = 64  # blocks dropped from one table at once; beyond that, the disk is failing
+DRAFT = "mended.part"
+_PAGE = 4_096
+_PAGES_LOST_MAX = 256  # likewise, unreadable pages per table
+_PROBE_BYTES = 64  # key bytes used when searching for the edges of a gap
+
+_TABLE = re.compile(r"(?:checksum mismatch|truncated block read|While pread).*?(\d+\.sst)")
+_BLOCK = re.compile(
+    r"checksum mismatch: stored[^=]*= (\d+), computed = (\d+), type = (\d+)"
+    r".*?(\d+\.sst) offset (\d+) size (\d+)"
+)
+_CRC32C = 1  # the checksum type number in that message
+
+
+class Unmendable(Exception):
+    """The corruption is not in a data block, or the repaired copy is also unreadable."""
+
+
+class Block(NamedTuple):
+    """The details of a checksum mismatch reported by RocksDB."""
+
+    table: str
+    offset: int
+    size: int
+    type: int  # the checksum type
+    stored: int
+    computed: int
+
+    @property
+    def off_by(self) -> int:
+        """The difference between the computed and stored checksums."""
+        stored, computed = self.stored, self.computed
+        if self.type == _CRC32C:
+            stored, computed = masked(stored), masked(computed)  # the message has them unmasked
+        return (computed - stored) & 0xFFFF_FFFF
+
+
+class Gap(NamedTuple):
+    """A range of storage keys, start <= key < end, in which rows were lost.
+
+    `stale` lists keys whose latest version was lost, exposing an older one.
+    """
+
+    start: bytes
+    end: bytes
+    stale: list[bytes]
+
+
+def damaged_table(error: str) -> str:
+    """The name of the unreadable table in an error, or "" for any other error."""
+    found = _TABLE.search(error)
+    return "" if found is None else found[1]
+
+
+def mend(path: Path, database: Rdict, told: str, near: bytes) -> Gap | None:
+    """Write a repaired copy of the table named in an error to DRAFT.
+
+    Blocks with more than one flipped bit are dropped, and the lost range is returned. `near` is the
+    key at which the failed read started, or b"" if unknown. Only blocks adjacent to the first
+    corrupt one are checked. Raises Unmendable or an I/O error.
+    """
+    table = damaged_table(told)
+    about = next((t for t in database.live_files() if t["name"].endswith(table)), None)
+    if about is None:
+        raise Unmendable(f"{table} is not a table of this store")
+    low, high = bytes(about["start_key"]), bytes(about["end_key"]) + b"\0"
+    draft = path / DRAFT
+    copy_readable(path / table, draft)
+    block = _block(told)
+    if block is not None and _set_right(draft, block):
+        return None  # no search would reach the block if its rows are in a deleted range
+    first, last = high, low  # bounds of the lost range
+    start, end = max(near, low), high
+    found = False
+    for _ in range(BLOCKS_MAX):
+        with view(path, {table: draft}) as rows:
+            at, why = _first_failure(rows, start, end)
+            if not why:
+                if not found:
+                    raise Unmendable("all rows of the table can be read")
+                if first >= last:
+                    return None
+                stale = [key for key in _keys(rows, first, last) if not _can_get(database, key)]
+                return Gap(first, last, stale)
+            start = low if _fails(rows, low) else _edge(rows, at, low)[0]
+            end, key = (high, high[:-1]) if _fails(rows, high) else _edge(rows, at, high)
+            # Take the last of several adjacent corrupt blocks. `key` sorts after all earlier
+            # blocks, whatever they contain. A key deleted there would not show at the other edge.
+            why = _first_failure(rows, key, key)[1]
+            block = _block(why)
+            if block is None or block.table != table:
+                raise Unmendable(why)
+        found = True
+        if not _set_right(draft, block):
+            first, last = min(first, start), max(last, end)
+            _blank(path, draft, block, key)
+    raise Unmendable(f"more than {BLOCKS_MAX} blocks of {table} cannot be read")
+
+
+def set_right(path: Path, why: str) -> bool:
+    """Correct flipped bits that prevent a database from opening."""
+    block = _block(why)
+    if block is None:
+        return sum(map(set_log_right, (*path.glob("*.log"), *path.glob("MANIFEST-*")))) > 0
+    copy_readable(path / block.table, path / DRAFT)
+    if not _set_right(path / DRAFT, block):
+        return False
+    put_in_place(path, block.table)
+    return True
+
+
+def put_in_place(path: Path, table: str) -> None:
+    """Replace a table of a closed database with its repaired copy, and keep the original."""
+    old = path / f"{table}.bad"
+    old.unlink(missing_ok=True)
+    try:
+        os.link(path / table, old)
+    except OSError:  # a file system without links
+        shutil.copyfile(path / table, old)
+    (path / DRAFT).replace(path / table)
+    keep(path, old)
+
+
+def copy_readable(source: Path, target: Path) -> None:
+    """Copy a file, filling unreadable parts with zeros."""
+    try:
+        shutil.copyfile(source, target)
+        return
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+    size, lost = source.stat().st_size, 0
+    with source.open("rb") as old, target.open("wb") as new:
+        for at in range(0, size, _PAGE):
+            try:
+                page = os.pread(old.fileno(), _PAGE, at)
+            except OSError:
+                lost += 1
+                if lost > _PAGES_LOST_MAX:
+                    raise
+                page = bytes(min(_PAGE, size - at))
+            new.write(page)
+
+
+# --- finding the affected rows --------------------------------------------------------------------
+
+
+def _keys(database: Rdict, start: bytes, end: bytes) -> Iterator[bytes]:
+    rows = database.iter()
+    rows.seek(start)
+    while rows.valid() and (key := rows.key()) < end:
+        yield key
+        rows.next()
+    rows.status()
+
+
+def _first_failure(database: Rdict, start: bytes, end: bytes) -> tuple[bytes, str]:
+    """Return the key at which reading a range fails, and the error, which is "" on success."""
+    at = start
+    try:
+        for key in _keys(database, start, end):
+            at = key + b"\0"
+    except Exception as error:
+        return at, str(error)
+    return at, ""
+
+
+def _fails(database: Rdict, key: bytes) -> bool:
+    """Whether reading cannot begin at a key."""
+    return bool(_first_failure(database, key, key)[1])
+
+
+def _can_get(database: Rdict, key: bytes) -> bool:
+    try:
+        database.get(key)
+    except Exception:
+        return False
+    return True
+
+
+def _edge(database: Rdict, bad: bytes, good: bytes) -> tuple[bytes, bytes]:
+    """Bisect for two adjacent keys: reading can start at the first, but not at the second."""
+    width = min(max(len(bad), len(good)) + 1, _PROBE_BYTES)
+
+    def number(key: bytes) -> int:
+        return int.from_bytes(key[:width].ljust(width, b"\0"), "big")
+
+    worse, better = number(bad), number(good)
+    behind = worse.to_bytes(width, "big")
+    if behind > bad and not _fails(database, behind):  # it is the last key of its block
+        if better > worse:
+            return behind, bad
+        worse -= 1
+    while abs(better - worse) > 1:
+        middle = (better + worse) // 2
+        if _fails(database, middle.to_bytes(width, "big")):
+            worse = middle
+        else:
+            better = middle
+    return better.to_bytes(width, "big"), worse.to_bytes(width, "big")
+
+
+# --- replacing the block --------------------------------------------------------------------------
+
+
+def _block(error: str) -> Block | None:
+    found = _BLOCK.search(error)
+    if found is None:
+        return None
+    stored, computed, kind, table, offset, size = found.groups()
+    return Block(table, int(offset), int(size), int(kind), int(stored), int(computed))
+
+
+def _set_right(table: Path, block: Block) -> bool:
+    """Correct a block that has exactly one flipped bit, and return whether it did."""
+    if block.type != _CRC32C:
+        return False
+    with table.open("r+b") as file:
+        if block.off_by.bit_count() == 1 or (-block.off_by & 0xFFFF_FFFF).bit_count() == 1:
+            _add(file, block.offset + block.size + 1, block.off_by)  # it was in the checksum
+            return True
+        flipped = flipped_bit(block.stored, block.computed, block.size + 1)
+        if flipped is None:
+            return False
+        offset, bit = flipped
+        at = block.offset + offset
+        file.seek(at)
+        byte = file.read(1)[0]
+        file.seek(at)
+        file.write(bytes([byte ^ bit]))
+    return True
+
+
+def _add(file: BinaryIO, at: int, off_by: int) -> None:
+    """Correct a checksum."""
+    file.seek(at)
+    (stored,) = struct.unpack("<I", file.read(4))
+    file.seek(at)
+    file.write(struct.pack("<I", (stored + off_by) & 0xFFFF_FFFF))
+
+
+def _blank(path: Path, draft: Path, block: Block, key: bytes) -> None:
+    """Replace a corrupt block with one that has no rows."""
+    with draft.open("r+b") as file:
+        file.seek(block.offset)
+        file.write(_without_rows(key, block.size) + bytes(5))
+        file.flush()
+        with view(path, {block.table: draft}) as rows:
+            told = _first_failure(rows, key, key)[1]
+        wanted = _block(told)
+        if wanted is None or wanted[:3] != block[:3]:
+            raise Unmendable(told or "the block holds no rows")
+        _add(file, block.offset + block.size + 1, wanted.off_by)
+
+
+def _without_rows(key: bytes, size: int) -> bytes:
+    """Build a block of exactly this size whose only entry deletes `key` at sequence 0."""
+    named = key + bytes(8)
+    head = b"\0" + varint(len(named))
+    for width in range(1, 6):
+        spare = size - len(head) - width - len(named) - 8
+        if spare >= 0 and len(varint(spare)) == width:
+            return head + varint(spare) + named + bytes(spare) + struct.pack("<II", 0, 1)
+    raise Unmendable(f"a block of {size} bytes is too small for a key of {len(key)}")

@@ -1,0 +1,170 @@
+"""Repairs a database that does not open, or that opens without some of its tables.
+
+The manifest lists the tables. With a truncated manifest, RocksDB silently opens an earlier state
+and deletes the unlisted tables. If the manifest ends mid-record, the tables are therefore
+hard-linked before opening, and restored afterwards.
+
+RocksDB's repair rebuilds the manifest but omits tables with an unreadable index, which `index`
+recovers. Repair can include an obsolete table or miss one with deletions, so deleted rows may
+reappear.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from rocksdict import Rdict
+
+from dynamo.storage.database import tuned
+from dynamo.storage.repair.bit_flips import is_cut
+from dynamo.storage.repair.index import reindex
+from dynamo.storage.synced import write_synced
+
+DAMAGED = "damaged"  # directory in which corrupt files are kept for inspection
+KEPT_MAX = 16  # files in that directory
+GIVEN_UP = "given-up"  # file that lists discarded data, until the store has recorded the loss
+_HELD = "opening.part"
+WANTED = "repair"  # file that says why the next start must repair the store
+_LOST = "lost"  # where RocksDB puts the files that it omits
+
+log = logging.getLogger("dynamo.storage")
+
+
+def is_damage(why: str) -> bool:
+    """Whether a RocksDB error reports missing or corrupt files."""
+    return why.startswith("Corruption") or "No such file" in why
+
+
+def reason(path: Path) -> str:
+    """Why a database needs repair before opening, or "" if no reason is known."""
+    manifests = [manifest.name for manifest in path.glob("MANIFEST-*")]
+    try:
+        current = (path / "CURRENT").read_bytes()
+    except FileNotFoundError:
+        current = b""
+    if current.decode(errors="replace").rstrip("\n") not in manifests:
+        if len(manifests) == 1:
+            (path / "CURRENT").write_text(f"{manifests[0]}\n")
+        elif any(path.glob("*.sst")):
+            return "CURRENT does not refer to a manifest, so RocksDB would delete all tables"
+    with suppress(OSError):
+        return (path / WANTED).read_text()
+    return ""
+
+
+def ask_for(path: Path, why: str) -> None:
+    """Request a repair at the next start, for a database with an unreadable table."""
+    with suppress(OSError):
+        (path / WANTED).write_text(why)
+
+
+@contextmanager
+def tables_held(path: Path) -> Iterator[dict[str, Path]]:
+    """Hard-link all tables while opening a database whose manifest may omit some."""
+    held: dict[str, Path] = {}
+    # Restore tables held by a process that crashed during an open, which may have deleted them.
+    put_back(path, list((path / _HELD).glob("*.sst")))
+    if not any(map(is_cut, path.glob("MANIFEST-*"))):
+        yield held
+        return
+    folder = path / _HELD
+    shutil.rmtree(folder, ignore_errors=True)
+    try:
+        with suppress(OSError):  # without hard link support, continue unprotected
+            for table in path.glob("*.sst"):
+                folder.mkdir(mode=0o700, exist_ok=True)
+                os.link(table, folder / table.name)
+                held[table.name] = folder / table.name
+        yield held
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def forgotten(held: dict[str, Path], database: Rdict) -> list[Path]:
+    """The tables that the manifest does not list but that may still be needed."""
+    named = {Path(table["name"]).name for table in database.live_files()}
+    return [table for name, table in held.items() if name not in named]
+
+
+def put_back(path: Path, tables: list[Path]) -> None:
+    """Move tables back into the database directory for `repair`."""
+    for table in tables:
+        with suppress(FileExistsError):
+            os.link(table, path / table.name)
+
+
+def give_up(path: Path, what: str) -> None:
+    """Record that recovery is about to discard part of the "log" or the "tables"."""
+    write_synced(path / GIVEN_UP, " ".join({*given_up(path), what}))
+
+
+def given_up(path: Path) -> list[str]:
+    """The recovery losses that are not yet recorded in the store."""
+    try:
+        return (path / GIVEN_UP).read_text(errors="replace").split()
+    except OSError:
+        return []
+
+
+def settle(path: Path) -> None:
+    """Remove the loss marker once the store has recorded it."""
+    (path / GIVEN_UP).unlink(missing_ok=True)
+
+
+def repair(path: Path, why: str) -> bytes | None:
+    """Rebuild the database from the log and all readable tables. rocksdict errors propagate.
+
+    Returns the key after which rows may be missing, or None if all tables were found.
+    """
+    size = sum(table.stat().st_size for table in path.glob("*.sst"))
+    log.error(
+        "the store is corrupt: scanning all of it to repair it",
+        extra={"data": {"why": why, "mib": size >> 20}},
+    )
+    give_up(path, "tables")
+    ask_for(path, why)  # if this repair is interrupted, the next start resumes it
+    for file in (path / "CURRENT", *path.glob("MANIFEST-*")):
+        with suppress(OSError):
+            keep(path, file, "copy")
+    Rdict.repair(str(path), tuned())
+    lacks = [_give_index(path, table) for table in (path / _LOST).glob("*.sst")]
+    if lacks:
+        Rdict.repair(str(path), tuned())
+    if "No such file" in why:
+        lacks.append(b"")
+    if (path / _LOST).exists():
+        for file in (path / _LOST).iterdir():
+            keep(path, file)
+        shutil.rmtree(path / _LOST)
+    (path / WANTED).unlink(missing_ok=True)
+    return min((key for key in lacks if key is not None), default=None)
+
+
+def _give_index(path: Path, table: Path) -> bytes | None:
+    """Reindex a table and return it to the database. The result is that of `reindex`."""
+    draft = path / f"{table.name}.part"
+    lacks = reindex(table, draft)
+    if draft.exists():
+        draft.replace(path / table.name)
+    return lacks
+
+
+def keep(path: Path, file: Path, how: str = "move") -> Path:
+    """Move, "copy" or "link" a corrupt file to the quarantine folder, evicting the oldest ones."""
+    kept = path / DAMAGED
+    kept.mkdir(mode=0o700, exist_ok=True)
+    target = kept / file.name
+    if how == "move":
+        file.replace(target)
+    else:
+        target.unlink(missing_ok=True)
+        (os.link if how == "link" else shutil.copyfile)(file, target)
+    for old in sorted(kept.iterdir(), key=lambda found: found.stat().st_mtime)[:-KEPT_MAX]:
+        if old != target:
+            old.unlink()
+    return target
