@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar, get_origin
 import msgspec
 
 from dynamo.core.base import frames, messages
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 
 if TYPE_CHECKING:
     from dynamo.admin.survey import Survey
@@ -53,12 +53,12 @@ def check(message: Any, allowed: Iterable[Any] = messages.KINDS) -> tuple[Any, .
     return tuple(message[: 1 + len(decoded.__struct_fields__)])
 
 
-def as_fields(register: Register) -> tuple[int, int, int, list[str], list[str]]:
+def as_fields(register: Ownership) -> tuple[int, int, int, list[str], list[str]]:
     """Return a partition's ownership record as message fields."""
     return (*register[:3], list(register.cur), list(register.next))
 
 
-def lesson(req: int, arc: int, register: Register) -> tuple[Any, ...]:
+def lesson(req: int, arc: int, register: Ownership) -> tuple[Any, ...]:
     """Return the fields of a REGISTER message."""
     return (req, arc, *as_fields(register))
 

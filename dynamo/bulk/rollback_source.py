@@ -19,7 +19,7 @@ from dynamo.client.api.raw import Stored
 from dynamo.core.base import groups, spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.backup import BackupError, read_note
@@ -104,7 +104,7 @@ class Source:
 
     def _check_replicas(self, remains: Mapping[str, Remains], present: set[str]) -> None:
         """Note partitions whose absent replicas could have formed a write quorum on their own."""
-        owners: dict[bytes, Register] = {}
+        owners: dict[bytes, Ownership] = {}
         for store in remains.values():
             for key, row in store.rows(spaces.RING):
                 if key.startswith(b"r/"):

@@ -8,7 +8,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.safety import paxos
 from tests.support.hand import Hand
 
@@ -45,7 +45,7 @@ class Ring(Hand):
         goal = Goal(self.tasks << ring.BALLOT_BITS, tie_of(owners, ()), owners)
         node.cluster.change(f"g/{number}", goal)
 
-    def register(self, name: str) -> Register:
+    def register(self, name: str) -> Ownership:
         return self.nodes[name].table.registers[self.arc()]
 
     def until(self, met: Callable[[], bool], ms: int = 15_000) -> int:

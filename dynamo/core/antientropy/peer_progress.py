@@ -11,7 +11,7 @@ import mmh3
 from dynamo.core.base import reports
 from dynamo.core.base.pace import NEVER_MS
 from dynamo.core.base.turn import Turn
-from dynamo.core.cluster.ring import COPYING, Register
+from dynamo.core.cluster.ring import COPYING, Ownership
 from dynamo.core.rows.trees import Trees
 
 QUESTIONS_KEPT = 8  # pending requests remembered per peer
@@ -57,7 +57,7 @@ class Peer:
             known.pop(arc, None)
 
 
-def partners(register: Register) -> tuple[str, ...]:
+def partners(register: Ownership) -> tuple[str, ...]:
     """The nodes that take part in a partition's regular anti-entropy."""
     if register.phase == COPYING:
         return register.cur
@@ -82,7 +82,7 @@ class PeerProgress:
         """Signal that there may be new work."""
         self.stirred = self._turn.awake = True
 
-    def follow(self, arc: int, before: Register, register: Register, now_ms: int) -> None:
+    def follow(self, arc: int, before: Ownership, register: Ownership, now_ms: int) -> None:
         """Apply a change to a partition's replica set."""
         theirs, mine = partners(before), partners(register)
         for name in theirs if self._me in theirs else ():

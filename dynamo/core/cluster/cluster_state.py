@@ -71,7 +71,15 @@ from dynamo.core.cluster.items import (
     joined,
 )
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import DONE, FIRST_VER, STABLE, Member, Register, Table, legacy_owners
+from dynamo.core.cluster.ring import (
+    DONE,
+    FIRST_VER,
+    STABLE,
+    Member,
+    Ownership,
+    Table,
+    legacy_owners,
+)
 
 # One or two conflicting claims can be old records from before this node lost its disk. Repeated
 # claims come from another process, started from a copy of this node's configuration file.
@@ -460,7 +468,7 @@ class ClusterState:
             self.closed = self._why_closed()
         return True
 
-    def _restore_legacy_order(self, arc: int, received: Register) -> bool:
+    def _restore_legacy_order(self, arc: int, received: Ownership) -> bool:
         """Resolve two orders of the first table, and return whether that was necessary.
 
         An initial member that starts with an empty disk computes the first table again, and
@@ -481,10 +489,10 @@ class ClusterState:
         for other, owners in enumerate(legacy):
             register = self.table.registers[other]
             if register.epoch == first and sorted(register.cur) == sorted(owners):
-                self._set(f"r/{other}", Register(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
+                self._set(f"r/{other}", Ownership(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
         return True
 
-    def adopt(self, arc: int, register: Register) -> bool:
+    def adopt(self, arc: int, register: Ownership) -> bool:
         """Adopt a register if it is newer (R3), and return whether it was."""
         if register[:3] <= self.table.registers[arc][:3]:
             return False
@@ -586,7 +594,7 @@ class ClusterState:
         bucket = bucket_of(key)
         self._buckets[bucket] = self._buckets.get(bucket, 0) ^ digest
 
-    def _put_register(self, arc: int, register: Register) -> None:
+    def _put_register(self, arc: int, register: Ownership) -> None:
         if not self.table.registers[arc].ver:
             self._unknown_arcs -= 1
         before = self.table.writers(arc)

@@ -30,7 +30,7 @@ from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.base.messages import ALL
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Register
+from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, Ownership
 from dynamo.core.values import convergent
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -168,7 +168,7 @@ class Properties(NamedTuple):
 
 NO_PROPERTIES = Properties()
 NO_GOAL = Goal(0, 0, ())
-UNKNOWN = Register(0, 0, 0, (), ())  # a partition's register until the ring state is received
+UNKNOWN = Ownership(0, 0, 0, (), ())  # a partition's register until the ring state is received
 Item = tuple[Any, ...]
 
 
@@ -260,10 +260,10 @@ def _task(item: Item) -> Task:
     )
 
 
-def read_register(item: Iterable[Any]) -> Register:
+def read_register(item: Iterable[Any]) -> Ownership:
     """Parse an untrusted register. Raises ValueError or TypeError if it is invalid."""
     ver, phase, tie, cur, coming = item
-    register = Register(
+    register = Ownership(
         _int(ver, 1),
         _int(phase, ring.STABLE, ring.DONE),
         _int(tie, 0, 1 << 63),
@@ -328,7 +328,7 @@ KINDS: dict[str, Kind] = {
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
     "l": Kind(Life, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),
-    "r": Kind(Register, read_register, lambda x: x[:3], lambda x: x.round, of_arc=True),
+    "r": Kind(Ownership, read_register, lambda x: x[:3], lambda x: x.round, of_arc=True),
     # If both sides of a network partition change a key, a revocation wins.
     "k": Kind(Key, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
     "p": Kind(Properties, _properties, lambda x: x, lambda x: x.ver),

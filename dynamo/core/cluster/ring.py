@@ -68,7 +68,7 @@ FIRST_VER = 1  # round 0: the table that the initial members computed
 BALLOT_BITS = 16
 
 
-class Register(NamedTuple):
+class Ownership(NamedTuple):
     """A partition's current (`cur`) and future (`next`, empty when stable) owners."""
 
     ver: int
@@ -102,20 +102,20 @@ class Register(NamedTuple):
         return *self[:3], list(self.cur), list(self.next)
 
 
-def proposal(number: int, phase: int, cur: Sequence[str], nxt: Sequence[str]) -> Register:
+def proposal(number: int, phase: int, cur: Sequence[str], nxt: Sequence[str]) -> Ownership:
     """The register that proposes these lists in round `number`, 1 or above."""
     tie = planner.tie_of(cur, nxt)
     ver = number << BALLOT_BITS | tie & (1 << BALLOT_BITS) - 1
-    return Register(ver, phase, tie, tuple(cur), tuple(nxt))
+    return Ownership(ver, phase, tie, tuple(cur), tuple(nxt))
 
 
-def advanced(register: Register) -> Register:
+def advanced(register: Ownership) -> Ownership:
     """Return the register in its next phase: COPYING to SWITCHED to DONE."""
     if register.phase == COPYING:
         return register._replace(phase=SWITCHED)
     assert register.phase == SWITCHED, "only the register of a moving partition can advance"
     tie = planner.tie_of(register.next, ())
-    return Register(register.ver, DONE, tie, register.next, ())
+    return Ownership(register.ver, DONE, tie, register.next, ())
 
 
 def full_key(bucket: bytes, key: bytes) -> bytes:
@@ -156,7 +156,7 @@ def arc_range(arc: int) -> tuple[bytes, bytes]:
 @lru_cache(maxsize=8)
 def _first_registers(
     shape: tuple[tuple[str, str, int], ...], n: int, partitions: int
-) -> tuple[Register, ...]:
+) -> tuple[Ownership, ...]:
     """Return the initial register of every partition.
 
     The result is cached, because a process with many nodes needs the same one at each start. A
@@ -164,7 +164,7 @@ def _first_registers(
     """
     members = {name: (zone, weight) for name, zone, weight in shape}
     owners = primaries.assign(planner.plan([()] * partitions, members, n), members)
-    return tuple(Register(FIRST_VER, STABLE, planner.tie_of(cur, ()), cur, ()) for cur in owners)
+    return tuple(Ownership(FIRST_VER, STABLE, planner.tie_of(cur, ()), cur, ()) for cur in owners)
 
 
 def legacy_owners(founders: Sequence[Member], n: int, partitions: int) -> list[planner.Owners]:
@@ -199,14 +199,14 @@ class Table:
         members: Sequence[Member],
         n: int,
         partitions: int,
-        registers: Sequence[Register] | None = None,
+        registers: Sequence[Ownership] | None = None,
     ) -> None:
         """`registers` are the stored ones, or by default those of a new ring of `members`."""
         assert len({m.name for m in members}) == len(members), "member names must be unique"
         self.replicas = n  # as configured; `n` is capped by the number of members
         self.partitions = partitions
         self.changes = 0  # incremented on every change, so that changes are cheap to detect
-        self._others: dict[int, tuple[Register, list[str]]] = {}
+        self._others: dict[int, tuple[Ownership, list[str]]] = {}
         self._walks: dict[int, list[str]] = {}  # partition -> its non-owners, in fallback order
         self.set_members(members)
         if registers is None:
@@ -255,7 +255,7 @@ class Table:
         self._others[arc] = (register, names)
         return names
 
-    def adopt(self, arc: int, register: Register) -> bool:
+    def adopt(self, arc: int, register: Ownership) -> bool:
         """Adopt a register if it is newer (R3), and return whether it was.
 
         Only `ClusterState` calls this, because it also persists the register.
@@ -315,11 +315,11 @@ class Table:
             assert self._readers[arc] == register.readers, "R3"
 
 
-def _union(register: Register) -> tuple[str, ...]:
+def _union(register: Ownership) -> tuple[str, ...]:
     if not register.next:
         return register.cur
     return (*register.cur, *(name for name in register.next if name not in register.cur))
 
 
-def _steps(register: Register) -> int:
+def _steps(register: Ownership) -> int:
     return (register.ver >> BALLOT_BITS) * 4 + register.phase

@@ -30,7 +30,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, UNKNOWN, read_register
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 
@@ -69,12 +69,12 @@ class EpochCheck:
         else:
             self.stats["refusals_ignored"] += 1  # F3
 
-    def _unknown(self, arc: int) -> Register:
+    def _unknown(self, arc: int) -> Ownership:
         if not 0 <= arc < self._table.partitions:
             raise Malformed("REFUSED names an unknown partition")
         return UNKNOWN
 
-    def learn(self, arc: int, fields: Iterable[Any]) -> Register:
+    def learn(self, arc: int, fields: Iterable[Any]) -> Ownership:
         """Parse and return a peer's ownership record, adopting it if it is newer.
 
         Raises `Malformed` if it is invalid or its round is too far ahead (G3).

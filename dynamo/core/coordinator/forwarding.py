@@ -24,7 +24,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.failure_detector import UP
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations
 from dynamo.core.coordinator.routing import Routing
@@ -68,7 +68,7 @@ class Forward(Operation):
         asked: m.Put | m.Get,
         skey: bytes,
         deadline_ms: int,
-        register: Register,
+        register: Ownership,
         stand_in: Callable[[int], None],
     ) -> None:
         size = len(asked.value) if isinstance(asked, m.Put) else 0
@@ -223,7 +223,7 @@ class Forwarding:
         asked: m.Put | m.Get,
         skey: bytes,
         deadline_ms: int,
-        register: Register,
+        register: Ownership,
         stand_in: Callable[[int], None],
     ) -> None:
         """Forward a request. If no replica responds, call `stand_in` with the attempt count."""

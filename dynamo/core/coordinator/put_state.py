@@ -6,7 +6,7 @@ from typing import Protocol
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import SLOPPY, TIMED_OUT
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation
 from dynamo.core.coordinator.routing import Routing
@@ -78,7 +78,7 @@ class Put(Operation):
         creq: int,
         key: bytes,
         skey: bytes,
-        register: Register,
+        register: Ownership,
         owners: tuple[str, ...],
         deadline_ms: int,
         flags: int,

@@ -27,7 +27,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.base.turn import Turn
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
 
 RETRY_AFTER_MS = 50
@@ -78,7 +78,7 @@ class Operation:
         creq: int,
         key: bytes,
         skey: bytes,
-        register: Register,
+        register: Ownership,
         owners: tuple[str, ...],
         deadline_ms: int,
         flags: int,
@@ -206,7 +206,7 @@ class Operations:
         return min(most_ms, self.remaining_ms(op) // (left + 2))
 
 
-def check_levels(register: Register, **levels: int) -> None:
+def check_levels(register: Ownership, **levels: int) -> None:
     """Reject consistency levels that are invalid or exceed the number of replicas."""
     owners = max(len(register.cur), len(register.next))
     for name, asked in levels.items():

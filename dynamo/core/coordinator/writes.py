@@ -62,7 +62,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -217,7 +217,7 @@ class Writes:
         asked: m.Put,
         deadline_ms: int,
         skey: bytes,
-        register: Register,
+        register: Ownership,
     ) -> Put:
         key, mode, w, pw, flags = asked.key, asked.mode, asked.w, asked.pw, asked.flags
         payload = asked.value

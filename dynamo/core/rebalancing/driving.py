@@ -22,7 +22,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
 from dynamo.core.safety.paxos import (
@@ -59,7 +59,7 @@ class Task(NamedTuple):
     """An action on a partition, with its base ownership record and target replicas."""
 
     what: str
-    register: Register
+    register: Ownership
     wanted: tuple[str, ...]
 
 
@@ -241,10 +241,10 @@ class Driver:
 
     # --- requests
 
-    def _electors(self, register: Register) -> list[str]:
+    def _electors(self, register: Ownership) -> list[str]:
         return rules.electors(register.cur, self._cluster.forced)
 
-    def _fence(self, register: Register) -> int:
+    def _fence(self, register: Ownership) -> int:
         return rules.move_quorum(self._config, register.cur, self._cluster.forced)
 
     def _begin(self, move: Move, stage: str, due_ms: int) -> None:
@@ -254,7 +254,7 @@ class Driver:
         move.due_ms = due_ms
         self.stirred = self._cluster.turn.awake = True
 
-    def _teach(self, name: str, arc: int, register: Register, req: int = 0) -> None:
+    def _teach(self, name: str, arc: int, register: Ownership, req: int = 0) -> None:
         """Send an ownership record, preceded by its goal.
 
         Otherwise a replica that does not know the goal yet would consider the move obsolete and
@@ -271,7 +271,7 @@ class Driver:
         """Learn a goal from the node driving the move, without waiting for gossip."""
         self._cluster.take(f"g/{message.arc}", (message.ver, message.tie, message.owners))
 
-    def _ask_electors(self, move: Move, register: Register, question: m.Promise | m.Vote) -> None:
+    def _ask_electors(self, move: Move, register: Ownership, question: m.Promise | m.Vote) -> None:
         """Send a request to all voters. This node goes last, because it responds synchronously."""
         names = self._electors(register)
         for name in names:
@@ -283,7 +283,7 @@ class Driver:
             else:
                 self.on_voted(self._me, self._elector.vote(question), self.now_ms)
 
-    def _create(self, move: Move, register: Register) -> None:
+    def _create(self, move: Move, register: Ownership) -> None:
         """Persist a newly decided ownership record and send it to the nodes involved."""
         arc = move.arc
         move.clear(0, self.now_ms)
@@ -419,7 +419,7 @@ class Driver:
             if len(self._electors(register)) - refused < self._fence(register):
                 self._propose(move, register.next)
 
-    def _need(self, register: Register) -> int:
+    def _need(self, register: Ownership) -> int:
         return rules.need(self._config, register.cur, self._cluster.forced, self._me)
 
     def _known(self, move: Move) -> None:

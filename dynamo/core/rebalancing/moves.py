@@ -34,7 +34,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.goals import arrived
-from dynamo.core.cluster.ring import COPYING, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership
 from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
@@ -89,7 +89,7 @@ class Moves:
         self.now_ms = now_ms
         # Partitions that this node may have to take over after a timeout or a peer's failure ->
         # (ownership record, time first seen).
-        self._watched: dict[int, tuple[Register, int]] = {}
+        self._watched: dict[int, tuple[Ownership, int]] = {}
         self._watch_ms = now_ms
         self._due_ms = 0
         self._people = -1
@@ -130,7 +130,7 @@ class Moves:
             return None
         return Task("propose", register, wanted)
 
-    def _finishes(self, arc: int, register: Register) -> bool:
+    def _finishes(self, arc: int, register: Ownership) -> bool:
         """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
         driver = rules.gaining(register) or self._leader(register.next)
         if driver == self._me or self._me not in register.next:

@@ -48,7 +48,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import DISCARD, REMOVED
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import PUT_ID_BYTES, Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.put_ids import TOLD_MAX
@@ -110,7 +110,7 @@ class _Orphan:
 
     __slots__ = ("arc", "register", "root", "since_ms", "walks", "why")
 
-    def __init__(self, arc: int, register: Register, root: int, now_ms: int) -> None:
+    def __init__(self, arc: int, register: Ownership, root: int, now_ms: int) -> None:
         self.arc = arc
         self.register = register
         self.root = root

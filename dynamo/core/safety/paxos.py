@@ -70,7 +70,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import JUMP_MAX, read_register
-from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, STABLE, SWITCHED, Ownership
 from dynamo.core.quorum.levels import to_copy, to_decide
 from dynamo.core.rows.replica import Replica
 
@@ -127,7 +127,7 @@ def step(cur: Sequence[str], goal: Sequence[str], gone: Test) -> tuple[str, ...]
     return tuple(after)
 
 
-def gaining(register: Register) -> str:
+def gaining(register: Ownership) -> str:
     """The node being added to the replica set, or ""."""
     return next((name for name in register.next if name not in register.cur), "")
 
@@ -148,7 +148,7 @@ NOTHING = Held()
 
 
 def on_promise(
-    held: Held, register: Register, ballot: int, ver: int, phase: int
+    held: Held, register: Ownership, ballot: int, ver: int, phase: int
 ) -> tuple[int, Held]:
     """The response to PROMISE and the new acceptor state."""
     if register.epoch != (ver, phase):
@@ -158,7 +158,7 @@ def on_promise(
     return YES, held._replace(promised=ballot)
 
 
-def on_vote(held: Held, register: Register, ver: int, ballot: int, kill: int) -> tuple[int, Held]:
+def on_vote(held: Held, register: Ownership, ver: int, ballot: int, kill: int) -> tuple[int, Held]:
     """The response to VOTE and the new acceptor state."""
     if register.ver != ver:
         return (BEHIND if register.ver < ver else AHEAD), held
@@ -185,7 +185,7 @@ class Attempt:
 
     __slots__ = ("base", "kill", "promises", "refused", "target", "votes", "voting")
 
-    def __init__(self, base: Register, target: Register) -> None:
+    def __init__(self, base: Ownership, target: Ownership) -> None:
         self.base = base
         self.target = target
         self.promises: dict[str, tuple[int, int]] = {}  # name -> (ballot, kill) of its vote
@@ -210,7 +210,7 @@ class Attempt:
         self.voting = True
         return True
 
-    def result(self) -> Register:
+    def result(self) -> Ownership:
         """The ownership record that this attempt established."""
         if self.base.phase == COPYING and not self.kill:
             return ring.advanced(self.base)
@@ -301,7 +301,7 @@ class Ballots:
         return code, max(held.promised, register.ver)
 
     @staticmethod
-    def _check(register: Register, ballot: int) -> None:
+    def _check(register: Ownership, ballot: int) -> None:
         if not 0 < ballot >> ring.BALLOT_BITS <= register.round + JUMP_MAX:
             raise Malformed("the ballot is too far ahead")
 
@@ -363,7 +363,7 @@ def _arc(cluster: ClusterState, arc: int) -> int:
     return arc
 
 
-def told(cluster: ClusterState, message: m.WithRegister) -> Register:
+def told(cluster: ClusterState, message: m.WithRegister) -> Ownership:
     """The ownership record in a message."""
     arc = _arc(cluster, message.arc)
     try:

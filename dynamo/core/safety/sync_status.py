@@ -25,7 +25,7 @@ from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
-from dynamo.core.cluster.ring import Register, Table
+from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.quorum import levels
 from dynamo.core.rows.put_ids import TOLD_MAX
 from dynamo.core.rows.replica import Replica
@@ -119,7 +119,7 @@ class SyncStatus:
             self._replica.identity.set_synced(arc, True)
             self.stats["arcs_synced"] += 1
 
-    def follow(self, arc: int, before: Register, register: Register) -> None:
+    def follow(self, arc: int, before: Ownership, register: Ownership) -> None:
         """Update a partition's sync status after an ownership change."""
         synced = self._replica.identity.synced(arc)
         if self._me in register.readers:

@@ -61,7 +61,7 @@ from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
@@ -90,7 +90,7 @@ WHY = {
 
 SILENT = "does not answer"
 
-Proof = tuple[Register, int, int]  # a clean partition's ownership record, sweep number and mark
+Proof = tuple[Ownership, int, int]  # a clean partition's ownership record, sweep number and mark
 
 
 class _Sweep:

@@ -30,7 +30,7 @@ from dynamo.core.base.storage_keys import skey_arc
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.kept import beneath, beyond, lives
 from dynamo.core.rows.replica import Replica
@@ -66,7 +66,7 @@ class _Page:
     __slots__ = ("arc", "due_ms", "found", "keys", "knows", "mark", "register", "req", "waiting")
 
     def __init__(
-        self, req: int, arc: int, mark: int, register: Register, keys: dict[bytes, None]
+        self, req: int, arc: int, mark: int, register: Ownership, keys: dict[bytes, None]
     ) -> None:
         self.req = req
         self.arc = arc

@@ -7,7 +7,7 @@ from dynamo.core.cluster.access import Access
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import IN, LEFT, Record
-from dynamo.core.cluster.ring import Register
+from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import HintRow
 from dynamo.sim.bugs.entry import Plant, Shelf
@@ -38,7 +38,7 @@ def register_adopted_and_not_written_down(plant: Plant) -> None:
     """A register received by gossip is not persisted."""
     real = ClusterState.adopt
 
-    def adopt(self: ClusterState, arc: int, register: Register) -> bool:
+    def adopt(self: ClusterState, arc: int, register: Ownership) -> bool:
         put = ClusterState._set
         try:
             ClusterState._set = lambda s, key, item: put(s, key, item, stored=True)  # type: ignore

@@ -7,7 +7,7 @@ from typing import Any
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import planner, ring
 from dynamo.core.cluster.items import Goal
-from dynamo.core.cluster.ring import SWITCHED, Register
+from dynamo.core.cluster.ring import SWITCHED, Ownership
 from dynamo.core.coordinator.put_state import Put
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.write_quorum import WriteQuorum
@@ -72,7 +72,7 @@ def one_step_flip(plant: Plant) -> None:
     """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
     real = Attempt.result
 
-    def result(self: Attempt) -> Register:
+    def result(self: Attempt) -> Ownership:
         found = real(self)
         return ring.advanced(found) if found.phase == SWITCHED else found
 
@@ -106,7 +106,7 @@ def superseded_without_a_quorum_of_promises(plant: Plant) -> None:
     plant.set(Attempt, "result", lambda self: _follower(self))
 
 
-def _follower(attempt: Attempt) -> Register:
+def _follower(attempt: Attempt) -> Ownership:
     if attempt.voting and not attempt.kill:
         return ring.advanced(attempt.base)
     return attempt.target
@@ -118,7 +118,7 @@ def promise_not_kept(plant: Plant) -> None:
     real = paxos.on_vote
 
     def on_vote(
-        held: Held, register: Register, ver: int, ballot: int, kill: int
+        held: Held, register: Ownership, ver: int, ballot: int, kill: int
     ) -> tuple[int, Held]:
         return real(held._replace(promised=0), register, ver, ballot, kill)
 
@@ -136,7 +136,7 @@ def phase_2_left_to_its_driver(plant: Plant) -> None:
     """Only the node that began a move can finish phase 2."""
     real = Moves._finishes
 
-    def finishes(self: Moves, arc: int, register: Register) -> bool:
+    def finishes(self: Moves, arc: int, register: Ownership) -> bool:
         return real(self, arc, register) and paxos.gaining(register) in ("", self._me)
 
     plant.set(Moves, "_finishes", finishes)
@@ -192,7 +192,7 @@ def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
     """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
-    def judge(self: SyncStatus, arc: int, before: Register, register: Register) -> None:
+    def judge(self: SyncStatus, arc: int, before: Ownership, register: Ownership) -> None:
         real(self, arc, before, register)
         if paxos.gaining(register) == self._me:
             self._replica.identity.set_synced(arc, True)

@@ -17,7 +17,7 @@ import msgspec
 
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
-from dynamo.core.cluster.ring import DONE, SWITCHED, Register
+from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
 from dynamo.sim.checkers.checker import Changes, Judge
 from dynamo.sim.hardware.machine import Host
 
@@ -67,7 +67,7 @@ class Registers(Judge):
                 self._switched(host, int(key[2:]), new.ver, old.cur, new.cur)
             self._judge_register(host, int(key[2:]), new)
 
-    def _judge_register(self, host: Host, arc: int, register: Register) -> None:
+    def _judge_register(self, host: Host, arc: int, register: Ownership) -> None:
         config = self.world.config
         for names in (register.cur, register.next):
             if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:

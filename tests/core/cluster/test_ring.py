@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.ring import Member, Register, Table
+from dynamo.core.cluster.ring import Member, Ownership, Table
 
 
 def members(count: int) -> list[Member]:
@@ -69,7 +69,7 @@ def test_ownership_register_never_goes_backwards():
     """R3: merge is the maximum of (ver, phase, tie), in any order."""
     table = Table(members(4), 3, 8)
     old = table.registers[5]
-    new = Register(2, 1, 9, old.cur, ("n0", "n1", "n3"))
+    new = Ownership(2, 1, 9, old.cur, ("n0", "n1", "n3"))
     assert table.adopt(5, new)
     assert table.version == 2
     for lower in (old, new, new._replace(tie=8), new._replace(phase=0, tie=99)):

@@ -42,7 +42,7 @@ owners = st.lists(names, min_size=1, max_size=3, unique=True).map(tuple)
 
 
 @st.composite
-def registers(draw) -> ring.Register:
+def registers(draw) -> ring.Ownership:
     cur, coming = draw(owners), draw(owners)
     phase = draw(st.sampled_from([ring.STABLE, ring.COPYING, ring.SWITCHED, ring.DONE]))
     if phase == ring.STABLE:

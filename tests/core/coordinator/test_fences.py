@@ -14,7 +14,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import JUMP_MAX, REMOVED
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.coordinator import epoch_check
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.routing import Routing
@@ -64,7 +64,7 @@ class Still(Hand):
             node.step(self.now, [])  # discard the messages that this triggers
             node.replica.identity.set_synced(self.arc(), phase >= SWITCHED or name != self.d)
 
-    def register(self, name: str) -> Register:
+    def register(self, name: str) -> Ownership:
         return self.nodes[name].table.registers[self.arc()]
 
     def asked(self, *kinds: type[m.Message], since: int = 0) -> list[str]:
@@ -82,7 +82,7 @@ class Still(Hand):
         kinds = {*REQUESTS, m.Register} - {m.Ping, m.Pong}
         return [msg for to, msg in answers if to == src and type(msg) in kinds]
 
-    def replicate(self, register: Register, req: int = 7, durable: int = 0, home: str = ""):
+    def replicate(self, register: Ownership, req: int = 7, durable: int = 0, home: str = ""):
         obj = self.stores[self.a].get(OBJECTS, self.skey())[8:]
         ver, phase = register[:2]
         return m.Replicate(req, 500, self.full(), ver, phase, home, 1, durable, b"", [], obj)
@@ -261,7 +261,7 @@ def test_request_updates_the_stale_register_on_either_side():
 def test_replica_without_a_register_learns_it_from_a_put():
     hand = Still()
     arc = hand.arc()
-    hand.nodes[hand.b].table.registers[arc] = Register(0, 0, 0, (), ())
+    hand.nodes[hand.b].table.registers[arc] = Ownership(0, 0, 0, (), ())
     refusal = hand.ask(hand.b, m.Fetch(7, 500, hand.full(), *hand.r0[:2], b""))
     assert refusal == [m.Refused(7, arc, 0, 0, 0, [], [])]
     asked = hand.put(hand.b, "x")

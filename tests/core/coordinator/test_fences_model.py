@@ -21,7 +21,7 @@ import pytest
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import COPYING, DONE, FIRST_VER, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, DONE, FIRST_VER, STABLE, SWITCHED, Ownership
 from dynamo.core.quorum.levels import level
 from dynamo.core.quorum.write_quorum import of_write
 from dynamo.core.safety import paxos
@@ -36,13 +36,13 @@ LEVELS = [(3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 3, 3)]  # N, R, W
 class Write:
     """A put in flight, with the replicas that have acknowledged it."""
 
-    def __init__(self, model: Model, number: int, register: Register) -> None:
+    def __init__(self, model: Model, number: int, register: Ownership) -> None:
         self.model = model
         self.number = number
         self.homes: dict[str, str] = {}
         self.aim(register)
 
-    def aim(self, register: Register) -> None:
+    def aim(self, register: Ownership) -> None:
         self.register = register
         lists = self.model.write_sets(register)
         self.owners = tuple(dict.fromkeys(name for names in lists for name in names))
@@ -61,12 +61,12 @@ class Write:
 class Read:
     """A get in flight. `least` is the last write acknowledged before it began."""
 
-    def __init__(self, model: Model, least: int, register: Register) -> None:
+    def __init__(self, model: Model, least: int, register: Ownership) -> None:
         self.model = model
         self.least = least
         self.aim(register)
 
-    def aim(self, register: Register) -> None:
+    def aim(self, register: Ownership) -> None:
         self.register = register
         self.owners = register.readers
         self.found: dict[str, int] = {}
@@ -90,7 +90,7 @@ class Model:
         cur = tuple(f"n{i}" for i in range(n))
         loser = self.rng.randrange(n)
         coming = tuple("new" if i == loser else name for i, name in enumerate(cur))
-        stable = Register(FIRST_VER, STABLE, tie_of(cur, ()), cur, ())
+        stable = Ownership(FIRST_VER, STABLE, tie_of(cur, ()), cur, ())
         self.move = ring.proposal(1, COPYING, cur, coming)  # the driver's current register
         self.replicas = {name: SimpleNamespace(register=stable, number=0) for name in (*cur, "new")}
         self.replicas["new"].register = self.move
@@ -102,7 +102,7 @@ class Model:
         self.under_way: list[Write | Read] = []
         self.numbers = self.acked = self.stale = self.reads = 0
 
-    def write_sets(self, register: Register) -> tuple[tuple[str, ...], ...]:
+    def write_sets(self, register: Ownership) -> tuple[tuple[str, ...], ...]:
         return (register.readers,) if self.variant == "one list" else register.write_sets
 
     def run(self) -> None:
@@ -147,14 +147,14 @@ class Model:
             if isinstance(op, Write):
                 self.acked = max(self.acked, op.number)
 
-    def learn(self, register: Register) -> None:
+    def learn(self, register: Ownership) -> None:
         """Give a register to a random coordinator."""
         at = self.rng.randrange(COORDINATORS)
         self.known[at] = max(self.known[at], register)
 
     # --- the move ---------------------------------------------------------------------------------
 
-    def tell(self, name: str, register: Register) -> None:
+    def tell(self, name: str, register: Ownership) -> None:
         """Give a register to a replica. A former replica drops its data immediately."""
         replica = self.replicas[name]
         replica.register = max(replica.register, register)

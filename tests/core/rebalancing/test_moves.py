@@ -12,7 +12,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, Goal, Wish
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.rebalancing import moves
 from dynamo.core.rows import recount
 from dynamo.core.safety import paxos
@@ -541,7 +541,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     """V1: one side reaches phase 3 and the outgoing replica drops its rows. The other side, still
     in phase 1, wants the old owners back. Without promises, it would restore an empty replica."""
 
-    def play(hand: Ring) -> tuple[str, Register]:
+    def play(hand: Ring) -> tuple[str, Ownership]:
         new = hand.spare[0]
         before = (hand.a, hand.b, hand.c)
         hand.go(new, hand.b, hand.c)

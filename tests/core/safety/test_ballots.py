@@ -14,15 +14,15 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, ring
-from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Register
+from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.safety import paxos
 from dynamo.core.safety.paxos import AHEAD, BEHIND, NO, NOTHING, YES, Attempt, Held
 
 CUR = ("a", "b", "c")
 
 
-def stable(cur: tuple[str, ...] = CUR, ver: int = 1) -> Register:
-    return Register(ver, STABLE, planner.tie_of(cur, ()), cur, ())
+def stable(cur: tuple[str, ...] = CUR, ver: int = 1) -> Ownership:
+    return Ownership(ver, STABLE, planner.tie_of(cur, ()), cur, ())
 
 
 def nobody(name: str) -> bool:
@@ -153,14 +153,14 @@ class Model:
         self.bag: list[tuple] = []
         self.processes: list[dict] = []
         self.epoch = {self.base.ver: 0}  # version -> number of earlier ownership changes
-        self.exists: set[Register] = {self.base}
+        self.exists: set[Ownership] = {self.base}
         self.switched: dict[int, int] = {}  # epoch -> version
 
-    def adopt(self, name: str, register: Register) -> None:
+    def adopt(self, name: str, register: Ownership) -> None:
         if register[:3] > self.registers[name][:3]:
             self.registers[name] = register
 
-    def create(self, name: str, base: Register, register: Register) -> None:
+    def create(self, name: str, base: Ownership, register: Ownership) -> None:
         if register not in self.exists:
             self.exists.add(register)
             # The successor of a finished register belongs to the next epoch.
@@ -265,7 +265,7 @@ class Model:
             self.create(process["me"], attempt.base, attempt.result())
 
     def driven(self, process: dict, message: tuple) -> None:
-        register: Register = process["register"]
+        register: Ownership = process["register"]
         kind, name, what, *rest = message
         if kind == "known" and process["stage"] == "confirm":
             counts = register.phase == SWITCHED or rest[0] <= register.ver or self.without == "V6"
