@@ -26,7 +26,7 @@ from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rebalancing.moves import Moves
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.safety.duplicates import Duplicates
-from dynamo.core.safety.paxos import Elector
+from dynamo.core.safety.paxos import Acceptor
 from dynamo.core.tombstones.collection import TombstoneGC
 from dynamo.core.tombstones.deletions import Deletions
 from dynamo.core.tombstones.returning import Returning
@@ -90,7 +90,7 @@ class Components(Protocol):
     detector: FailureDetector
     dispatch: Dispatch
     duplicates: Duplicates
-    elector: Elector
+    elector: Acceptor
     epoch_check: EpochCheck
     exchange: Exchange
     exchange_replies: ExchangeReplies

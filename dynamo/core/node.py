@@ -91,7 +91,7 @@ from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows.recount import Recount
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.duplicates import Duplicates
-from dynamo.core.safety.paxos import Ballots, Elector
+from dynamo.core.safety.paxos import Acceptor, Ballots
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.safety.scrub import Scrub
 from dynamo.core.tombstones.collection import TombstoneGC
@@ -246,7 +246,7 @@ class Node:
         cluster, replica, hints, detector = self.cluster, self.replica, self.hints, self.detector
         config, name, now_ms, outbox = self.config, self.name, self._now_ms, self._outbox
         ballots = Ballots(cluster, replica, store, now_ms)
-        self.elector = Elector(cluster, ballots, outbox)
+        self.elector = Acceptor(cluster, ballots, outbox)
         self.deletions = Deletions(cluster, replica, outbox, store)
         self.marks = Marks(cluster, replica, hints, self.deletions, store)
         self.duplicates = Duplicates(config, cluster, detector, store, outbox, ident, now_ms)

@@ -66,10 +66,10 @@ from dynamo.core.cluster.items import (
     LEFT,
     OUT,
     RUNNING,
+    DesiredStatus,
     Goal,
     Staged,
     Task,
-    Wish,
 )
 from dynamo.core.cluster.membership_ops import (
     Refusal,
@@ -282,7 +282,7 @@ class Changes:
         cluster = self._cluster
         number = next_number(cluster, decision)
         over = sorted({*over, *taken_over(cluster, decision.goals)})
-        out = Wish(0, OUT, 1, 0)
+        out = DesiredStatus(0, OUT, 1, 0)
         held = {name: cluster.wishes.get(name, out) for name in sorted(decision.wishes)}
         for name, wish in sorted(decision.wishes.items()):
             cluster.change(f"w/{name}", wish)
@@ -333,7 +333,7 @@ class Changes:
         undo = self._carry_out(decision, [(ABORT, name)])
         return self._told(undo, decision) | {"task": name, "undo": task_id(undo), "kept": kept}
 
-    def _undone(self, task: Task) -> tuple[dict[str, Wish], list[str]]:
+    def _undone(self, task: Task) -> tuple[dict[str, DesiredStatus], list[str]]:
         """Return the wishes from before a task, and the reasons why some cannot be restored.
 
         A node that has been changed again since the task is left alone.
@@ -341,7 +341,7 @@ class Changes:
         cluster = self._cluster
         verbs = [verb for verb in map(verb_of, task.verbs) if verb is not None]
         made = wishes(verbs, cluster)
-        undone: dict[str, Wish] = {}
+        undone: dict[str, DesiredStatus] = {}
         kept: list[str] = []
         for name, status, weight in task.before:
             held, meant = cluster.wishes.get(name), made.get(name)

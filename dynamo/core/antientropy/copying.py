@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from dynamo.core.antientropy.merkle_diff import Walk
-from dynamo.core.base.pace import NEVER_MS, Bucket
+from dynamo.core.base.pace import NEVER_MS, TokenBucket
 from dynamo.core.values import dvv
 
 RETRY_MS = 500
@@ -64,7 +64,7 @@ class Copies:
     __slots__ = ("_asked", "_bucket", "_parked", "done", "of")
 
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
-        self._bucket = Bucket(bytes_per_s, now_ms)
+        self._bucket = TokenBucket(bytes_per_s, now_ms)
         self.of: dict[int, Copy] = {}
         self.done: dict[int, Copy] = {}  # partition -> completed transfer; cleared by `moves`
         # request -> (peer, transfers, deadline)

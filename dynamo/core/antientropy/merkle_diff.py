@@ -92,7 +92,7 @@ class Walk:
         return self.spans is not None and self.at >= self.end
 
 
-class Patience:
+class PeerTimeouts:
     """Per-peer page timeouts, which grow after late responses.
 
     Otherwise a large value on a slow link would time out and be requested again forever.
@@ -142,7 +142,9 @@ class MerkleDiff:
         self.stats = replica.stats
 
     def ask(self, walk: Walk, req: int, now_ms: int, late: int = 0) -> None:
-        """Send or repeat a walk's request. `late` counts the peer's late pages (see `Patience`)."""
+        """Send or repeat a walk's request. `late` counts the peer's late pages (see
+        `PeerTimeouts`).
+        """
         tree = self._replica.trees.tree(walk.arc)
         if walk.spans is None and not tree.rows:
             walk.spans = [list(ring.arc_range(walk.arc))]

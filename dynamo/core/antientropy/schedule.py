@@ -16,7 +16,7 @@ from dynamo.core.antientropy.merkle_diff import (
     CONFIRM_MS,
     WALK_TIMEOUT_MS,
     MerkleDiff,
-    Patience,
+    PeerTimeouts,
     Walk,
 )
 from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
@@ -69,7 +69,7 @@ class Schedule:
         self._walks = walks
         self._reqs = reqs
         self.stats = walks.stats
-        self._patience = Patience()
+        self._patience = PeerTimeouts()
         self._under_way: dict[int, Walk] = {}  # request -> walk awaiting the response
         self._resting: list[Walk] = []  # walks waiting for `due_ms` or the rate limit
         self._silent: dict[str, int] = {}  # peer -> consecutive unanswered requests

@@ -31,7 +31,7 @@ SLOWEST = 16.0
 NEVER_MS = 1 << 62
 
 
-class Bucket:
+class TokenBucket:
     """A token bucket of bytes, which one page may overdraw."""
 
     __slots__ = ("_at_ms", "_burst_ms", "_second", "_thousandths", "rate")
@@ -79,7 +79,7 @@ class Pace:
     __slots__ = ("_asked_ms", "_bucket", "_wait_ms", "paused")
 
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
-        self._bucket = Bucket(bytes_per_s, now_ms, PACE_BURST_MS)
+        self._bucket = TokenBucket(bytes_per_s, now_ms, PACE_BURST_MS)
         self._asked_ms = now_ms - BUSY_MS
         self._wait_ms = 0.0
         self.paused = False

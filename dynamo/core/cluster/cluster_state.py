@@ -58,15 +58,15 @@ from dynamo.core.cluster.items import (
     TASK_BYTES_MAX,
     TASKS_MAX,
     UNKNOWN,
+    Boot,
+    DesiredStatus,
     Item,
     Key,
-    Life,
     Mark,
     Properties,
     Record,
     Staged,
     Task,
-    Wish,
     bucket_of,
     joined,
 )
@@ -160,11 +160,11 @@ class ClusterState:
         self.stats = stats
         self.turn = turn or Turn()
         self.records: dict[str, Record] = {}
-        self.wishes: dict[str, Wish] = {}
+        self.wishes: dict[str, DesiredStatus] = {}
         self.staged: dict[str, Staged] = {}
         self.keys: dict[str, Key] = {}
         self.keys_seen = 0  # incremented when an access key is created, changed or revoked
-        self.lives: dict[str, Life] = {}
+        self.lives: dict[str, Boot] = {}
         self.collected: dict[str, Mark] = {}  # by partition number
         self.properties: dict[str, Properties] = {}  # by hex-encoded bucket name
         self._named: dict[str, dict[str, Any]] = {
@@ -238,7 +238,7 @@ class ClusterState:
             name, host, client_port, peer_port, zone, weight = member
             if name != self.name:
                 self._set("n/" + name, Record(0, host, client_port, peer_port, zone))
-            self._set("w/" + name, Wish(1, IN, weight, 0))
+            self._set("w/" + name, DesiredStatus(1, IN, weight, 0))
         first = Table(founders, self._config.n, self._config.partitions)
         for arc, register in enumerate(first.registers):
             self._set(f"r/{arc}", register)
@@ -249,7 +249,7 @@ class ClusterState:
     def found(self, founders: Sequence[Member]) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
         first = Table(founders, self._config.n, self._config.partitions)
-        self.take_all([(f"w/{x.name}", Wish(1, IN, x.weight, 0)) for x in founders])
+        self.take_all([(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in founders])
         for arc, register in enumerate(first.registers):
             self.adopt(arc, register)
         if len(founders) == 1:

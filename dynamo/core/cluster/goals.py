@@ -34,7 +34,7 @@ import msgspec
 from dynamo.core.base.config import Config
 from dynamo.core.cluster import planner, primaries
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import ABORTED, IN, LEAVING, Wish
+from dynamo.core.cluster.items import ABORTED, IN, LEAVING, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal, Verb
 from dynamo.core.cluster.membership_ops import wishes as wishes_of
 from dynamo.core.cluster.planner import Owners
@@ -55,7 +55,7 @@ class Decision(NamedTuple):
     """A planned change that is ready to commit."""
 
     id: str  # hash of all operator decisions, in this change and before it
-    wishes: dict[str, Wish]  # only the changed ones
+    wishes: dict[str, DesiredStatus]  # only the changed ones
     members: dict[str, tuple[str, int]]  # the remaining members: name -> (zone, weight)
     before: list[Owners]  # present owners
     owners: list[Owners]  # target owners
@@ -90,7 +90,9 @@ def wanted(cluster: ClusterState) -> list[Owners]:
     return [goal.owners if goal.ver else register.readers for goal, register in pairs]
 
 
-def members_with(cluster: ClusterState, changed: Mapping[str, Wish]) -> dict[str, tuple[str, int]]:
+def members_with(
+    cluster: ClusterState, changed: Mapping[str, DesiredStatus]
+) -> dict[str, tuple[str, int]]:
     """Return name -> (zone, weight) for the members that remain after these wishes apply."""
     held = {**cluster.wishes, **changed}
     return {
@@ -106,7 +108,7 @@ def decide(cluster: ClusterState, config: Config, verbs: Sequence[Verb]) -> Deci
     return _decide(cluster, config, wishes_of(verbs, cluster), renamed, [v.entry for v in verbs])
 
 
-def restore(cluster: ClusterState, config: Config, undone: dict[str, Wish]) -> Decision:
+def restore(cluster: ClusterState, config: Config, undone: dict[str, DesiredStatus]) -> Decision:
     """Plan a return to these earlier membership wishes."""
     return _decide(cluster, config, undone, {}, [])
 
@@ -114,7 +116,7 @@ def restore(cluster: ClusterState, config: Config, undone: dict[str, Wish]) -> D
 def _decide(
     cluster: ClusterState,
     config: Config,
-    changed: dict[str, Wish],
+    changed: dict[str, DesiredStatus],
     renamed: Mapping[str, str],
     entries: Sequence[tuple[str, ...]],
 ) -> Decision:

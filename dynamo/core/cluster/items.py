@@ -83,7 +83,7 @@ class Record(NamedTuple):
     zone: str
 
 
-class Wish(NamedTuple):
+class DesiredStatus(NamedTuple):
     """The membership status and weight that operators have set for a node."""
 
     ver: int
@@ -96,13 +96,15 @@ class Wish(NamedTuple):
         """How often the node's name has been reused."""
         return self.flags >> GENERATION_SHIFT
 
-    def changed(self, status: int, weight: int, flags: int = 0) -> Wish:
+    def changed(self, status: int, weight: int, flags: int = 0) -> DesiredStatus:
         """Return the next version for the same holder of the name."""
-        return Wish(self.ver + 1, status, weight, self.generation << GENERATION_SHIFT | flags)
+        return DesiredStatus(
+            self.ver + 1, status, weight, self.generation << GENERATION_SHIFT | flags
+        )
 
-    def reused(self) -> Wish:
+    def reused(self) -> DesiredStatus:
         """Return the first version for a new holder of the name."""
-        return Wish(self.ver + 1, OUT, 1, (self.generation + 1) << GENERATION_SHIFT)
+        return DesiredStatus(self.ver + 1, OUT, 1, (self.generation + 1) << GENERATION_SHIFT)
 
 
 class Staged(NamedTuple):
@@ -113,7 +115,7 @@ class Staged(NamedTuple):
     args: tuple[str, ...]
 
 
-class Life(NamedTuple):
+class Boot(NamedTuple):
     """One run of a node: its counter, and an id that separates runs with equal counters."""
 
     number: int
@@ -224,9 +226,11 @@ def _record(item: Item) -> Record:
     return Record(_int(incarnation), _text(host), *ports, _text(zone, 64))
 
 
-def _wish(item: Item) -> Wish:
+def _wish(item: Item) -> DesiredStatus:
     ver, status, weight, flags = item
-    return Wish(_int(ver, 1), _int(status, OUT, REMOVED), _int(weight, 1, 1 << 20), _int(flags))
+    return DesiredStatus(
+        _int(ver, 1), _int(status, OUT, REMOVED), _int(weight, 1, 1 << 20), _int(flags)
+    )
 
 
 def _staged(item: Item) -> Staged:
@@ -236,15 +240,15 @@ def _staged(item: Item) -> Staged:
     return Staged(_int(ver, 1), _text(verb, 16), tuple(_text(arg) for arg in args))
 
 
-def _life(item: Item) -> Life:
+def _life(item: Item) -> Boot:
     number, ident = item
-    return Life(_int(number, 1), _int(ident, 0, CONTESTED))
+    return Boot(_int(number, 1), _int(ident, 0, CONTESTED))
 
 
-def joined(held: Life, new: Life) -> Life:
+def joined(held: Boot, new: Boot) -> Boot:
     """Merge two boot records: the later wins, and distinct runs with one number are flagged."""
     if held.number == new.number and held.ident != new.ident:
-        return Life(held.number, CONTESTED)
+        return Boot(held.number, CONTESTED)
     return max(held, new)
 
 
@@ -324,9 +328,9 @@ def _nothing(item: Any) -> int:
 
 KINDS: dict[str, Kind] = {
     "n": Kind(Record, _record, lambda x: x, lambda x: x.incarnation),
-    "w": Kind(Wish, _wish, lambda x: (x.generation, x.status >= LEFT, x), lambda x: x.ver),
+    "w": Kind(DesiredStatus, _wish, lambda x: (x.generation, x.status >= LEFT, x), lambda x: x.ver),
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
-    "l": Kind(Life, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
+    "l": Kind(Boot, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),
     "r": Kind(Ownership, read_register, lambda x: x[:3], lambda x: x.round, of_arc=True),
     # If both sides of a network partition change a key, a revocation wins.

@@ -33,7 +33,7 @@ from dynamo.core.cluster.items import (
     NODES_MAX,
     OUT,
     REMOVED,
-    Wish,
+    DesiredStatus,
 )
 from dynamo.core.cluster.releases import GROUPS, SINCE, Releases
 
@@ -365,12 +365,12 @@ def check_beside(verb: Verb, cluster: ClusterState) -> None:
         )
 
 
-def wishes(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, Wish]:
+def wishes(verbs: Iterable[Verb], cluster: ClusterState) -> dict[str, DesiredStatus]:
     """The wishes that these verbs write."""
-    found: dict[str, Wish] = {}
+    found: dict[str, DesiredStatus] = {}
     for verb in verbs:
         for name, status, weight, flags in _effects(verb):
-            held = found.get(name) or cluster.wishes.get(name) or Wish(0, OUT, 1, 0)
+            held = found.get(name) or cluster.wishes.get(name) or DesiredStatus(0, OUT, 1, 0)
             found[name] = held.changed(
                 held.status if status is None else status, weight or held.weight, flags
             )

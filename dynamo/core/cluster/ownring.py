@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.cluster import fixed_settings, lineage
-from dynamo.core.cluster.items import IN, KINDS, LEAVING, Record, Wish
+from dynamo.core.cluster.items import IN, KINDS, LEAVING, DesiredStatus, Record
 from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
@@ -47,7 +47,7 @@ def settle(
         if name != me:  # each node writes its own record
             record = Record(0, host, client_port, peer_port, zone)
             changes[f"n/{name}".encode()] = _encode(record)
-        changes[f"w/{name}".encode()] = _encode(Wish(1, IN, weight, 0))
+        changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0))
     return changes
 
 

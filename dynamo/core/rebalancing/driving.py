@@ -31,8 +31,8 @@ from dynamo.core.safety.paxos import (
     NO,
     UNSYNCED,
     YES,
+    Acceptor,
     Attempt,
-    Elector,
 )
 
 BACKOFF_MS, BACKOFF_MS_MAX = 50, 5_000
@@ -143,7 +143,7 @@ class Driver:
         cluster: ClusterState,
         replica: Replica,
         exchange: Exchange,
-        elector: Elector,
+        elector: Acceptor,
         outbox: list[tuple[Any, Message]],
         rng: random.Random,
         life: int,

@@ -38,7 +38,7 @@ from dynamo.core.cluster.ring import COPYING, SWITCHED, Ownership
 from dynamo.core.rebalancing.driving import RESEND_MS, Driver, Move, Task
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety import paxos as rules
-from dynamo.core.safety.paxos import NO, UNSYNCED, Elector
+from dynamo.core.safety.paxos import NO, UNSYNCED, Acceptor
 
 # A move is reported as stalled after this many attempts, or this long without progress in one.
 STALLED_TRIES, STALLED_TRY_MS = 6, 60_000
@@ -73,7 +73,7 @@ class Moves:
         replica: Replica,
         detector: FailureDetector,
         exchange: Exchange,
-        elector: Elector,
+        elector: Acceptor,
         outbox: list[tuple[Any, Message]],
         rng: random.Random,
         life: int,

@@ -50,7 +50,7 @@ apart both succeeded. Copying therefore starts when len - W + 1 of `cur` know ph
 ends when len - R + 1 know it.
 
 Forcibly removed nodes (`forced`) have no vote, which weakens these guarantees. Everything except
-`Ballots` and `Elector` is pure.
+`Ballots` and `Acceptor` is pure.
 
 Source: Lamport, Paxos made simple, 2001.
 """
@@ -309,7 +309,7 @@ class Ballots:
 # --- message handling
 
 
-class Elector:
+class Acceptor:
     """The Paxos acceptor. It responds only after its state is on disk (V2)."""
 
     __slots__ = ("_cluster", "_outbox", "ballots")

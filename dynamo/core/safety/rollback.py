@@ -38,7 +38,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.items import EPOCH_BITS, Life
+from dynamo.core.cluster.items import EPOCH_BITS, Boot
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.duplicates import Duplicates
@@ -93,7 +93,7 @@ class Rollback:
         self._ballots = ballots
         self._gossip = gossip
         self._ident = ident
-        self.remembered: Life | None = None  # the peers' record of a boot that this disk lost
+        self.remembered: Boot | None = None  # the peers' record of a boot that this disk lost
         self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
         self._empty_pending = False  # the empty disk has not been logged yet
         known = cluster.lives.get(cluster.name)
@@ -122,7 +122,7 @@ class Rollback:
 
     def _count(self, number: int) -> None:
         self._replica.identity.set_boot(number)
-        self._cluster.change("l/" + self._cluster.name, Life(number, self._ident))
+        self._cluster.change("l/" + self._cluster.name, Boot(number, self._ident))
         self._item = self._cluster.lives[self._cluster.name]
 
     def _others(self) -> list[str]:
@@ -195,7 +195,7 @@ class Rollback:
         self._cluster.surpass(claim.incarnation)
         self._gossip.introduce()
 
-    def _meet(self, held: Life, now_ms: int) -> None:
+    def _meet(self, held: Boot, now_ms: int) -> None:
         """Handle a record of another boot under this name with an equal or higher number."""
         self._note_if_empty(now_ms)
         if not self._trust.renewed:

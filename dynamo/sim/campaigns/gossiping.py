@@ -24,7 +24,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.items import IN, RUNNING, Goal, Record, Task, Wish
+from dynamo.core.cluster.items import IN, RUNNING, DesiredStatus, Goal, Record, Task
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, SWITCHED, Member, advanced, proposal
 
@@ -165,7 +165,7 @@ class Crowd:
         """Write the items of a committed join: a wish, a task, and goals for some partitions."""
         talker = self.talkers[name]
         cluster = talker.cluster
-        cluster.change("w/" + newcomer, Wish(2, IN, 1, 0))
+        cluster.change("w/" + newcomer, DesiredStatus(2, IN, 1, 0))
         cluster.change("t/2", Task(RUNNING, 1, (("join", newcomer),), ((newcomer, 0, 1),)))
         for arc in range(3):
             owners = (newcomer, *cluster.table.owners(arc)[1:])

@@ -21,8 +21,8 @@ from dynamo.core.cluster.items import (
     OUT,
     PUBLIC_CHARS,
     REMOVED,
+    DesiredStatus,
     Key,
-    Wish,
 )
 from dynamo.core.node import Cluster, Node
 
@@ -59,7 +59,7 @@ class Census:
         self.founders = tuple(self.members)
         self.table = ring.Table(self.members, config.n, config.partitions)
         self.first = [register.cur for register in self.table.registers]  # the initial owners
-        self.wishes: dict[str, Wish] = {}
+        self.wishes: dict[str, DesiredStatus] = {}
 
     def enlist(self, name: str) -> None:
         """Give a host its addresses."""

@@ -38,7 +38,7 @@ from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows import recount, replica, retired_actors
 from dynamo.core.rows.replica import Replica
-from dynamo.core.safety.paxos import Elector
+from dynamo.core.safety.paxos import Acceptor
 
 Roll = Callable[[], bool]
 Real = Callable[..., Any]
@@ -320,10 +320,10 @@ OF_TREES: dict[str, Point] = {
 }
 # Reached only during ring changes, and so excluded from the points of ordinary seeds.
 OF_MOVES: dict[str, Point] = {
-    "register lost": Point(Elector, "on_register", _dropped, 0.6),
+    "register lost": Point(Acceptor, "on_register", _dropped, 0.6),
     "news lost": Point(Gossip, "on_items", _news_lost, 0.8),
-    "promise lost": Point(Elector, "on_promise", _dropped, 0.3),
-    "vote lost": Point(Elector, "on_vote", _dropped, 0.3),
+    "promise lost": Point(Acceptor, "on_promise", _dropped, 0.3),
+    "vote lost": Point(Acceptor, "on_vote", _dropped, 0.3),
     "copies lost": Point(Fanout, "spread", _copies_lost, 0.5),
     "offer lost": Point(RowHandover, "on_offer", _dropped, 0.9),
 }

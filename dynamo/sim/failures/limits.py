@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import skey_arc
-from dynamo.core.cluster.items import Life
+from dynamo.core.cluster.items import Boot
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
@@ -27,7 +27,7 @@ from dynamo.sim.checkers.rest import only_copy
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Disk, Snapshot
 
-NO_LIFE = Life(0, 0)
+NO_LIFE = Boot(0, 0)
 
 
 class Limits:

@@ -21,7 +21,17 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import goals, ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import FORCED, IN, LEAVING, LEFT, OUT, REMOVED, Goal, Record, Wish
+from dynamo.core.cluster.items import (
+    FORCED,
+    IN,
+    LEAVING,
+    LEFT,
+    OUT,
+    REMOVED,
+    DesiredStatus,
+    Goal,
+    Record,
+)
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.planner import Quota, tie_of
 from dynamo.core.rows.trees import Trees
@@ -93,7 +103,7 @@ def test_join_rejects_current_and_former_members() -> None:
     assert "already a member" in stage_refused(hand, "n1", "join", "n2")[0]
     for status, word in ((LEFT, "left the ring"), (REMOVED, "was removed")):
         introduce(hand, "n9")
-        hand.nodes["n1"].cluster.take("w/n9", Wish(9, status, 1, 0))
+        hand.nodes["n1"].cluster.take("w/n9", DesiredStatus(9, status, 1, 0))
         error, _ = stage_refused(hand, "n1", "join", "n9")
         assert word in error
         assert "with an empty data directory" in error
@@ -162,7 +172,7 @@ def test_malformed_change_request_gets_an_error_response(verb: str, body: bytes)
 def test_removed_node_cannot_stage_changes() -> None:
     hand = Hand(3)
     node = hand.nodes["n1"]
-    node.cluster.take("w/n1", Wish(9, REMOVED, 1, 0))
+    node.cluster.take("w/n1", DesiredStatus(9, REMOVED, 1, 0))
     assert "was removed" in stage_refused(hand, "n1", "leave", "n2")[0]
 
 
@@ -328,7 +338,7 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
     answer = commit(hand, "n1")
     (number,) = cluster.tasks
     assert answer["task"] == goals.task_id(number)
-    assert cluster.wishes["n6"] == Wish(1, IN, 2, 0)
+    assert cluster.wishes["n6"] == DesiredStatus(1, IN, 2, 0)
     changed = [goal for goal in cluster.goals if goal.ver]
     assert {goal.ver for goal in changed} == {number}
     assert len(changed) == answer["arcs"] < 64, "only changed partitions get a goal"
@@ -394,7 +404,7 @@ def test_obsolete_staged_change_is_skipped_with_a_warning() -> None:
     introduce(hand, "n6", "n7")
     stage(hand, "n1", "join", "n6")
     cluster = hand.nodes["n1"].cluster
-    cluster.change("w/n6", Wish(1, IN, 1, 0))  # committed concurrently on another node
+    cluster.change("w/n6", DesiredStatus(1, IN, 1, 0))  # committed concurrently on another node
     stage(hand, "n1", "join", "n7")
     plan = done(hand, "n1", "plan")
     assert [verb["node"] for verb in plan["staged"]] == ["n7"]
@@ -413,7 +423,7 @@ def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None
     task = commit(hand, "n1")["task"]
     told = done(hand, "n1", "abort", task=task)
     assert told["task"] == task
-    assert cluster.wishes["n6"] == Wish(2, OUT, 1, 0)
+    assert cluster.wishes["n6"] == DesiredStatus(2, OUT, 1, 0)
     assert goals.wanted(cluster) == before
     assert [goals.task_id(n) for n in sorted(cluster.tasks)] == [task, told["undo"]]
     assert refused(hand, "n1", "abort", task=task)[1] == f"dynamo tasks {task} --resume"
@@ -763,7 +773,7 @@ def test_membership_updates_delay_replanning_but_moves_do_not() -> None:
     left, right = crossed()
     merge([left, right], random.Random(1))
     assert rounds(left, ROUNDS) == 0
-    left.cluster.take("w/n4", Wish(2, IN, 2, 0))
+    left.cluster.take("w/n4", DesiredStatus(2, IN, 2, 0))
     assert rounds(left, ROUNDS // 2, ROUNDS) == 0
     advance(left, random.Random(3))
     assert rounds(left, ROUNDS, 2 * ROUNDS) == ROUNDS - ROUNDS // 2 + 1

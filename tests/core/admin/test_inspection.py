@@ -11,7 +11,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ALL, OBJECTS, QUARANTINE
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import LEFT, REMOVED, Record, Wish
+from dynamo.core.cluster.items import LEFT, REMOVED, DesiredStatus, Record
 from tests.support.hand import Hand
 
 
@@ -193,7 +193,7 @@ def test_members_lists_nodes_of_every_status() -> None:
     hand.run(600)
     cluster = hand.nodes["n1"].cluster
     cluster.take("n/n5", Record(3, "far", 7, 8, "z2"))
-    cluster.take("w/n6", Wish(2, REMOVED, 4, 0))
+    cluster.take("w/n6", DesiredStatus(2, REMOVED, 4, 0))
     tell(hand, "n1", "stage", verb="leave", node="n2")
     told = ask(hand, "n1", "members")
     assert (told["node"], told["hash"], told["closed"]) == ("n1", f"{cluster.hash:016x}", "")
@@ -224,7 +224,7 @@ def test_members_lists_nodes_of_every_status() -> None:
     }
     assert sum(row["replicas"] for row in rows.values()) == 24
     assert sum(row["primary"] for row in rows.values()) == 8
-    cluster.take("w/n1", Wish(2, REMOVED, 1, 0))
+    cluster.take("w/n1", DesiredStatus(2, REMOVED, 1, 0))
     assert "was removed" in ask(hand, "n1", "members")["closed"]
 
 
@@ -268,7 +268,7 @@ def test_task_shows_changes_progress_and_blockers() -> None:
     hand.run(hand.config.suspicion_ms + 200)
     (told,) = ask(hand, "n1", "tasks")["tasks"]
     assert told["waiting"][0].endswith("if it will not come back: dynamo cluster remove n2")
-    cluster.change("w/n2", Wish(3, LEFT, 1, 0))
+    cluster.change("w/n2", DesiredStatus(3, LEFT, 1, 0))
     (told,) = ask(hand, "n1", "tasks")["tasks"]
     assert (told["state"], told["waiting"]) == ("done", [])
 

@@ -6,7 +6,7 @@ from dynamo.core.antientropy.exchange_replies import read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import FORCED, REMOVED, Wish
+from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from tests.support.hand import Hand
 from tests.support.moving_ring import Ring
 
@@ -41,7 +41,7 @@ def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     hand.go(x, hand.b, hand.c)
     hand.run(3_000)
     assert not hand.is_done(x, hand.b, hand.c)
-    hand.nodes[x].cluster.change(f"w/{hand.a}", Wish(5, REMOVED, 1, FORCED))
+    hand.nodes[x].cluster.change(f"w/{hand.a}", DesiredStatus(5, REMOVED, 1, FORCED))
     hand.until_done(x, hand.b, hand.c)
     assert hand.values(x) == ["v"]
 

@@ -13,7 +13,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.access import Access, Rights, change_key, listed
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import NODE, REMOVED, Key, Wish
+from dynamo.core.cluster.items import NODE, REMOVED, DesiredStatus, Key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member, full_key
 from dynamo.storage.memory import MemoryStore
@@ -176,7 +176,7 @@ def test_removed_node_can_authenticate_until_its_key_is_revoked() -> None:
     """It may hold the only replica of some data. FROM_STRANGER limits what it may send."""
     ring = cluster()
     access = Access(ring)
-    ring.take("w/n2", Wish(2, REMOVED, 1, 0))
+    ring.take("w/n2", DesiredStatus(2, REMOVED, 1, 0))
     assert access.speaks_for("2" * 40, "n2")
     change_key(ring, {"name": "n2", "do": "revoke"})
     assert not access.is_node("2" * 40)

@@ -18,7 +18,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import gossip as g
 from dynamo.core.cluster import items as it
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import Wish
+from dynamo.core.cluster.items import DesiredStatus
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.releases import LEVEL
 from dynamo.core.cluster.ring import Member
@@ -204,7 +204,7 @@ def test_a_joiner_learns_the_ring_from_a_seed_and_all_learn_of_it():
     assert "dynamo cluster join n9" in text
     assert some.same()
     assert some.cluster("n1").member("n9").peer_port == some.places["n9"]
-    some.cluster("n1").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(150)
     assert some.cluster("n9").closed is None
     assert some.nodes["n5"].detector.state("n9") == "up"
@@ -253,7 +253,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
     some = Ring(nodes=8, gossip_ms=60_000, probe_ms=10_000)
     some.run(200)
     some.sent.clear()
-    some.cluster("n4").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(40)
     told = [name for name in some.nodes if some.cluster(name).belongs("n9")]
     assert len(told) >= 6
@@ -263,7 +263,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
 
 def test_rounds_spread_updates_that_were_not_pushed():
     some = Ring(nodes=8, gossip_ms=100)
-    some.cluster("n4").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.cluster("n4").news.clear()
     some.run(100 * 12)
     assert some.same()
@@ -273,7 +273,7 @@ def test_updates_stay_queued_until_a_peer_is_reachable():
     some = Ring(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
-    some.cluster("n1").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(300)
     assert some.cluster("n1").news
     some.heal()
@@ -311,10 +311,10 @@ def test_state_converges_after_changes_on_both_sides_of_a_network_partition():
     some = Ring(nodes=6, gossip_ms=200)
     some.isolate("n1", "n2", "n3")
     some.run(400)
-    some.cluster("n1").change("w/n8", Wish(1, it.IN, 1, 0))
-    some.cluster("n2").change("w/n6", Wish(2, it.LEAVING, 1, 0))
-    some.cluster("n5").change("w/n1", Wish(2, it.IN, 7, 0))
-    some.cluster("n6").change("w/n8", Wish(1, it.IN, 2, 0))
+    some.cluster("n1").change("w/n8", DesiredStatus(1, it.IN, 1, 0))
+    some.cluster("n2").change("w/n6", DesiredStatus(2, it.LEAVING, 1, 0))
+    some.cluster("n5").change("w/n1", DesiredStatus(2, it.IN, 7, 0))
+    some.cluster("n6").change("w/n8", DesiredStatus(1, it.IN, 2, 0))
     some.cluster("n6").adopt(3, ring.proposal(2, ring.STABLE, ("n4", "n5"), ()))
     some.run(600)
     assert not some.same()
@@ -387,7 +387,7 @@ def removed(some: Ring, name: str = "n1") -> None:
     """Stop a node and remove it from the ring."""
     some.kill(name)
     some.run(20)
-    some.cluster("n2").change("w/" + name, Wish(2, it.REMOVED, 1, 0))
+    some.cluster("n2").change("w/" + name, DesiredStatus(2, it.REMOVED, 1, 0))
     some.run(100)
 
 
@@ -423,7 +423,7 @@ def test_removed_node_is_notified_at_its_new_address():
 def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
     some = Ring(gossip_ms=1000)
     some.isolate("n1")
-    some.cluster("n2").change("w/n1", Wish(2, it.REMOVED, 1, 0))
+    some.cluster("n2").change("w/n1", DesiredStatus(2, it.REMOVED, 1, 0))
     some.run(30)
     some.lose = lambda src, dst, message: dst == "n1"
     some.sent.clear()
@@ -470,8 +470,8 @@ def test_nodes_that_removed_each_other_both_stop_serving():
     """Otherwise each would keep serving after the network partition heals."""
     some = Ring(nodes=4, gossip_ms=100)
     some.isolate("n1", "n2")
-    some.cluster("n1").change("w/n3", Wish(2, it.REMOVED, 1, 0))
-    some.cluster("n3").change("w/n1", Wish(2, it.REMOVED, 1, 0))
+    some.cluster("n1").change("w/n3", DesiredStatus(2, it.REMOVED, 1, 0))
+    some.cluster("n3").change("w/n1", DesiredStatus(2, it.REMOVED, 1, 0))
     some.run(400)
     some.heal()
     some.run(2000)
@@ -510,7 +510,7 @@ def test_request_from_an_unknown_member_triggers_gossip():
     some = Ring(gossip_ms=60_000)
     some.start("n9", founders=(), seeds=["n1"], run=50)
     some.lose = lambda src, dst, message: dst == "n3" and type(message) in SPOKEN
-    some.cluster("n1").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(150)
     assert not some.cluster("n3").belongs("n9")
     some.heal()
@@ -522,8 +522,8 @@ def test_node_with_different_ring_settings_is_rejected_and_logged_once():
     some = Ring(gossip_ms=100)
     some.kill("n1")
     some.start("n1", config=replace(some.config, w=3))
-    some.cluster("n1").change("w/n8", Wish(1, it.IN, 1, 0))
-    some.cluster("n2").change("w/n9", Wish(1, it.IN, 1, 0))
+    some.cluster("n1").change("w/n8", DesiredStatus(1, it.IN, 1, 0))
+    some.cluster("n2").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.run(1000)
     assert not some.cluster("n2").belongs("n8")
     assert not some.cluster("n1").belongs("n9")
@@ -639,7 +639,7 @@ def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
     """G3: the frame checksum does not catch memory corruption that precedes it."""
     some = gossiping.Crowd(3, 1, 0, partitions=8)
     one, two, *_ = some.talkers.values()
-    one.cluster.change("w/n1", Wish(2, it.LEAVING, 1, 0))
+    one.cluster.change("w/n1", DesiredStatus(2, it.LEAVING, 1, 0))
     one.cluster.adopt(3, ring.proposal(1, ring.COPYING, one.cluster.table.owners(3), ("n0", "n1")))
     one.gossip.run(0)
     two.gossip.on_buckets("n0", m.Buckets([3, 2, 2, 8], 1, one.cluster.buckets(), LEVEL), 0)

@@ -16,15 +16,15 @@ from dynamo.core.cluster.items import (
     LEAVING,
     NODE,
     REMOVED,
+    Boot,
+    DesiredStatus,
     Goal,
     Key,
-    Life,
     Mark,
     Properties,
     Record,
     Staged,
     Task,
-    Wish,
 )
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
@@ -52,10 +52,10 @@ def store() -> MemoryStore:
     for key, item in {
         "n/n2": Record(7, "10.0.0.2", 7002, 7102, ""),
         "n/n4": Record(1, "10.0.0.4", 7004, 7104, ""),
-        "w/n3": Wish(2, LEAVING, 1, 0),
-        "w/n4": Wish(2, REMOVED, 1, 0),
+        "w/n3": DesiredStatus(2, LEAVING, 1, 0),
+        "w/n4": DesiredStatus(2, REMOVED, 1, 0),
         "s/n2": Staged(1, "leave", ()),
-        "l/n2": Life(900, 5),
+        "l/n2": Boot(900, 5),
         "k/shop": Key(1, ("s" * 40,), (("write", "", ""),)),
         "t/9": Task(0, 1, (("leave", "n3"),), ()),
         "g/3": Goal(9 << 16, tie_of(goal, ()), goal),
@@ -88,7 +88,7 @@ def test_clone_keeps_ownership_and_properties_and_drops_old_node_state(
     known = cluster(store, NEW, "z")
     known.check()
     assert list(known.table.members.values()) == NEW
-    assert known.wishes == {name: Wish(1, IN, weight, 0) for name, *_, weight in NEW}
+    assert known.wishes == {name: DesiredStatus(1, IN, weight, 0) for name, *_, weight in NEW}
     assert known.peers() == ["n2", "n3"]
     assert known.lives == known.staged == known.tasks == {}
     assert [key.publics for key in known.keys.values()] == [("z" * 40,)]

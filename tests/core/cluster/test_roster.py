@@ -14,7 +14,7 @@ from dynamo.core.base.messages import NOT_A_MEMBER, NOT_READY, Malformed
 from dynamo.core.cluster import items as it
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import TWIN_CLAIMS, ClusterState
-from dynamo.core.cluster.items import Goal, Record, Staged, Task, Wish
+from dynamo.core.cluster.items import DesiredStatus, Goal, Record, Staged, Task
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
 from dynamo.storage.memory import MemoryStore
@@ -64,7 +64,7 @@ ITEM = {
         st.integers(1, 3),
         texts,
     ),
-    "w": st.builds(Wish, counters, statuses, st.integers(1, 3), st.integers(0, 3)),
+    "w": st.builds(DesiredStatus, counters, statuses, st.integers(1, 3), st.integers(0, 3)),
     "s": st.builds(Staged, counters, texts, st.lists(texts, max_size=2).map(tuple)),
     "t": st.builds(
         Task, st.integers(0, 1), counters, st.just((("join", "n4"),)), st.just((("n4", 0, 1),))
@@ -185,9 +185,9 @@ def test_older_item_never_replaces_a_newer_one():
 
 def test_local_change_must_be_newer_than_the_current_item():
     some = cluster()
-    some.change("w/n4", Wish(1, it.IN, 1, 0))
+    some.change("w/n4", DesiredStatus(1, it.IN, 1, 0))
     with pytest.raises(AssertionError, match="must be newer"):
-        some.change("w/n4", Wish(1, it.IN, 1, 0))
+        some.change("w/n4", DesiredStatus(1, it.IN, 1, 0))
 
 
 # --- G2 -------------------------------------------------------------------------------------------
@@ -423,7 +423,9 @@ def test_partial_cluster_state_prevents_bootstrap(known):
     """
     store = MemoryStore()
     some = cluster(founders=(), store=store)
-    item = Wish(1, it.REMOVED, 1, 0) if known == "w/n1" else ring.proposal(4, 0, ("n5",), ())
+    item = (
+        DesiredStatus(1, it.REMOVED, 1, 0) if known == "w/n1" else ring.proposal(4, 0, ("n5",), ())
+    )
     some.take(known, item)
     store.commit()
     again = cluster(store=store)

@@ -9,7 +9,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import FORCED, REMOVED, Wish
+from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.hints.hint_delivery import OF_HINTS, REROUTE_ROWS, HintDelivery
 from dynamo.core.values import dvv
 from tests.support.hand import Hand, value_id
@@ -397,7 +397,7 @@ def give(hand: Hand, owners: tuple[str, ...], key: str = "k") -> None:
 def remove(hand: Hand, name: str) -> None:
     for node in hand.nodes.values():
         ver = node.cluster.wishes[name].ver + 1
-        node.cluster.change("w/" + name, Wish(ver, REMOVED, 1, FORCED))
+        node.cluster.change("w/" + name, DesiredStatus(ver, REMOVED, 1, FORCED))
 
 
 def balanced(hand: Hand, name: str) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, Goal, Wish
+from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED, DesiredStatus, Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.rebalancing import moves
@@ -376,7 +376,7 @@ def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
     assert hand.register(new).phase == COPYING
     assert hand.c in line["why"]
     for name in (hand.a, hand.c):
-        hand.nodes[hand.b].cluster.change(f"w/{name}", Wish(5, REMOVED, 1, FORCED))
+        hand.nodes[hand.b].cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
     hand.until(lambda: hand.register(hand.b).phase == DONE and new in hand.register(hand.b).cur)
     assert hand.values(new) == ["v"]
 
@@ -673,7 +673,7 @@ def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
     hand.run(2000)
     assert hand.register(x).phase == STABLE
     for name in (hand.b, hand.c):
-        hand.nodes[x].cluster.change(f"w/{name}", Wish(5, REMOVED, 1, FORCED))
+        hand.nodes[x].cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
     hand.until_done(hand.a, x, y)
     assert hand.values(x) == hand.values(y) == ["v"]
 
@@ -684,7 +684,7 @@ def test_partition_starts_empty_when_all_replicas_are_force_removed():
     for name in (hand.a, hand.b, hand.c):
         hand.kill(name)
         for other in hand.nodes.values():
-            other.cluster.change(f"w/{name}", Wish(5, REMOVED, 1, FORCED))
+            other.cluster.change(f"w/{name}", DesiredStatus(5, REMOVED, 1, FORCED))
     hand.go(x, y, z)
     hand.until_done(x, y, z)
     assert isinstance(hand.put(x, "new", mode=m.BLIND), m.PutOk)
@@ -696,7 +696,7 @@ def test_removed_node_stops_driving_moves():
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent("copy")
-    hand.nodes[new].cluster.change(f"w/{new}", Wish(5, REMOVED, 1, 0))
+    hand.nodes[new].cluster.change(f"w/{new}", DesiredStatus(5, REMOVED, 1, 0))
     hand.run(2)
     assert not hand.nodes[new].moves.view()
     hand.go(hand.a, hand.b, hand.c, via=hand.b)
@@ -707,12 +707,12 @@ def test_goal_naming_a_non_member_proceeds_once_it_joins():
     """The two updates travel separately, and the second does not touch the partition."""
     hand = Ring(partitions=1)
     new = hand.spare[0]
-    hand.nodes[hand.a].cluster.change(f"w/{new}", Wish(5, OUT, 1, 0))
+    hand.nodes[hand.a].cluster.change(f"w/{new}", DesiredStatus(5, OUT, 1, 0))
     hand.run(200)
     hand.go(new, hand.b, hand.c)
     hand.run(1_000)
     assert hand.owners() == (hand.a, hand.b, hand.c), "no node drives the move"
-    hand.nodes[hand.a].cluster.change(f"w/{new}", Wish(6, IN, 1, 0))
+    hand.nodes[hand.a].cluster.change(f"w/{new}", DesiredStatus(6, IN, 1, 0))
     hand.until_done(new, hand.b, hand.c)
 
 

@@ -10,7 +10,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVED, Wish
+from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVED, DesiredStatus
 from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RESEND_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -63,7 +63,7 @@ class Ring(Hand):
     def wish(self, name: str, status: int, flags: int = 0, only: tuple[str, ...] = ()) -> None:
         for node in [self.nodes[only_name] for only_name in only] or self.nodes.values():
             ver = node.cluster.wishes[name].ver + 1
-            node.cluster.change("w/" + name, Wish(ver, status, 1, flags))
+            node.cluster.change("w/" + name, DesiredStatus(ver, status, 1, flags))
 
     def run(self, ms: int = 12) -> None:
         for _ in range(ms):
@@ -566,7 +566,7 @@ def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     hand.run(1_500)
     assert hand.nodes["n1"].cluster.status("n1") == LEFT
     assert hand.nodes["n1"].cluster.closed is not None
-    assert hand.nodes["n1"].cluster.wishes["n1"] == Wish(3, LEFT, 1, 0)
+    assert hand.nodes["n1"].cluster.wishes["n1"] == DesiredStatus(3, LEFT, 1, 0)
 
 
 def test_member_without_partitions_stays_in_the_ring(hand):

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.items import REMOVED, Wish
+from dynamo.core.cluster.items import REMOVED, DesiredStatus
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.core.safety import duplicates as d
@@ -271,7 +271,7 @@ def test_node_yields_only_to_a_claim_that_responds_to_it():
 
 def test_claim_relayed_by_a_removed_node_is_ignored():
     ring = Twins(4)
-    ring.nodes["n1"].cluster.change("w/n4", Wish(2, REMOVED, 1, 0))
+    ring.nodes["n1"].cluster.change("w/n4", DesiredStatus(2, REMOVED, 1, 0))
     ring.run(60)
     asks = claim(ring, rank=0, answers=ring.nodes["n3"].duplicates._ident)
     ring.flying.append(("n4", "n3", asks))

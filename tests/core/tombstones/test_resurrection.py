@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import REMOVED, Wish
+from dynamo.core.cluster.items import REMOVED, DesiredStatus
 from dynamo.core.cluster.ring import DONE
 from tests.support.tombstones import delete, ring_in_hand, rows
 
@@ -25,7 +25,7 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
         hand.nodes[a].table.registers[hand.arc()].round + 1, DONE, (a, b, d), ()
     )
     for name in (a, b, d):
-        hand.nodes[name].cluster.change(f"w/{c}", Wish(2, REMOVED, 1, 0))
+        hand.nodes[name].cluster.change(f"w/{c}", DesiredStatus(2, REMOVED, 1, 0))
         hand.nodes[name].cluster.adopt(hand.arc(), register)
     hand.run(1_000)
     assert hand.values(d) == ["v"]
@@ -57,7 +57,7 @@ def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
     round_ = hand.nodes[a].table.registers[hand.arc()].round
     register = ring.proposal(round_ + 1, DONE, (a, b, d), ())
     for name in (a, b, d):
-        hand.nodes[name].cluster.change(f"w/{c}", Wish(2, REMOVED, 1, 0))
+        hand.nodes[name].cluster.change(f"w/{c}", DesiredStatus(2, REMOVED, 1, 0))
         hand.nodes[name].cluster.adopt(hand.arc(), register)
     hand.run(1_000)
     delete(hand, via=a)
