@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from bench.common.machine import ROOT
 from dynamo.client import errors
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.sockets import Wires
+from dynamo.client.drivers.sockets import Sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
@@ -96,7 +96,7 @@ class Flood:
         self.session.refusals = []
         self._fds: dict[int, str] = {}
         self._poll = select.epoll()
-        self.wires = Wires(self.session, self._opened, self._closing)
+        self.wires = Sockets(self.session, self._opened, self._closing)
         self._value = b"\x01" + b"v" * plan.size
         # The latest context of each key, so that writes do not accumulate as siblings.
         self._contexts: dict[bytes, bytes] = {}

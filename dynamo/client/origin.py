@@ -63,7 +63,7 @@ def warn_unclosed(client: object, made_at: str) -> None:
         )
 
 
-class Lineage:
+class ForkCounter:
     """Counts the forks that led to this process. Clients check the count on every call.
 
     Clients also check the process id (asyncio clients only when the loop changes), because uWSGI
@@ -96,7 +96,7 @@ class Lineage:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=Lineage.forked)
+    os.register_at_fork(after_in_child=ForkCounter.forked)
 
 
 class _OnRelease:

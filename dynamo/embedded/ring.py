@@ -31,8 +31,8 @@ from dynamo.embedded.processes import NodeFailed, NodeProcess
 if TYPE_CHECKING:
     from dynamo.client.api.aio import AsyncClient
     from dynamo.client.api.blocking import Client
-    from dynamo.client.drivers.asyncio_driver import AsyncCore
-    from dynamo.client.drivers.thread_driver import Core
+    from dynamo.client.drivers.asyncio_driver import AsyncioDriver
+    from dynamo.client.drivers.thread_driver import BlockingDriver
 
 CHANGE_S = 120.0
 NOTICED_S = 10.0  # time allowed for the other nodes to detect that one has exited
@@ -101,7 +101,7 @@ class Ring(Life):
         self._adopt(client._core, via)
         return client
 
-    def _adopt(self, core: Core | AsyncCore, via: str | None) -> None:
+    def _adopt(self, core: BlockingDriver | AsyncioDriver, via: str | None) -> None:
         _used_by[core] = self
         if via is None:
             core.discover_with(self._discover)

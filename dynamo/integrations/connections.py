@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 from dynamo.client.api.blocking import Bucket, Client, connect
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import DEFAULT_URL, Options, parse_url
-from dynamo.client.origin import Lineage, after_atexit, freed_in_children
+from dynamo.client.origin import ForkCounter, after_atexit, freed_in_children
 
 # A bucket, a URL or a directory. None selects DYNAMO_URL.
 Store = Bucket[Any] | str | os.PathLike[str] | None
@@ -67,7 +67,7 @@ def _is_address(target: str) -> bool:
 def _client(target: str) -> Client:
     key = os.getpid(), target
     if key not in _clients:
-        Lineage.notice()  # noticing a fork resets the lock, so do it before taking the lock
+        ForkCounter.notice()  # noticing a fork resets the lock, so do it before taking the lock
         with _lock:
             if key not in _clients:
                 _clients[key] = connect(target) if _is_address(target) else _embedded(target)

@@ -16,7 +16,7 @@ from dynamo.client import errors
 from dynamo.client.calls.changes import said
 from dynamo.client.deadlines import Clock
 from dynamo.client.protocol import outcomes
-from dynamo.client.protocol.metrics import Figures
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import CLIENT, PAUSE, TAIL_PAYLOAD, Op
 from dynamo.client.protocol.routing import Node, Ring
 from dynamo.core.base import groups
@@ -130,7 +130,7 @@ class FakeDriver:
     def __init__(self, seed: int) -> None:
         self._lock = threading.Condition()
         self.clock = FakeClock()
-        self.figures = Figures()
+        self.figures = ClientMetrics()
         self.engine = None
         self.store = FakeStore()
         self._waits = FakeWaits(self.clock, self._alarm)

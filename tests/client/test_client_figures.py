@@ -9,7 +9,7 @@ import random
 import pytest
 
 import dynamo
-from dynamo.client.protocol.metrics import ANSWER_BITS, TOOK_MAX, Figures
+from dynamo.client.protocol.metrics import ANSWER_BITS, TOOK_MAX, ClientMetrics
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient, Ring
 from tests.support.client_fakes import FakeRing
@@ -55,7 +55,7 @@ def test_latency_statistics_cover_only_successful_requests() -> None:
 
 
 def test_thinning_latency_samples_bounds_memory_and_keeps_totals() -> None:
-    figures, rng = Figures(), random.Random(1)
+    figures, rng = ClientMetrics(), random.Random(1)
     for ms in [*range(5_000), *[rng.randrange(20_000) for _ in range(5_000)]]:
         figures.took[ms << ANSWER_BITS | m.NUMBERS[m.GetOk]] += 1
     before = figures.metrics(None)["latency"]["get"]

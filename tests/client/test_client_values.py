@@ -14,7 +14,7 @@ import pytest
 
 import dynamo
 from dynamo.client import merge
-from dynamo.client.causality.context_cache import Memory, moment
+from dynamo.client.causality.context_cache import ContextCache, moment
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -356,7 +356,7 @@ def test_pop_and_setdefault_retry_after_a_concurrent_write() -> None:
 
 
 def test_overlapping_get_does_not_overwrite_the_context_of_a_newer_put() -> None:
-    memory = Memory()
+    memory = ContextCache()
     began = moment()
     memory.put(b"k", b"c1")
     memory.read(b"k", began, b"c0")
@@ -366,7 +366,7 @@ def test_overlapping_get_does_not_overwrite_the_context_of_a_newer_put() -> None
 
 
 def test_context_cache_evicts_the_least_recently_used_key() -> None:
-    memory = Memory(limit=3)
+    memory = ContextCache(limit=3)
     for name in (b"a", b"b", b"c", b"a", b"d"):
         memory.read(name, moment(), b"ctx")
     assert len(memory) == 3

@@ -28,8 +28,8 @@ KEYS = [f"k{number}" for number in range(300)]
 @pytest.fixture
 def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context_cache, "KEYS_MAX", CACHED)
-    monkeypatch.setattr(context_cache.Common.__init__, "__defaults__", (CACHED,))
-    monkeypatch.setattr(context_cache.Memory.__init__, "__defaults__", (CACHED, None, None))
+    monkeypatch.setattr(context_cache.SharedContexts.__init__, "__defaults__", (CACHED,))
+    monkeypatch.setattr(context_cache.ContextCache.__init__, "__defaults__", (CACHED, None, None))
 
 
 @pytest.fixture(params=["thread", "request"])

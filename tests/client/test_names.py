@@ -217,14 +217,14 @@ def test_name_may_resolve_to_ipv6(resolver: Resolver) -> None:
         turn_until(client, lambda: bool(client._up))
 
 
-def open_wires(address: str) -> sockets.Wires:
+def open_wires(address: str) -> sockets.Sockets:
     session = Engine([address], random.Random(1))
-    client = sockets.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+    client = sockets.Sockets(session, lambda address, descriptor: None, lambda descriptor: None)
     client._open(address)
     return client
 
 
-def turn_until(client: sockets.Wires, done: Callable[[], bool]) -> None:
+def turn_until(client: sockets.Sockets, done: Callable[[], bool]) -> None:
     (address,) = client._sockets
 
     def turned() -> bool:

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
-from dynamo.client.drivers.asyncio_driver import AsyncCore
-from dynamo.client.drivers.thread_driver import Core
+from dynamo.client.drivers.asyncio_driver import AsyncioDriver
+from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Queues
@@ -35,7 +35,7 @@ Flow = Generator[Op, Op, Any]
 
 def watch() -> None:
     """Patch both kinds of client to record every request that a call makes."""
-    for core in (Core, AsyncCore):
+    for core in (BlockingDriver, AsyncioDriver):
         core.run = _watched(core.run)  # type: ignore[attr-defined, method-assign]
     Queues.ended = _heeding_turns(Queues.ended)  # type: ignore[method-assign]
 

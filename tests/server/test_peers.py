@@ -99,7 +99,7 @@ def test_client_reconnects_after_a_corrupt_handshake(monkeypatch: pytest.MonkeyP
     with socket.create_server(("127.0.0.1", 0)) as garbler:
         address = f"127.0.0.1:{garbler.getsockname()[1]}"
         session = Engine([address], random.Random(1))
-        client = sockets.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+        client = sockets.Sockets(session, lambda address, descriptor: None, lambda descriptor: None)
         client._open(address)
         garble_once(garbler)
     node = context.socket(zmq.ROUTER)
@@ -119,7 +119,7 @@ def test_client_reconnects_to_a_connected_but_unresponsive_node(
     node = context.socket(zmq.ROUTER)
     address = f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}"
     session = Engine([address], random.Random(1))
-    client = sockets.Wires(session, lambda address, descriptor: None, lambda descriptor: None)
+    client = sockets.Sockets(session, lambda address, descriptor: None, lambda descriptor: None)
     first = client._open(address)
     session.tick(sockets.now_ms())
     known = session._nodes[address]
@@ -132,7 +132,7 @@ def test_client_reconnects_to_a_connected_but_unresponsive_node(
     context.destroy(linger=0)
 
 
-def turn_until(client: sockets.Wires, address: str, done: Callable[[], bool]) -> None:
+def turn_until(client: sockets.Sockets, address: str, done: Callable[[], bool]) -> None:
     until = time.monotonic() + 5
     while not done():
         assert time.monotonic() < until

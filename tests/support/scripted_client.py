@@ -10,7 +10,7 @@ from dynamo.client.calls.operations import Operations
 from dynamo.client.causality.callers import Callers
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.options import Options
-from dynamo.client.protocol.metrics import Figures
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -35,7 +35,7 @@ def written(context: bytes, *siblings: Any) -> Message:
 class Core:
     def __init__(self) -> None:
         self.callers = Callers()
-        self.figures = Figures()
+        self.figures = ClientMetrics()
 
 
 class Hand(Operations[Any]):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from dynamo.client.api.batch import AsyncBatch
 from dynamo.client.api.crdts import AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet
-from dynamo.client.api.pickling import AsyncArrival, Traveller
+from dynamo.client.api.pickling import Picklable, UnpickledAsyncioDriver
 from dynamo.client.api.range_iterators import AsyncRange
 from dynamo.client.api.scan_iterators import AsyncScan
 from dynamo.client.api.unsupported import (
@@ -35,7 +35,7 @@ from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, checked_merge
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.drivers.asyncio_driver import AsyncCore
+from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds, resolve, take_codec
@@ -51,14 +51,14 @@ D = TypeVar("D")
 R = TypeVar("R")
 
 
-class AsyncBucket(Traveller, Reflexes, Operations[T], Generic[T]):
+class AsyncBucket(Picklable, Reflexes, Operations[T], Generic[T]):
     """A namespace of keys, with the methods of `Bucket` as coroutines."""
 
     __slots__ = ()
 
-    _core: AsyncCore
+    _core: AsyncioDriver
 
-    _arrival = AsyncArrival
+    _arrival = UnpickledAsyncioDriver
 
     def _view(self) -> Callable[..., Any]:
         return AsyncBucket
@@ -512,7 +512,9 @@ class AsyncClient(AsyncBucket[Any]):
 
     def __init__(self, options: Options, merge: Merge | None = None, codec: Any = None) -> None:
         coder = Coder(options.codec if codec is None else codec)
-        super().__init__(AsyncCore(options), options, coder, checked_merge(merge), options.bucket)
+        super().__init__(
+            AsyncioDriver(options), options, coder, checked_merge(merge), options.bucket
+        )
 
     async def aclose(self) -> None:
         """Close the connections. Calls in progress in other tasks raise ClientClosed."""

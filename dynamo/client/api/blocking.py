@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from dynamo.client.api.batch import Batch
 from dynamo.client.api.crdts import Counter, Flag, Map, Register, Set
-from dynamo.client.api.pickling import Arrival, Traveller
+from dynamo.client.api.pickling import Picklable, UnpickledDriver
 from dynamo.client.api.range_iterators import Range
 from dynamo.client.api.scan_iterators import Scan
 from dynamo.client.api.unsupported import (
@@ -34,7 +34,7 @@ from dynamo.client.calls.results import Entry, Results, Written
 from dynamo.client.calls.trace import explained
 from dynamo.client.calls.view import Key, checked_merge
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.drivers.thread_driver import Core
+from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import WrongType
 from dynamo.client.merge import Merge
@@ -50,14 +50,14 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 
-class Bucket(Traveller, Reflexes, Operations[T], Generic[T]):
+class Bucket(Picklable, Reflexes, Operations[T], Generic[T]):
     """A namespace of keys. It supports `[]` and `in`, but not `len()` or direct iteration."""
 
     __slots__ = ()
 
-    _core: Core
+    _core: BlockingDriver
 
-    _arrival = Arrival
+    _arrival = UnpickledDriver
 
     def _view(self) -> Callable[..., Any]:
         return Bucket
@@ -561,7 +561,9 @@ class Client(Bucket[Any]):
 
     def __init__(self, options: Options, merge: Merge | None = None, codec: Any = None) -> None:
         coder = Coder(options.codec if codec is None else codec)
-        super().__init__(Core(options), options, coder, checked_merge(merge), options.bucket)
+        super().__init__(
+            BlockingDriver(options), options, coder, checked_merge(merge), options.bucket
+        )
 
     def close(self) -> None:
         """Close the connections. Calls in progress in other threads raise ClientClosed."""

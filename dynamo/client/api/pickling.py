@@ -25,18 +25,18 @@ from weakref import WeakValueDictionary
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.view import View
 from dynamo.client.causality.callers import Callers
-from dynamo.client.drivers.thread_driver import Core
+from dynamo.client.drivers.thread_driver import BlockingDriver
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ClientClosed, WrongType
 from dynamo.client.options import Options
 from dynamo.client.origin import after_atexit, freed_in_children, keep, told_of_forks
-from dynamo.client.protocol.metrics import Figures
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from dynamo.client.drivers.asyncio_driver import AsyncCore
+    from dynamo.client.drivers.asyncio_driver import AsyncioDriver
     from dynamo.client.protocol.engine import Engine
 
 R = TypeVar("R")
@@ -47,7 +47,7 @@ KEPT_MAX = 8  # clients whose connections stay open while unused
 # --- pickling -------------------------------------------------------------------------------------
 
 
-class Traveller:
+class Picklable:
     """A mixin that makes a client or bucket picklable and copyable. Copies share connections."""
 
     __slots__ = ()
@@ -137,12 +137,12 @@ class _Arrival:
         self.callers = Callers()
         self.closed = False
         self._options = options
-        self._core: Core | AsyncCore | None = None
+        self._core: BlockingDriver | AsyncioDriver | None = None
 
     @property
-    def figures(self) -> Figures:
+    def figures(self) -> ClientMetrics:
         """The combined metrics of all clients that share the connections."""
-        return Figures() if self._core is None else self._core.figures
+        return ClientMetrics() if self._core is None else self._core.figures
 
     @property
     def engine(self) -> Engine | None:
@@ -157,10 +157,10 @@ class _Arrival:
             raise ClientClosed("the client is closed")
 
 
-class Arrival(_Arrival):
+class UnpickledDriver(_Arrival):
     """The core of an unpickled blocking client."""
 
-    _core: Core | None
+    _core: BlockingDriver | None
 
     def run(self, flow: Flow[R]) -> R:
         """Execute a flow in this thread."""
@@ -174,7 +174,7 @@ class Arrival(_Arrival):
         """Execute a batch in this thread."""
         return self._shared().run_batch(flow)
 
-    def _shared(self) -> Core:
+    def _shared(self) -> BlockingDriver:
         self._check()
         if self._core is None:
             self._core = _cores.get(self.ident, self._options)
@@ -186,16 +186,16 @@ class _Cores:
 
     def __init__(self) -> None:
         self._lock = freed_in_children(threading.RLock())
-        self._all: WeakValueDictionary[bytes, Core] = WeakValueDictionary()
-        self._kept: OrderedDict[bytes, Core] = OrderedDict()
+        self._all: WeakValueDictionary[bytes, BlockingDriver] = WeakValueDictionary()
+        self._kept: OrderedDict[bytes, BlockingDriver] = OrderedDict()
 
-    def get(self, ident: bytes, options: Options) -> Core:
+    def get(self, ident: bytes, options: Options) -> BlockingDriver:
         """The core for all arrivals of one client."""
         dropped = None  # finalized after the lock is released
         with self._lock:
             core = self._all.get(ident)
             if core is None:
-                core = self._all[ident] = Core(options)
+                core = self._all[ident] = BlockingDriver(options)
                 core.created_at = ""  # suppresses the ResourceWarning
             self._kept[ident] = core
             self._kept.move_to_end(ident)
@@ -217,7 +217,7 @@ after_atexit(_cores.close)
 # --- asyncio --------------------------------------------------------------------------------------
 
 
-class AsyncArrival(_Arrival):
+class UnpickledAsyncioDriver(_Arrival):
     """The core of an unpickled asyncio client. Connections are shared within one event loop."""
 
     async def run(self, flow: Flow[R]) -> R:
@@ -245,13 +245,13 @@ class AsyncArrival(_Arrival):
 class _InLoop:
     """A core and its number of calls in flight. Accessed only from its own event loop."""
 
-    def __init__(self, core: AsyncCore, loop: AbstractEventLoop) -> None:
+    def __init__(self, core: AsyncioDriver, loop: AbstractEventLoop) -> None:
         self.core = core
         self.loop = loop
         self._calls = 0
         self._kept = True
 
-    def __enter__(self) -> AsyncCore:
+    def __enter__(self) -> AsyncioDriver:
         self._calls += 1
         return self.core
 
@@ -286,14 +286,14 @@ class _InLoops:
         """The core for all arrivals of one client in the running loop."""
         import asyncio
 
-        from dynamo.client.drivers.asyncio_driver import AsyncCore
+        from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 
         loop = asyncio.get_running_loop()
         with self._lock:
             found = self._kept.get((ident, loop))
             if found is None:
                 self._make_room()
-                core = AsyncCore(options)
+                core = AsyncioDriver(options)
                 core.created_at = ""  # suppresses the ResourceWarning
                 found = self._kept[ident, loop] = _InLoop(core, loop)
             self._kept.move_to_end((ident, loop))

@@ -23,7 +23,7 @@ from dynamo.client.errors import ClientClosed
 from dynamo.client.merge import Merge
 from dynamo.client.options import Options, Seconds, seconds_ms
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.metrics import Figures
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ class Driver(Protocol):
         """The client's virtual clock."""
 
     @property
-    def figures(self) -> Figures:
+    def figures(self) -> ClientMetrics:
         """The client's metrics."""
 
     @property
@@ -66,7 +66,9 @@ class Waiting(Driver, Protocol):
 
 
 class Core:
-    """The virtual-time counterpart of `thread_driver.Core`, shared by all views of a client."""
+    """The virtual-time counterpart of `thread_driver.BlockingDriver`, shared by all views of a
+    client.
+    """
 
     def __init__(self, driver: Waiting) -> None:
         self.callers = Callers()
@@ -188,7 +190,7 @@ class AsyncWaiting(Driver, Protocol):
 
 
 class AsyncCore:
-    """The virtual-time counterpart of `asyncio_driver.AsyncCore`."""
+    """The virtual-time counterpart of `asyncio_driver.AsyncioDriver`."""
 
     def __init__(self, driver: AsyncWaiting) -> None:
         self.callers = Callers()

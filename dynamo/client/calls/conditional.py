@@ -34,7 +34,7 @@ from dynamo.client.errors import (
 from dynamo.client.options import Level, Seconds
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.outcomes import shown_key
-from dynamo.client.protocol.queues import Place
+from dynamo.client.protocol.queues import QueueTicket
 from dynamo.core.base import messages as m
 
 Match = Entry[Any] | str  # an entry, or its `etag`
@@ -187,7 +187,7 @@ def own_context(op: Op) -> bytes:
 
 
 def put_if_same(
-    view: Scope, target: Target, payload: bytes, context: bytes, place: Place | None
+    view: Scope, target: Target, payload: bytes, context: bytes, place: QueueTicket | None
 ) -> Flow[Op]:
     """Write unless the coordinator holds a version beyond `context`; return the finished put."""
     tail, tries = target.fields(payload, m.IF_SAME), view._options.tries
@@ -203,7 +203,7 @@ def put_if_same(
 
 def _write_if(view: Scope, target: Target, decide: Decide) -> Flow[Op | None]:
     """Return the acknowledged put, or None if `decide` declined and nothing was written."""
-    full, place, began_ms = target.full, Place(), view._now()
+    full, place, began_ms = target.full, QueueTicket(), view._now()
     release = Op(PAUSE, full, 0, ())  # lets this client's next call on the key proceed
     release.place = place
     out_of_time = False

@@ -31,7 +31,7 @@ import msgspec
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.causality.context import from_text, to_text
-from dynamo.client.causality.context_cache import Memory, moment
+from dynamo.client.causality.context_cache import ContextCache, moment
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import freed_in_children
 from dynamo.client.protocol.binding import Binding
@@ -86,7 +86,7 @@ class Session:
         return session
 
 
-class Floors(Memory):
+class Floors(ContextCache):
     """A session's contexts, and for each key the minimum version that a read must return."""
 
     __slots__ = ("binding", "floors")
@@ -99,14 +99,14 @@ class Floors(Memory):
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
     ) -> None:
-        """Like `Memory.read`, and raise the minimum version for later reads."""
+        """Like `ContextCache.read`, and raise the minimum version for later reads."""
         super().read(key, began, context, now_ms, values)
         self._raise(key, peek(context))
 
     def put(
         self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
     ) -> None:
-        """Like `Memory.put`, and raise the minimum version for later reads."""
+        """Like `ContextCache.put`, and raise the minimum version for later reads."""
         super().put(key, context, now_ms, is_read, values)
         self._raise(key, peek(context))
 
@@ -115,7 +115,7 @@ class Floors(Memory):
         self._raise(key, peek(context))
 
     def updated(self, key: bytes, context: bytes) -> None:
-        """Like `Memory.updated`, and raise the minimum version for later reads."""
+        """Like `ContextCache.updated`, and raise the minimum version for later reads."""
         super().updated(key, context)
         self._raise(key, peek(context))
 

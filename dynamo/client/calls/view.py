@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from dynamo.client import merge as merges
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
 from dynamo.client.calls.ranges import encoded
-from dynamo.client.causality.context_cache import Memory
+from dynamo.client.causality.context_cache import ContextCache
 from dynamo.client.deadlines import now_ms, until_ms
 from dynamo.client.encoding.codec import Codec, Coder
 from dynamo.client.errors import (
@@ -46,7 +46,7 @@ class View(Generic[T]):
     ) -> None:
         self._core = core
         core.callers.common.archive.set_budget(options.max_context_bytes)
-        self._session: Memory | None = None  # the session's cache, if there is one
+        self._session: ContextCache | None = None  # the session's cache, if there is one
         self._options = options
         self._coder = coder
         self._merge = merge
@@ -129,11 +129,11 @@ class View(Generic[T]):
 
     # --- read contexts ------------------------------------------------------------------------
 
-    def _memory(self) -> Memory:
+    def _memory(self) -> ContextCache:
         """Return the current caller's context cache."""
         if self._session is not None:
             return self._session
-        memory: Memory = self._core.callers.memory()
+        memory: ContextCache = self._core.callers.memory()
         return memory
 
     def _now(self) -> int:

@@ -22,13 +22,13 @@ from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.overwrite import again, further, is_last
 from dynamo.client.calls.results import Written
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.context_cache import Memory, moment
+from dynamo.client.causality.context_cache import ContextCache, moment
 from dynamo.client.errors import ConflictError, ContextLost, KeyMissing, Overtaken, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Level, Options, Seconds
 from dynamo.client.protocol.op import PAUSE, TAIL_PAYLOAD, Op
 from dynamo.client.protocol.outcomes import shown_key
-from dynamo.client.protocol.queues import Place
+from dynamo.client.protocol.queues import QueueTicket
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 
@@ -49,7 +49,7 @@ class Writer(Protocol):
     _merge: Merge | None
     _options: Options
 
-    def _memory(self) -> Memory: ...
+    def _memory(self) -> ContextCache: ...
     def _now(self) -> int: ...
     def _full(self, key: Key) -> bytes: ...
     def _until(self, timeout: Seconds | None) -> int: ...
@@ -105,7 +105,7 @@ def put(
             raw = (seen.context if seen else b"") if is_forgotten else common.told(full)
             tail = tail if is_forgotten else _plain(tail)
             op = Op(m.Put, full, until, (*tail, payload), m.AUTO, raw, tries)
-            op.place = None if is_forgotten else Place()  # a queue passes newer contexts on
+            op.place = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
             if type(op.answer) is m.Conflict:
                 if is_forgotten:
@@ -202,12 +202,12 @@ def keeping(tail: Tail, expiry: Expiry) -> Tail:
     return tail if ttl_ms or flags & m.DELETE else (w, pw, flags | expiry.flags, expiry.ttl_ms)
 
 
-def _sent(view: Writer, op: Op, memory: Memory) -> Flow[Any]:
+def _sent(view: Writer, op: Op, memory: ContextCache) -> Flow[Any]:
     yield op
     return _settled(view, op, memory)
 
 
-def _settled(view: Writer, op: Op, memory: Memory) -> Any:
+def _settled(view: Writer, op: Op, memory: ContextCache) -> Any:
     """Return a put's response, or raise its error and remember an unknown outcome."""
     if op.error is not None and op.maybe_applied:
         view._core.callers.common.doubt(op.key, memory, op.tail[TAIL_PAYLOAD])
@@ -233,7 +233,7 @@ def written(
     full: bytes,
     op: Op,
     answer: m.PutOk,
-    memory: Memory,
+    memory: ContextCache,
     is_read: bool = True,
 ) -> Written:
     """Process a PUT_OK. `is_read` means that the caller has read what the put replaced."""
@@ -355,7 +355,7 @@ def _decide(
     Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
     the race writes a sibling instead of raising Overtaken.
     """
-    full, memory, place = view._full(key), view._memory(), Place()
+    full, memory, place = view._full(key), view._memory(), QueueTicket()
     began = moment()
     op = view._get_op(full, until, None, None, None)
     op.place = place

@@ -24,7 +24,7 @@ from weakref import ref
 
 import msgspec
 
-from dynamo.client.causality.context_cache import Common, Memory, Own
+from dynamo.client.causality.context_cache import CallerContexts, ContextCache, SharedContexts
 from dynamo.client.origin import freed_in_children
 
 P = ParamSpec("P")
@@ -37,15 +37,15 @@ class Callers:
     __slots__ = ("__weakref__", "_modules", "_tasks", "_threads", "common", "loop")
 
     def __init__(self) -> None:
-        self.common = Common(freed_in_children(threading.RLock()))
+        self.common = SharedContexts(freed_in_children(threading.RLock()))
         self._threads = threading.local()
         # Keyed by id(task). An entry is removed before its id can be reused.
-        self._tasks: dict[int, tuple[ref[Any], Own]] = {}
+        self._tasks: dict[int, tuple[ref[Any], CallerContexts]] = {}
         self._modules = 0  # len(sys.modules) at the last check for frameworks
         self.loop: Any = None  # the event loop, if all callers share one
         _hook()
 
-    def memory(self) -> Memory:
+    def memory(self) -> ContextCache:
         """Return the context cache of the current request, task or thread."""
         if UNHOOKED and len(sys.modules) != self._modules:
             self._modules = len(sys.modules)
@@ -60,16 +60,19 @@ class Callers:
             if task is not None:
                 return self._of_task(task)
         try:
-            own: Own = self._threads.own
+            own: CallerContexts = self._threads.own
         except AttributeError:
-            own = self._threads.own = Own(self.common)
+            own = self._threads.own = CallerContexts(self.common)
         return own
 
-    def _of_task(self, task: Any) -> Own:
+    def _of_task(self, task: Any) -> CallerContexts:
         number, tasks = id(task), self._tasks
         held = tasks.get(number)
         if held is None:
-            held = tasks[number] = ref(task, lambda _: tasks.pop(number, None)), Own(self.common)
+            held = tasks[number] = (
+                ref(task, lambda _: tasks.pop(number, None)),
+                CallerContexts(self.common),
+            )
         return held[1]
 
 
@@ -92,16 +95,16 @@ class request:  # noqa: N801 - used as a statement
     _is_implicit = False  # whether a framework hook created it
 
     def __init__(self) -> None:
-        self._memories: dict[Callers, Memory] = {}
+        self._memories: dict[Callers, ContextCache] = {}
         self._lock = freed_in_children(threading.RLock())
 
-    def memory(self, callers: Callers) -> Memory:
+    def memory(self, callers: Callers) -> ContextCache:
         """Return this request's context cache for one client."""
         memory = self._memories.get(callers)
         if memory is None:
             with self._lock:
                 memory = self._memories.setdefault(
-                    callers, Memory(lock=self._lock, archive=callers.common.archive)
+                    callers, ContextCache(lock=self._lock, archive=callers.common.archive)
                 )
         return memory
 

@@ -1,8 +1,9 @@
 """Bounded caches of the contexts that each caller has seen.
 
 A put replaces what its caller has read, and that caller's own writes since. `callers` identifies
-the caller. A request or session has a `Memory`; a thread or task has an `Own`, and `Common` holds
-the latest context of any thread or task. Reads that overflow a cache move to the `archive`.
+the caller. A request or session has a `ContextCache`; a thread or task has an `CallerContexts`, and
+`SharedContexts` holds the latest context of any thread or task. Reads that overflow a cache move to
+the `archive`.
 
 A caller that has not read a key overwrites it (see `overwrite`). Its cached context only saves a
 round trip, so it is dropped rather than archived.
@@ -34,7 +35,7 @@ import msgspec
 from dynamo.client.causality.archive import Archive
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
-SHARED = 0  # the caller number under which `Common` archives its keys
+SHARED = 0  # the caller number under which `SharedContexts` archives its keys
 ALONE_MS = 30_000  # how long a thread or task prefers its own context to the shared one
 SEEN_MIN = 100  # keys that a thread or task caches before it looks for expired ones
 DOUBTS_MAX, DOUBTS_OF_KEY, DOUBT_BYTES_MAX = 100, 8, 64 << 10
@@ -72,12 +73,12 @@ def after_read(held: Seen | None, began: int, context: bytes, now_ms: int, era: 
     return held
 
 
-class Memory:
+class ContextCache:
     """One caller's contexts: an LRU cache of `limit` keys, whose reads overflow into `archive`."""
 
     __slots__ = ("_caller", "_keys", "_limit", "_lock", "_overflow", "archive")
 
-    tells = False  # whether `read` and `put` also do the work of `Common.tell`
+    tells = False  # whether `read` and `put` also do the work of `SharedContexts.tell`
 
     def __init__(
         self,
@@ -172,7 +173,7 @@ class Known:
         self.told = b""  # the latest context if it covered at most one value, else b""
 
 
-class Common:
+class SharedContexts:
     """The contexts shared by one client's threads and tasks, and its unresolved puts."""
 
     __slots__ = ("_doubts", "_keys", "_limit", "_lock", "archive", "is_shared", "overflowed")
@@ -186,7 +187,7 @@ class Common:
         self.archive = Archive(lock)
         self.is_shared = False  # whether any caller has used a key that another one had read
         # Threads and tasks whose own caches have dropped recent reads, by caller number.
-        self.overflowed: WeakValueDictionary[int, Own] = WeakValueDictionary()
+        self.overflowed: WeakValueDictionary[int, CallerContexts] = WeakValueDictionary()
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -226,7 +227,7 @@ class Common:
         with self._lock:
             self._of(key).told = context if values < 2 else b""
 
-    def doubt(self, key: bytes, caller: Memory, payload: bytes) -> None:
+    def doubt(self, key: bytes, caller: ContextCache, payload: bytes) -> None:
         """Remember the value of a put whose outcome is unknown."""
         if len(payload) > DOUBT_BYTES_MAX:
             return
@@ -242,7 +243,7 @@ class Common:
             with self._lock:
                 self._doubts.pop(key, None)
 
-    def are_own(self, key: bytes, caller: Memory, payload: bytes, values: list[Any]) -> bool:
+    def are_own(self, key: bytes, caller: ContextCache, payload: bytes, values: list[Any]) -> bool:
         """Return whether each value is `payload`, or one of this caller's unknown outcomes."""
         doubts = self._doubts.get(key)
         if doubts is None:
@@ -251,14 +252,14 @@ class Common:
         return all(held in own for _, held, *_ in values)
 
 
-class Own(Memory):
-    """The contexts of one thread or task. Keys not used recently fall back to `Common`."""
+class CallerContexts(ContextCache):
+    """The contexts of one thread or task. Keys not used recently fall back to `SharedContexts`."""
 
     __slots__ = ("__weakref__", "_common", "_seen", "_seen_max")
 
     tells = True
 
-    def __init__(self, common: Common) -> None:
+    def __init__(self, common: SharedContexts) -> None:
         self._common = common
         self._caller = moment()
         self._overflow = None
@@ -266,7 +267,7 @@ class Own(Memory):
         self._seen_max = SEEN_MIN
 
     def scope(self) -> int:
-        """See `Memory.scope`."""
+        """See `ContextCache.scope`."""
         return SHARED
 
     def get(self, key: bytes, now_ms: int = 0) -> Seen | None:
@@ -282,7 +283,7 @@ class Own(Memory):
         return msgspec.structs.replace(latest, is_read=known.is_read)
 
     def has_forgotten(self, key: bytes) -> bool:
-        """See `Memory.has_forgotten`."""
+        """See `ContextCache.has_forgotten`."""
         archive = self._common.archive
         return archive.in_use and archive.was_evicted(SHARED, key)
 
@@ -310,7 +311,7 @@ class Own(Memory):
     def read(
         self, key: bytes, began: int, context: bytes, now_ms: int = 0, values: int = 1
     ) -> None:
-        """See `Memory.read`."""
+        """See `ContextCache.read`."""
         common = self._common
         with common._lock:
             known = common._of(key)
@@ -325,7 +326,7 @@ class Own(Memory):
     def put(
         self, key: bytes, context: bytes, now_ms: int = 0, is_read: bool = False, values: int = 1
     ) -> None:
-        """See `Memory.put`."""
+        """See `ContextCache.put`."""
         common = self._common
         with common._lock:
             known = common._of(key)
@@ -339,14 +340,16 @@ class Own(Memory):
             self._tidy(now_ms)
 
     def updated(self, key: bytes, context: bytes) -> None:
-        """See `Memory.updated`."""
+        """See `ContextCache.updated`."""
         common = self._common
         with common._lock:
             common._keys.pop(key, None)
             common.archive.put(SHARED, key, b"")
 
     def _tidy(self, now_ms: int) -> None:
-        """Drop expired entries and the oldest beyond `KEYS_MAX`, archiving those `Common` lacks."""
+        """Drop expired entries and the oldest beyond `KEYS_MAX`, archiving those `SharedContexts`
+        lacks.
+        """
         common = self._common
         with common._lock:
             held = self._seen.copy()  # a signal handler may call the client meanwhile

@@ -24,12 +24,12 @@ from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.sockets import Discover, Wires, key_path, read_key
+from dynamo.client.drivers.sockets import Discover, Sockets, key_path, read_key
 from dynamo.client.drivers.thread_driver import end, loosely
 from dynamo.client.errors import ClientClosed, ClientForked, ConfigurationError
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.metrics import Figures
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
@@ -51,7 +51,7 @@ class _Group:
         self.future: asyncio.Future[None] | None = None
 
 
-class AsyncCore:
+class AsyncioDriver:
     """Engine and sockets inside one event loop. Shared by all views of one client."""
 
     def __init__(self, options: Options) -> None:
@@ -69,9 +69,9 @@ class AsyncCore:
 
     def _move_in(self) -> None:
         """Create the per-process state."""
-        origin.Lineage.notice()
-        forks, options = origin.Lineage.forks, self._options
-        self.figures = Figures()
+        origin.ForkCounter.notice()
+        forks, options = origin.ForkCounter.forks, self._options
+        self.figures = ClientMetrics()
         self.engine = Engine(
             options.seeds,
             random.Random(os.urandom(32)),
@@ -85,7 +85,7 @@ class AsyncCore:
         self.callers.loop = None
         self._thread = 0  # id of the thread that runs the loop
         opened, closing = loosely(self._opened), loosely(self._closing)
-        self._wires = Wires(self.engine, opened, closing, self._key, self._key_file)
+        self._wires = Sockets(self.engine, opened, closing, self._key, self._key_file)
         self._wires.discover = self._discover
         self._flushing = False
         self._scheduled_ms = NEVER_MS  # when the pending flush was scheduled
@@ -107,9 +107,9 @@ class AsyncCore:
                 "this process was forked inside an event loop, which belongs to the parent. "
                 "Start a new loop in the child with asyncio.run()"
             ) from None
-        origin.Lineage.notice()
-        with origin.Lineage.arriving:
-            if self._forks != origin.Lineage.forks:
+        origin.ForkCounter.notice()
+        with origin.ForkCounter.arriving:
+            if self._forks != origin.ForkCounter.forks:
                 self._move_in()
 
     def forked(self) -> None:
@@ -208,15 +208,17 @@ class AsyncCore:
         if self.closed:
             raise ClientClosed("the client is closed")
         known = self._loop
-        if self._forks != origin.Lineage.forks:
+        if self._forks != origin.ForkCounter.forks:
             self._arrive()
         elif self._flushing and known and known.is_running() and get_ident() == self._thread:
             return known
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
-            if os.getpid() != origin.Lineage.pid:  # a fork that bypassed Python's fork hooks
+            if os.getpid() != origin.ForkCounter.pid:  # a fork that bypassed Python's fork hooks
                 self._arrive()
-            with origin.Lineage.arriving:  # loops in two threads may both find the old one closed
+            with (
+                origin.ForkCounter.arriving
+            ):  # loops in two threads may both find the old one closed
                 self._attach(loop)
         self._thread = get_ident()
         return loop
@@ -305,11 +307,11 @@ class AsyncCore:
 
     def close(self) -> None:
         """Fail calls in flight and close the sockets, unless they belong to a parent process."""
-        origin.Lineage.notice()
+        origin.ForkCounter.notice()
         if self.closed:
             return
         self.closed = True
-        if self._forks != origin.Lineage.forks:
+        if self._forks != origin.ForkCounter.forks:
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -322,7 +324,7 @@ class AsyncCore:
         self._wires.close()
 
     def __del__(self) -> None:
-        if not getattr(self, "closed", True) and self._forks == origin.Lineage.forks:
+        if not getattr(self, "closed", True) and self._forks == origin.ForkCounter.forks:
             origin.warn_unclosed(self, self.created_at)
             self._wires.drop()  # sends nothing; avoids a warning per socket
 

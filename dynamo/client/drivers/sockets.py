@@ -40,7 +40,7 @@ import zmq
 
 from dynamo.client.deadlines import now_ms
 from dynamo.client.errors import ConfigurationError
-from dynamo.client.origin import Lineage
+from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
 from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
@@ -80,10 +80,12 @@ def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
     With a context per client, a client dropped without `close` could hang the garbage collector,
     because terminating a context waits for its open sockets.
     """
-    if not _contexts or _contexts[-1][0] != Lineage.forks:
+    if not _contexts or _contexts[-1][0] != ForkCounter.forks:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
-        _contexts.append((Lineage.forks, context))  # keep the parent's, so it is never terminated
+        _contexts.append(
+            (ForkCounter.forks, context)
+        )  # keep the parent's, so it is never terminated
     return _contexts[-1][1]
 
 
@@ -102,7 +104,7 @@ def key_path(path: str) -> str:
     return str(Path(path).expanduser().absolute()) if path else ""
 
 
-class Wires:
+class Sockets:
     """The sockets of one client. `opened` and `closing` tell the driver about descriptors."""
 
     def __init__(

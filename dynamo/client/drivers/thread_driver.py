@@ -40,11 +40,11 @@ from dynamo.client import origin
 from dynamo.client.calls.batch import Flow, take_slice
 from dynamo.client.causality.callers import Callers
 from dynamo.client.deadlines import now_ms
-from dynamo.client.drivers.sockets import Discover, Wires, key_path, read_key
+from dynamo.client.drivers.sockets import Discover, Sockets, key_path, read_key
 from dynamo.client.errors import ClientClosed, DeadlineExceeded
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.metrics import Figures
+from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
@@ -68,10 +68,10 @@ class Waiter:
         self.bell = threading.Lock()
 
 
-class Core:
+class BlockingDriver:
     """The engine, sockets, lock and leader. Shared by all views of one client."""
 
-    def __init__(self, options: Options, parent: Core | None = None) -> None:
+    def __init__(self, options: Options, parent: BlockingDriver | None = None) -> None:
         """`parent` is the core whose reentrant calls this one serves."""
         self._key: ClientKey | None = parent._key if parent else read_key(options.key)
         self._key_file: str = parent._key_file if parent else key_path(options.key)
@@ -84,7 +84,7 @@ class Core:
         )
         self._discover: Discover | None = parent._discover if parent else None
         self._calling: dict[int, None] = {}  # threads that are inside an exchange
-        self._spare: Core | None = None
+        self._spare: BlockingDriver | None = None
         self._close_pending = False
         self._move_in(parent.engine if parent else None)
         origin.told_of_forks(self)
@@ -92,9 +92,9 @@ class Core:
 
     def _move_in(self, previous: Engine | None = None) -> None:
         """Create the per-process state. Without `previous`, any ring is accepted."""
-        origin.Lineage.notice()
-        forks = origin.Lineage.forks
-        self.figures = Figures()
+        origin.ForkCounter.notice()
+        forks = origin.ForkCounter.forks
+        self.figures = ClientMetrics()
         self._inside = False  # a critical section is running, or was interrupted
         self._lock: Any = threading.RLock()  # never re-entered, but it knows its owner
         self._sections = 0  # critical sections begun
@@ -109,11 +109,11 @@ class Core:
 
     def _arrive(self) -> None:
         """Reinitialize on the first call in a forked child."""
-        origin.Lineage.notice()
-        with origin.Lineage.arriving:
+        origin.ForkCounter.notice()
+        with origin.ForkCounter.arriving:
             if self.closed:
                 raise ClientClosed("the client is closed")
-            if self._forks != origin.Lineage.forks:
+            if self._forks != origin.ForkCounter.forks:
                 self._seeds = self._addresses()
                 self._move_in()
 
@@ -146,14 +146,14 @@ class Core:
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._ear, selectors.EVENT_READ, "")
         opened, closing = loosely(self._opened), loosely(self._closing)
-        self._wires = Wires(engine, opened, closing, self._key, self._key_file)
+        self._wires = Sockets(engine, opened, closing, self._key, self._key_file)
         self._wires.discover = self._discover
 
     def discover_with(self, discover: Discover) -> None:
         """Look up further seeds with `discover` whenever a node is unreachable."""
         self._discover = self._wires.discover = discover
 
-    def _usable(self) -> Core:
+    def _usable(self) -> BlockingDriver:
         """This core, or a spare one if the caller has interrupted a call on this one."""
         calling = self._calling
         # During interpreter shutdown, daemon threads are frozen wherever they were.
@@ -163,7 +163,7 @@ class Core:
         if self.closed or self._close_pending:
             raise ClientClosed("the client is closed")
         if self._spare is None:
-            self._spare = Core(self._options, self)
+            self._spare = BlockingDriver(self._options, self)
         return self._spare._usable()
 
     # --- flows --------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ class Core:
         except StopIteration as stop:
             return cast(R, stop.value)
         finally:
-            if under_way and self._forks == origin.Lineage.forks:
+            if under_way and self._forks == origin.ForkCounter.forks:
                 self._leave(waiter, under_way)  # left over after an error or Ctrl-C
 
     # --- one exchange -------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Core:
         finished, left = False, True
         try:
             calling[thread] = None
-            if self._forks != origin.Lineage.forks or os.getpid() != origin.Lineage.pid:
+            if self._forks != origin.ForkCounter.forks or os.getpid() != origin.ForkCounter.pid:
                 self._arrive()
             left = False
             self._acquire(waiter)
@@ -448,10 +448,10 @@ class Core:
 
     def close(self) -> None:
         """Fail calls in flight and close the sockets, unless they belong to a parent process."""
-        origin.Lineage.notice()
+        origin.ForkCounter.notice()
         if self._spare is not None:
             self._spare.close()
-        if self._forks != origin.Lineage.forks:
+        if self._forks != origin.ForkCounter.forks:
             self.closed = True
             return
         self._close_pending = True  # an interrupted call that holds the lock finishes the job
@@ -482,7 +482,7 @@ class Core:
         self._ear.close()
 
     def __del__(self) -> None:
-        if not getattr(self, "closed", True) and self._forks == origin.Lineage.forks:
+        if not getattr(self, "closed", True) and self._forks == origin.ForkCounter.forks:
             origin.warn_unclosed(self, self.created_at)
             self._shut()  # sends nothing; avoids a warning per socket
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dynamo.client.protocol.budget import UNEQUAL, Budget
-from dynamo.client.protocol.op import Op, Try
+from dynamo.client.protocol.op import Attempt, Op
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import level
 
@@ -55,7 +55,7 @@ class DirectReads:
             extra = m.DIRECT | m.BRIEF
         return True
 
-    def answered(self, now_ms: int, item: Try, answer: m.GetOk) -> None:
+    def answered(self, now_ms: int, item: Attempt, answer: m.GetOk) -> None:
         """Handle a replica's local result, or the result of a read that it coordinated."""
         op = item.op
         assert op is not None, "a direct read belongs to an operation"

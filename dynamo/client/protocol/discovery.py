@@ -36,7 +36,7 @@ OLDER_MS, OLDER_RESPONSES = 10_000, 5  # both are needed before an older version
 HURRY_MS = 100  # the minimum time between RING requests, however many nodes fail
 
 
-class Finder:
+class RingDiscovery:
     """Seeds, nodes, and the ring once there is one."""
 
     __slots__ = (

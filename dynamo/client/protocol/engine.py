@@ -40,8 +40,8 @@ from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.budget import HEDGE_LATENCIES, HEDGE_MS_MIN, HEDGES, RETRIES, Budget
 from dynamo.client.protocol.direct_reads import DirectReads
-from dynamo.client.protocol.discovery import REFRESH_MS, Finder
-from dynamo.client.protocol.metrics import ANSWER_BITS, Figures
+from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
+from dynamo.client.protocol.metrics import ANSWER_BITS, ClientMetrics
 from dynamo.client.protocol.op import ANSWERS, CLIENT, PAUSE, Op
 from dynamo.client.protocol.other_rings import OtherRings, RingId
 from dynamo.client.protocol.outbox import Outbox
@@ -71,7 +71,7 @@ class Engine:
         via: str = "",
         max_in_flight: int = 10_000,
         max_queued_bytes: int = 64 << 20,
-        figures: Figures | None = None,
+        figures: ClientMetrics | None = None,
         switch_ring: bool = True,
     ) -> None:
         self.id = f"c{rng.getrandbits(64):016x}"
@@ -81,7 +81,7 @@ class Engine:
         self.completed: list[Op] = []
         self.in_flight = 0
         self.queued_bytes = 0
-        self.figures = figures or Figures()
+        self.figures = figures or ClientMetrics()
         self.stats = self.figures.events
         self._took = self.figures.took
         self._rng = rng
@@ -89,7 +89,7 @@ class Engine:
         self._max_in_flight = max_in_flight
         self._max_queued_bytes = max_queued_bytes
         self._outbox = Outbox()
-        self._finder = Finder(seeds, via, self._outbox)
+        self._finder = RingDiscovery(seeds, via, self._outbox)
         self._nodes = self._finder.nodes
         self._others = OtherRings([seed.address for seed in self._finder.seeds], switch_ring)
         self._ops: dict[Op, None] = {}

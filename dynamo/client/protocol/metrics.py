@@ -36,7 +36,7 @@ TOOK_MAX, LEADING_BITS = 2_000, 6
 EVENTS = ("retries", "retries_spared", "hedges", "lost", "late", "malformed")
 
 
-class Figures:
+class ClientMetrics:
     """One client's counters, which outlive a rebuilt engine.
 
     Merges are counted without a lock: incrementing a slot makes no call, so the GIL is not

@@ -1,4 +1,4 @@
-"""The records of one logical request (`Op`) and its attempts (`Try`).
+"""The records of one logical request (`Op`) and its attempts (`Attempt`).
 
 A put may have been applied once an attempt has been sent, unless a response rules that out:
 
@@ -23,7 +23,7 @@ from dynamo.core.base.messages import Message
 if TYPE_CHECKING:
     from dynamo.client.errors import DynamoError
     from dynamo.client.protocol.binding import Binding
-    from dynamo.client.protocol.queues import Place
+    from dynamo.client.protocol.queues import QueueTicket
     from dynamo.client.protocol.routing import Node, Ring
 
 CLIENT = "client"  # what this client is called in traces
@@ -147,13 +147,13 @@ class Op:
         self.coordinator = ""
         self.failure: tuple[Node, m.Failed] | None = None  # the failure to report
         self.asked: list[Node] = []
-        self.open: list[Try] = []
+        self.open: list[Attempt] = []
         self.resting_at: Node | None = None
         # For a direct read: the replicas' responses, and the one that has the values.
         self.parts: list[m.GetOk] = []
         self.whole: m.GetOk | None = None
         self.notes: list[tuple[int, str, str]] | None = None  # if its caller asked for a trace
-        self.place: Place | None = None  # its call's place in the key's queue
+        self.place: QueueTicket | None = None  # its call's place in the key's queue
         self.binding: Binding | None = None  # restricts it to one ring
         self.waiter: Any = None  # the driver's
         self.slot: Any = None  # the flow's
@@ -225,7 +225,7 @@ class Relayable(Op):
     relayable = True
 
 
-class Try:
+class Attempt:
     """One attempt of an operation on one node. With `op` None, a RING request."""
 
     __slots__ = ("flags", "node", "op", "req", "sent", "sent_ms")

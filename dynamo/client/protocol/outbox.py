@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo.client.protocol.op import Op, Try
+from dynamo.client.protocol.op import Attempt, Op
 from dynamo.client.protocol.routing import Node, Ring
 from dynamo.core.base.messages import Message
 
@@ -23,10 +23,10 @@ class Outbox:
     def __bool__(self) -> bool:
         return bool(self._dirty)
 
-    def add(self, op: Op | None, node: Node, flags: int = 0) -> Try:
+    def add(self, op: Op | None, node: Node, flags: int = 0) -> Attempt:
         """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
         self._req += 1
-        item = Try(self._req, op, node, flags)
+        item = Attempt(self._req, op, node, flags)
         node.waiting[self._req] = item
         node.outbox.append(item)
         self._dirty[node] = None

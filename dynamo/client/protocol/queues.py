@@ -3,8 +3,8 @@
 Run concurrently, they would conflict, and only one would succeed per round. Instead, each is sent
 when the previous one has finished, with the context that it returned, and needs no extra round.
 
-A call keeps its `Place` in the queue through all its rounds. It waits for at most half its timeout,
-because the call ahead may be running a slow user function or may have been interrupted.
+A call keeps its `QueueTicket` in the queue through all its rounds. It waits for at most half its
+timeout, because the call ahead may be running a slow user function or may have been interrupted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dynamo.client.protocol.op import Op
 
 
-class Place:
+class QueueTicket:
     """One call in the queue of its key."""
 
     __slots__ = ("begun",)
@@ -32,7 +32,7 @@ class Queues:
     __slots__ = ("_turns", "_waiting")
 
     def __init__(self) -> None:
-        self._turns: dict[bytes, Place] = {}
+        self._turns: dict[bytes, QueueTicket] = {}
         self._waiting: dict[bytes, dict[Op, None]] = {}
 
     def admits(self, op: Op) -> bool:

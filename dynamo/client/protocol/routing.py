@@ -14,7 +14,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 
 if TYPE_CHECKING:
-    from dynamo.client.protocol.op import Op, Try
+    from dynamo.client.protocol.op import Attempt, Op
 
 NEVER_MS = 1 << 60
 PROBE_MS_MIN = 100
@@ -58,8 +58,8 @@ class Node:
     def __init__(self, address: str, name: str = "") -> None:
         self.address = address
         self.name = name
-        self.outbox: list[Try] = []
-        self.waiting: dict[int, Try] = {}  # by request number
+        self.outbox: list[Attempt] = []
+        self.waiting: dict[int, Attempt] = {}  # by request number
         self.resting: dict[Op, None] = {}  # operations that wait for this node to be reachable
         self.latency_ms = 1.0  # moving average
         self.round_trip_ms = 0  # the shortest response time so far, or 0

@@ -17,7 +17,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import arc_of
 
 if TYPE_CHECKING:
-    from dynamo.client.protocol.discovery import Finder
+    from dynamo.client.protocol.discovery import RingDiscovery
     from dynamo.client.protocol.engine import Engine
     from dynamo.client.protocol.routing import Node
 
@@ -90,7 +90,7 @@ class Waits:
     __slots__ = ("_engine", "_finder", "_grant_timer", "_ops", "_permits", "_via", "_wheel")
 
     def __init__(
-        self, engine: Engine, finder: Finder, wheel: Wheel, ops: dict[Op, None], via: str
+        self, engine: Engine, finder: RingDiscovery, wheel: Wheel, ops: dict[Op, None], via: str
     ) -> None:
         self._engine = engine
         self._finder = finder

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import Try
+from dynamo.client.protocol.op import Attempt
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import writes
@@ -96,10 +96,10 @@ def put_ids_shared_by_clients(plant: Plant) -> None:
 @mistake("D5: a retry that is a new request", "I4", "I3", near=DYING)
 def retried_under_another_id(plant: Plant) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
-    real_message, real_note = Try.message, Client._note_attempt
+    real_message, real_note = Attempt.message, Client._note_attempt
     at = 8  # the highest byte of the counter in an id: 0 for the first attempt
 
-    def message(self: Try, now_ms: int, ring: Any) -> Any:
+    def message(self: Attempt, now_ms: int, ring: Any) -> Any:
         op = self.op
         if op is None or not op.put_id or not op.sent:
             return real_message(self, now_ms, ring)
@@ -115,7 +115,7 @@ def retried_under_another_id(plant: Plant) -> None:
         uids[put_id] = uids[put_id[:at] + b"\0" + put_id[at + 1 :]]
         real_note(self, put)
 
-    plant.set(Try, "message", message)
+    plant.set(Attempt, "message", message)
     plant.set(Client, "_note_attempt", note)
 
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from dynamo.client.calls.writing import modify
-from dynamo.client.causality.context_cache import Common, Memory
+from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.errors import DynamoError
 from dynamo.client.merge import union
 from dynamo.client.options import Options
@@ -36,12 +36,12 @@ class SimulatedBucket:
     """
 
     def __init__(self, client: Client) -> None:
-        self._core = SimpleNamespace(callers=SimpleNamespace(common=Common(nullcontext())))
+        self._core = SimpleNamespace(callers=SimpleNamespace(common=SharedContexts(nullcontext())))
         habit = client.habit
         self._options = Options(sloppy=habit.sloppy, tries=habit.tries, via=habit.via)
         self._coder = self
         self._client = client
-        self._own = Memory()
+        self._own = ContextCache()
         self._is_change = False
         self.tries: list[str] = []  # writes of the function's results; others merge siblings
 
@@ -72,7 +72,7 @@ class SimulatedBucket:
     def _full(self, key: Any) -> bytes:
         return bytes(key)
 
-    def _memory(self) -> Memory:
+    def _memory(self) -> ContextCache:
         return self._own
 
     def _until(self, timeout: float | None) -> int:

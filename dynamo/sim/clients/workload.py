@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from dynamo.client.calls.overwrite import overwrite
 from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_TTL_MS, Op
-from dynamo.client.protocol.queues import Place
+from dynamo.client.protocol.queues import QueueTicket
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import arc_of
@@ -458,7 +458,7 @@ class Client(Caller):
         op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
         w, pw, flags, ttl_ms, payload = op.tail
         op.tail = (w, pw, flags if delete else flags | m.PLAIN, ttl_ms, payload)
-        op.place = Place()
+        op.place = QueueTicket()
         self._begun_over[write.uid] = op.context
         seen = write.past
         rounds = overwrite(op, lambda *_: b"" if delete else None)
