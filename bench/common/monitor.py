@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from itertools import chain
 
 from bench.common.machine import memory_mb
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.bench.results.summary import Json
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.cluster import planner
@@ -33,18 +33,23 @@ def pids_of(ring: Ring) -> list[int]:
 
 
 def status(ring: Ring, what: str = "status") -> dict[str, Json]:
-    return Admin().status(addresses_of(ring), what, ASK_S)
+    return AdminTransport().status(addresses_of(ring), what, ASK_S)
 
 
 def owners_of(ring: Ring) -> list[tuple[str, ...]]:
-    return latest_owners(list(Admin().ring(addresses_of(ring), 5.0).values()))
+    return latest_owners(list(AdminTransport().ring(addresses_of(ring), 5.0).values()))
 
 
 @contextmanager
 def monitoring(ring: Ring, start: float, ask_s: float = 0.4) -> Iterator[Json]:
     """Collect `samples`, and finally the increase of `counters`, which a restart understates."""
     found: Json = {"every_s": EVERY_S, "samples": []}
-    nodes, pids, admin, stop = addresses_of(ring), pids_of(ring), Admin(), threading.Event()
+    nodes, pids, admin, stop = (
+        addresses_of(ring),
+        pids_of(ring),
+        AdminTransport(),
+        threading.Event(),
+    )
 
     def sample() -> None:
         while not stop.wait(EVERY_S):

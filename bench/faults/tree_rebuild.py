@@ -11,7 +11,7 @@ import asyncio
 from bench.common.bulk import await_trees, is_rebuilding
 from bench.common.monitor import ASK_S, addresses_of
 from bench.faults.traffic import Traffic
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.core.admin.repair import RATE_MIN
 from dynamo.core.base.config import Config
 from dynamo.embedded.ring import Ring
@@ -39,6 +39,8 @@ async def measure(ring: Ring, traffic: Traffic) -> dict[str, int]:
 
 def _set_rate(ring: Ring, rate: int) -> None:
     for name, address in addresses_of(ring).items():
-        done = Admin().change(address, "repair", {"do": "rate", "bytes_per_s": rate}, ASK_S)
+        done = AdminTransport().change(
+            address, "repair", {"do": "rate", "bytes_per_s": rate}, ASK_S
+        )
         if done is None or not done[0]:
             raise TimeoutError(f"could not set the repair rate of {name}")

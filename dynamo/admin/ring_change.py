@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
 from dynamo.server.config import Address
@@ -29,7 +29,7 @@ class ChangeFailed(DynamoError, RuntimeError):
 class Changing:
     """One membership change, sent to the nodes at the given client addresses."""
 
-    def __init__(self, admin: Admin, nodes: Mapping[str, Address], timeout: float) -> None:
+    def __init__(self, admin: AdminTransport, nodes: Mapping[str, Address], timeout: float) -> None:
         self._admin = admin
         self._nodes = nodes
         self._timeout = timeout
@@ -123,7 +123,7 @@ def _is(names: list[str]) -> str:
     return "is" if len(names) == 1 else "are"
 
 
-def hashes(admin: Admin, nodes: Mapping[str, Address]) -> dict[str, str]:
+def hashes(admin: AdminTransport, nodes: Mapping[str, Address]) -> dict[str, str]:
     """Each responding node's hash of the ring state. The hashes are equal when the nodes agree."""
     answers = admin.status(nodes, reports.MEMBERS, ROUND_S)
     return {name: answer["hash"] for name, answer in answers.items() if "hash" in answer}

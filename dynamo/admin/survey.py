@@ -35,7 +35,7 @@ UNMOUNTED = (
 Answers = dict[str, reports.Status]
 
 
-class Twin(NamedTuple):
+class DuplicateProcess(NamedTuple):
     """A duplicate process using a member's name. `alone` counts keys with writes only it has."""
 
     name: str
@@ -159,14 +159,14 @@ class Survey(NamedTuple):
             for build, names in sorted(builds.items())
         }
 
-    def twins(self) -> list[Twin]:
+    def twins(self) -> list[DuplicateProcess]:
         """Return the duplicate processes that use a member's name."""
         said = [(answer["node"], address) for address, answer in self.others.items()]
         for answer in self.answers.values():
             told = (answer.get("duplicates") or {}).items()
             said += [(name, address) for name, addresses in told for address in addresses]
         return [
-            Twin(
+            DuplicateProcess(
                 name,
                 str(self.ring.nodes.get(name, "?")),
                 address,

@@ -3,8 +3,8 @@
 Requests from `local` and the operator commands are rare and small, so each call opens and closes
 its own sockets. A late response can therefore never be mistaken for the response to the next call.
 
-An `Admin` can be pinned to one ring, so that a command that waits or asks for confirmation does not
-continue on a ring that has been recreated at the same addresses.
+An `AdminTransport` can be pinned to one ring, so that a command that waits or asks for confirmation
+does not continue on a ring that has been recreated at the same addresses.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Denied(Exception):
 
 @dataclass
 class Pin:
-    """Restricts an `Admin` to the first ring that `Admin.ring` returns.
+    """Restricts an `AdminTransport` to the first ring that `AdminTransport.ring` returns.
 
     If only nodes of other rings respond to a later request, it raises `error(their addresses)`.
     """
@@ -70,7 +70,7 @@ class _Response(NamedTuple):
     tag: bytes
 
 
-class Admin:
+class AdminTransport:
     """Sends requests to nodes by address. It is thread-safe and does not need to be closed."""
 
     def __init__(self, key: ClientKey | None = None) -> None:

@@ -25,7 +25,7 @@ from dynamo.datafiles import ReadOptions, open_records
 from dynamo.server.backup import BackupError, read_note
 
 if TYPE_CHECKING:
-    from dynamo.storage.offline import Remains
+    from dynamo.storage.offline import SalvageReader
 
 BUCKETS_NAMED = 1_000
 
@@ -102,7 +102,7 @@ class Source:
             if counts.rotten or any(store.gaps or store.is_partial for store in remains.values()):
                 self.gaps.append("part of the backup is unreadable")
 
-    def _check_replicas(self, remains: Mapping[str, Remains], present: set[str]) -> None:
+    def _check_replicas(self, remains: Mapping[str, SalvageReader], present: set[str]) -> None:
         """Note partitions whose absent replicas could have formed a write quorum on their own."""
         owners: dict[bytes, Ownership] = {}
         for store in remains.values():

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 import dynamo
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.client.api.blocking import Client
 from dynamo.client.calls.converged import unpack_owners
 from dynamo.client.calls.results import Written
@@ -71,7 +71,7 @@ class Stage:
             opened.enter_context(self.ring)
             status = self.ring.status()
             self.addresses = {node["name"]: _address(node["address"]) for node in status["nodes"]}
-            self._admin = Admin()
+            self._admin = AdminTransport()
             self.owners = self._owners()
             self.kv: Client = opened.enter_context(self.ring.client(timeout=CALL_S))
             self.traffic = opened.enter_context(Traffic(self.ring, self.records.cities))

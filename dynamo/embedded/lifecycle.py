@@ -24,7 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.origin import after_atexit
 from dynamo.embedded import copies, layout
@@ -78,7 +78,7 @@ class Life:
         self._cut = False
         self._path: Path | None = None  # set while the ring is open or opening
         self._share: Share | None = None
-        self._admin: Admin | None = None
+        self._admin: AdminTransport | None = None
         self._leaver: weakref.finalize[..., Any] | None = None
         self._supervisor: Supervisor | None = None
         self._opening = threading.RLock()
@@ -166,7 +166,7 @@ class Life:
         inherited = self._share
         self._path = self._given_path or Path(tempfile.mkdtemp(prefix="dynamo-"))
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._admin = Admin()
+        self._admin = AdminTransport()
         self._share = share = Share(self._path)
         self._supervisor = Supervisor(self._path, self._restart) if self._given_path else None
         _leavers[share] = partial(
@@ -432,7 +432,7 @@ class Life:
         return [other for other in self._processes if side(other, -1) != side(name, -1)]
 
     @property
-    def _asking(self) -> Admin:
+    def _asking(self) -> AdminTransport:
         self._use()
         if self._admin is None:
             raise RuntimeError(NOT_OPEN)

@@ -25,7 +25,7 @@ import stat
 from collections import Counter
 from contextlib import suppress
 
-from dynamo.server.logs import Quiet
+from dynamo.server.logs import RateLimitedLog
 from dynamo.server.metrics import descriptor_limit, open_descriptors
 
 log = logging.getLogger("dynamo.server")
@@ -56,7 +56,7 @@ class _Filter(ctypes.Structure):
 _NOTHING = _Step(6, 0, 0, 0)  # BPF_RET | BPF_K: drop every packet
 
 
-class Door:
+class ListeningPort:
     """One listening port."""
 
     __slots__ = ("_listener", "share", "shut", "what")
@@ -111,15 +111,15 @@ class ConnectionLimit:
     __slots__ = ("_doors", "_quiet", "_stats", "due_ms")
 
     def __init__(self, stats: Counter[str]) -> None:
-        self._doors: list[Door] = []
+        self._doors: list[ListeningPort] = []
         self._stats = stats
-        self._quiet = Quiet(log.warning)
+        self._quiet = RateLimitedLog(log.warning)
         self.due_ms = 0
 
     def add(self, what: str, port: int, share: float) -> None:
         """Manage a port on which this process is already listening."""
         if (listener := listener_of(port)) is not None:
-            self._doors.append(Door(what, listener, share))
+            self._doors.append(ListeningPort(what, listener, share))
 
     def look(self, now_ms: int) -> None:
         """Count the descriptors in use, and block or unblock each port."""

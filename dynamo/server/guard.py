@@ -32,7 +32,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.net.key_files import KeyPair
 from dynamo.server.handshake_monitor import PEER_RETRY_MS, Refusals
 from dynamo.server.keyring import CLIENT, PEER, port_pair
-from dynamo.server.logs import AUDIT, Quiet
+from dynamo.server.logs import AUDIT, RateLimitedLog
 
 audit = logging.getLogger(AUDIT)
 
@@ -67,7 +67,7 @@ class Guard:
         self._access = Access(cluster)
         self.refusals = Refusals(cluster)  # rejections of this node's key by peers
         self._stats = stats
-        self._quiet = Quiet(audit.warning)
+        self._quiet = RateLimitedLog(audit.warning)
         self.zap = context.socket(zmq.REP)
         self.zap.linger = 0
         self.zap.bind(ZAP)

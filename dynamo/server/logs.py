@@ -35,7 +35,8 @@ def setup(node: str, form: str, level: str, stream: TextIO | None = None) -> Non
 def keep_audit(path: Path, node: str) -> None:
     """Also write ring changes and denied access to an audit log.
 
-    Five files of 10 MB are kept. Repeated events are counted rather than written (`Quiet`).
+    Five files of 10 MB are kept. Repeated events are counted rather than written
+    (`RateLimitedLog`).
     """
     for previous in logging.getLogger(AUDIT).handlers[:]:
         if isinstance(previous, RotatingFileHandler):
@@ -92,7 +93,7 @@ def _plain(value: object) -> str:
     return text if text.isprintable() and " " not in text and text else json.dumps(text)
 
 
-class Quiet:
+class RateLimitedLog:
     """Rate-limits log lines: logs the first of a kind, then one per `every_ms` with a count.
 
     Otherwise, an incompatible client sending a thousand bad frames per second would fill the disk.

@@ -56,7 +56,7 @@ from dynamo.server.hot_keys import HotKeys
 from dynamo.server.keyring import CLIENT, PEER
 from dynamo.server.locked_out import LockedOut
 from dynamo.server.log_events import SENTENCES, LogEvents
-from dynamo.server.logs import Quiet
+from dynamo.server.logs import RateLimitedLog
 from dynamo.server.peers import Peers
 from dynamo.server.polling import IN as IN
 from dynamo.server.polling import Poller
@@ -146,8 +146,8 @@ class Server:
         self._timing = timing or Timing(settings.config.timeout_ms_max)
         self.hot_keys = HotKeys(random.Random(), monotonic_ms())
         self._stats = node.stats
-        self._quiet = Quiet(log.warning)
-        self._hourly = Quiet(log.warning, 3_600_000) if settings.door == "open" else None
+        self._quiet = RateLimitedLog(log.warning)
+        self._hourly = RateLimitedLog(log.warning, 3_600_000) if settings.door == "open" else None
         self._ages = Ages()
         self._client_ages = Ages()
         self._running = True

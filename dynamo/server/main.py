@@ -57,7 +57,7 @@ from dynamo.server.exit_codes import (
 )
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError, monotonic_ms
-from dynamo.server.metrics import Figures
+from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
 from dynamo.server.scrapes import Scrapes
 from dynamo.server.timing import Timing
@@ -162,7 +162,7 @@ def _run(
     lifecycle = Lifecycle(settings, node, discovery, address)
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, x) for x in stops}
     timing = Timing(settings.config.timeout_ms_max)
-    figures = Figures(settings, node, timing)
+    figures = NodeMetrics(settings, node, timing)
     node.inspection.answers["metrics"] = figures.report
     if scrapes is not None:
         watch[scrapes.descriptor] = lambda: scrapes.answer(figures.report())

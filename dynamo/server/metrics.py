@@ -96,7 +96,7 @@ def build() -> str:
     return f"{found:08x}-compiled" if sources.compiled() else f"{found:08x}"
 
 
-class Figures:
+class NodeMetrics:
     """Collects the metrics of one node."""
 
     def __init__(self, settings: Settings, node: Node, timing: Timing) -> None:

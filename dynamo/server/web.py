@@ -99,7 +99,7 @@ class Reports:
         return self._report
 
 
-class Door:
+class HttpListener:
     """Accepts connections and serves one request on each."""
 
     def __init__(self, reports: Reports, name: str) -> None:
@@ -172,7 +172,7 @@ async def run(name: str, listener: socket.socket, node: socket.socket) -> None:
     node.setblocking(False)
     reports = Reports(name, node)
     asyncio.get_running_loop().add_reader(node, reports.receive)
-    door = Door(reports, name)
+    door = HttpListener(reports, name)
     server = await asyncio.start_server(door.serve, sock=listener, limit=REQUEST_BYTES)
     await server.serve_forever()
 

@@ -128,7 +128,7 @@ def is_store(path: Path) -> bool:
     return False
 
 
-class Remains:
+class SalvageReader:
     """Reads the recoverable rows of a possibly corrupt store without modifying it.
 
     Recovery runs in `draft`, a directory owned by the caller, on links to the tables and on copies

@@ -43,7 +43,7 @@ TURNS_MAX = 6
 _OPS = ("", "get", "put", "delete", "range")
 
 
-class Told(Operations[T]):
+class FaultInjection(Operations[T]):
     """The fault injection methods of a fake. `key=None` matches any key in any bucket."""
 
     __slots__ = ()
@@ -171,7 +171,7 @@ class Told(Operations[T]):
         self._driver.notify()
 
 
-class FakeBucket(Told[T], VirtualBucket[T]):
+class FakeBucket(FaultInjection[T], VirtualBucket[T]):
     """One bucket of a `FakeClient`."""
 
     __slots__ = ()
@@ -262,7 +262,7 @@ class _AsyncDriver(FakeDriver):
         return asyncio.get_running_loop().call_later(seconds, self._finish, op)
 
 
-class FakeAsyncBucket(Told[T], VirtualAsyncBucket[T]):
+class FakeAsyncBucket(FaultInjection[T], VirtualAsyncBucket[T]):
     """One bucket of a `FakeAsyncClient`."""
 
     __slots__ = ()

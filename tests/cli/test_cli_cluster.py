@@ -36,7 +36,7 @@ def ring(monkeypatch: pytest.MonkeyPatch) -> FakeRing:
 
 
 def use(ring: FakeRing, monkeypatch: pytest.MonkeyPatch) -> FakeRing:
-    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: ring)
+    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setattr(tasks, "POLL_S", 0.001)
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))

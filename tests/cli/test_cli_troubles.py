@@ -22,7 +22,7 @@ Out = pytest.CaptureFixture[str]
 @pytest.fixture
 def ring(monkeypatch: pytest.MonkeyPatch) -> Troubled:
     ring = Troubled()
-    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: ring)
+    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
@@ -176,7 +176,7 @@ def test_node_names_sort_naturally(
     monkeypatch: pytest.MonkeyPatch, ring: Troubled, capsys: Out
 ) -> None:
     many = FakeRing({f"n{number}": "" for number in range(1, 12)})
-    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: many)
+    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: many)
     names = [node["name"] for node in told(capsys, "status")["nodes"]]
     assert names == [f"n{number}" for number in range(1, 12)]
 

@@ -20,7 +20,7 @@ from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import links, nodes
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Ring
 from dynamo.cli.main import main
@@ -346,7 +346,7 @@ Show = Callable[..., tuple[Measured, Callable[..., str]]]
 def show(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Show:
     def made(*names: str) -> tuple[Measured, Callable[..., str]]:
         ring = Measured([*names])
-        monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: ring)
+        monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
         monkeypatch.delenv("DYNAMO_URL", raising=False)
         monkeypatch.setenv("COLUMNS", "80")
         monkeypatch.setattr(sys, "stdin", io.StringIO(""))
@@ -576,11 +576,11 @@ def test_gray_failures_are_reported_and_clear_after_recovery(
         await_told("n2 is slow", stumble)
         await_told("", lambda: time.sleep(0.2))
         places = {name: ring._process(name).client for name in ring.nodes}
-        Admin().faults({"n1": ["n3"], "n3": ["n1"]}, places, 5)
+        AdminTransport().faults({"n1": ["n3"], "n3": ["n1"]}, places, 5)
         await_told(
             "n1 and n3 cannot reach each other, although other nodes", lambda: time.sleep(0.2)
         )
-        Admin().faults({}, places, 5)
+        AdminTransport().faults({}, places, 5)
         await_told("", lambda: time.sleep(0.2))
         sick.pause()
         await_told("its port is open, but the process", lambda: time.sleep(0.2))

@@ -302,7 +302,7 @@ def test_salvage_and_a_running_node_lock_each_other_out(
         "open_store(Path(sys.argv[1]), 'fsync', 'ring', 'n1')"
     )
     data = copy / "n1/data"
-    with offline.Remains(data, tmp_path / "draft"):
+    with offline.SalvageReader(data, tmp_path / "draft"):
         done = subprocess.run([sys.executable, "-c", opens, data], capture_output=True, check=False)
     assert b"StoreLocked" in done.stderr
 

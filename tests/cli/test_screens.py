@@ -51,7 +51,7 @@ class Large(FakeRing):
 @pytest.fixture(autouse=True)
 def ring(monkeypatch: pytest.MonkeyPatch) -> Large:
     ring = Large()
-    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: ring)
+    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:7001")
     monkeypatch.setenv("COLUMNS", "80")
     return ring

@@ -23,7 +23,7 @@ import pytest
 import zmq
 
 import dynamo
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.cli.main import main
 from dynamo.client.drivers import sockets
 from dynamo.client.protocol.engine import Engine
@@ -384,9 +384,9 @@ def test_admin_requests_skip_slow_and_unknown_names(resolver: Resolver) -> None:
     resolver.known["n2.test"] = ["127.0.0.1"]
     with FakeRing() as ring:
         nodes = {"slow": Address("slow.test", 7001), "n2": Address("n2.test", port_of(ring))}
-        assert list(Admin().ring(nodes, 5.0)) == ["n2"]
+        assert list(AdminTransport().ring(nodes, 5.0)) == ["n2"]
         began_s = time.monotonic()
-        assert Admin().ring({"typo": Address("n4.test", 7001)}, 5.0) == {}
+        assert AdminTransport().ring({"typo": Address("n4.test", 7001)}, 5.0) == {}
         assert time.monotonic() - began_s < 4.0, "nobody waits for a host that does not exist"
 
 

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
 from dynamo.server.config import Address
@@ -51,7 +51,7 @@ def ends_ms(ring: Any, key: str) -> int:
     nodes = {
         name: Address("127.0.0.1", int(ring.url_of(name).rpartition(":")[2])) for name in ring.nodes
     }
-    answers = Admin().status(nodes, f"key {full_key(b'default', key.encode()).hex()}", 5)
+    answers = AdminTransport().status(nodes, f"key {full_key(b'default', key.encode()).hex()}", 5)
     row = next(answer["row"] for answer in answers.values() if answer["row"])
     return min(value["expires_ms"] for entry in row["entries"] for value in entry["values"])
 

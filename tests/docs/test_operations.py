@@ -19,7 +19,7 @@ from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
 from dynamo.server.exposition import text
-from dynamo.server.metrics import NAMED_MAX, Figures
+from dynamo.server.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.timing import OUTCOMES, Timing
 from dynamo.storage import MemoryStore
 from tests.support.pages import DOCS, ROOT, blocks
@@ -34,7 +34,7 @@ METRIC = re.compile(r"\b(?:dynamo|process)_[a-z_]+\b")
 
 
 @pytest.fixture
-def figures(tmp_path: Path) -> Figures:
+def figures(tmp_path: Path) -> NodeMetrics:
     """The metrics of a node that has not been started."""
     settings = write_settings(tmp_path, free_ports(4), False, "")
     made = Node(
@@ -42,27 +42,27 @@ def figures(tmp_path: Path) -> Figures:
         random.Random(1),
     )  # fmt: skip
     settings.data_dir.mkdir()
-    return Figures(settings, made, Timing(10_000))
+    return NodeMetrics(settings, made, Timing(10_000))
 
 
-def exported(figures: Figures) -> dict[str, str]:
+def exported(figures: NodeMetrics) -> dict[str, str]:
     """Name -> type, as Prometheus sees them."""
     lines = text(figures.report()["metrics"]).splitlines()
     return dict(line.split(" ")[2:4] for line in lines if line.startswith("# TYPE "))
 
 
-def test_the_page_has_every_metric_that_a_node_exports_and_no_other(figures: Figures) -> None:
+def test_the_page_has_every_metric_that_a_node_exports_and_no_other(figures: NodeMetrics) -> None:
     listed = re.findall(r"^\| `([a-z_]+)` \|", PAGE, re.MULTILINE)
     assert len(listed) == len(set(listed))
     assert sorted(listed) == sorted(exported(figures))
 
 
-def test_names_follow_the_conventions(figures: Figures) -> None:
+def test_names_follow_the_conventions(figures: NodeMetrics) -> None:
     for name, kind in exported(figures).items():
         assert name.endswith("_total") == (kind == "counter"), name
 
 
-def test_alerts_use_only_existing_metrics_and_outcomes(figures: Figures) -> None:
+def test_alerts_use_only_existing_metrics_and_outcomes(figures: NodeMetrics) -> None:
     (rules,) = (
         yaml.safe_load(block.text)["groups"][0]["rules"]
         for block in blocks(PAGE)
@@ -80,7 +80,7 @@ def test_alerts_use_only_existing_metrics_and_outcomes(figures: Figures) -> None
             assert set(outcomes.split("|")) <= set(OUTCOMES)
 
 
-def test_label_cardinality_is_bounded_and_the_rest_is_summed(figures: Figures) -> None:
+def test_label_cardinality_is_bounded_and_the_rest_is_summed(figures: NodeMetrics) -> None:
     node = figures._node
     counts = {f"n{number}": number for number in range(1, 101)}
     status = node.inspection.status() | {"hints": counts, "hint_bytes": counts}
@@ -93,7 +93,7 @@ def test_label_cardinality_is_bounded_and_the_rest_is_summed(figures: Figures) -
 
 
 def test_metrics_are_cached_for_one_second(
-    figures: Figures, monkeypatch: pytest.MonkeyPatch
+    figures: NodeMetrics, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [1_000.0]
     monkeypatch.setattr("dynamo.server.metrics.time.monotonic", lambda: now[0])
@@ -104,7 +104,7 @@ def test_metrics_are_cached_for_one_second(
     assert figures.report() is not first
 
 
-def test_node_that_is_not_ready_reports_why(figures: Figures) -> None:
+def test_node_that_is_not_ready_reports_why(figures: NodeMetrics) -> None:
     report = figures.report()  # it has not heard from any peer yet
     assert report["ready"] is False
     assert report["why"] == "n1 has not heard from another node of its ring yet"

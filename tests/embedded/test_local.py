@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.admin.transport import Admin
+from dynamo.admin.transport import AdminTransport
 from dynamo.client.calls.converged import Verdict, unpack_owners
 from dynamo.core.base import messages as m
 from dynamo.embedded.processes import NodeFailed, free_ports
@@ -464,5 +464,5 @@ def test_fault_injection_is_retried_after_a_timeout_or_rejection() -> None:
     answers = [None, failed(1, m.OVERLOADED), m.StatusIs(1, b"{}")]
     with FakeRing(1, answer=lambda name, message: answers.pop(0)) as fake:
         node = fake.members[0]
-        assert Admin().faults({}, {"n1": Address(*node[1:])}, 10.0) == ["n1"]
+        assert AdminTransport().faults({}, {"n1": Address(*node[1:])}, 10.0) == ["n1"]
     assert not answers

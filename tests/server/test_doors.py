@@ -12,7 +12,12 @@ import pytest
 
 import dynamo
 from dynamo.server import connection_limit
-from dynamo.server.connection_limit import CLIENTS_SHARE, ConnectionLimit, Door, listener_of
+from dynamo.server.connection_limit import (
+    CLIENTS_SHARE,
+    ConnectionLimit,
+    ListeningPort,
+    listener_of,
+)
 
 pytestmark = [
     pytest.mark.net,
@@ -31,7 +36,7 @@ def test_shut_port_keeps_connections_and_accepts_none_until_reopened() -> None:
         port = server.getsockname()[1]
         listener = listener_of(port)
         assert listener is not None
-        door = Door("client", listener, 0.5)
+        door = ListeningPort("client", listener, 0.5)
         with socket.create_connection(("127.0.0.1", port)) as early:
             inside, _ = server.accept()
             door.set(True)

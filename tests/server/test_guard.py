@@ -20,7 +20,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import dynamo
-from dynamo.admin.transport import Admin, Denied
+from dynamo.admin.transport import AdminTransport, Denied
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
@@ -350,7 +350,7 @@ def test_denied_admin_request_names_the_missing_role(rig: Rig) -> None:
 
     def ask() -> None:
         try:
-            Admin(key).status({"n1": rig.settings.client}, "status", PATIENCE_S)
+            AdminTransport(key).status({"n1": rig.settings.client}, "status", PATIENCE_S)
         except Denied as denied:
             done.append(str(denied))
 

@@ -39,7 +39,7 @@ from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.embedded.pidfile import until
 from dynamo.storage import StoreError, database, rocks, runs
 from dynamo.storage.directory import open_database
-from dynamo.storage.offline import Remains
+from dynamo.storage.offline import SalvageReader
 from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
 from tests.support import damaged_store
@@ -664,7 +664,7 @@ def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> Non
         assert {key: value["n"] for key, value in held.items()} == known
     copies: dict[bytes, list[bytes]] = {}
     for name in pids:
-        with Remains(path / name / "data", tmp_path / name) as store:
+        with SalvageReader(path / name / "data", tmp_path / name) as store:
             for skey, record in store.rows(OBJECTS):
                 copies.setdefault(skey, []).append(record)
             assert store.gaps == []

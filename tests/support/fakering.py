@@ -1,8 +1,8 @@
 """A fake ring that responds to the CLI's admin requests without running any nodes.
 
-`FakeRing` replaces `dynamo.admin.transport.Admin`. Plans come from the real planner, and each
-request for tasks advances the moves by `step` partitions. test_cli_net tests the responses of real
-nodes.
+`FakeRing` replaces `dynamo.admin.transport.AdminTransport`. Plans come from the real planner, and
+each request for tasks advances the moves by `step` partitions. test_cli_net tests the responses of
+real nodes.
 """
 
 from __future__ import annotations

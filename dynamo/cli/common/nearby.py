@@ -21,7 +21,7 @@ from dynamo.client.options import DEFAULT_PORT
 from dynamo.core.base import messages as m
 
 if TYPE_CHECKING:
-    from dynamo.admin.transport import Admin
+    from dynamo.admin.transport import AdminTransport
     from dynamo.server.config import Address
 
 HOST = "127.0.0.1"
@@ -79,7 +79,7 @@ def is_free(port: int, host: str = HOST) -> bool:
     return True
 
 
-def find(admin: Admin, key: str, command: str) -> tuple[Near, str] | None:
+def find(admin: AdminTransport, key: str, command: str) -> tuple[Near, str] | None:
     """Return the ring for `command` and how it was found, or None if no ring responds.
 
     `key` is the caller's access key file. Raises ConnectionFailed if the choice is uncertain.
@@ -123,7 +123,7 @@ def _files() -> dict[str, tuple[Address, str, Path]]:
     return found
 
 
-def _answering(admin: Admin, key: str, places: Mapping[str, Address]) -> dict[str, Near]:
+def _answering(admin: AdminTransport, key: str, places: Mapping[str, Address]) -> dict[str, Near]:
     """The rings that answer at these addresses, by what tells them apart whatever their names."""
     asked = {at: place for at, place in places.items() if not is_free(place.port, place.host)}
     question = m.Ring(1, int(ANSWER_S * 1000), 0)

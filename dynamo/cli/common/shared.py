@@ -27,7 +27,7 @@ from dynamo.cli.common import key_types, show
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
-    from dynamo.admin.transport import Admin, Pin
+    from dynamo.admin.transport import AdminTransport, Pin
     from dynamo.cli.common.progress import Progress
     from dynamo.client.api.blocking import Bucket, Client
     from dynamo.client.errors import ConnectionFailed
@@ -67,7 +67,7 @@ class Shell:
         self.group: str | bytes | None = None  # from --group
         self._open = ExitStack()
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
-        self._admin: Admin | None = None
+        self._admin: AdminTransport | None = None
         self._pin: Pin | None = None
         self._ring_id: RingId | None = None  # the first ring that responded
 
@@ -152,13 +152,13 @@ class Shell:
         return client
 
     @property
-    def admin(self) -> Admin:
+    def admin(self) -> AdminTransport:
         """The client for administrative requests to individual nodes."""
         if self._admin is None:
-            from dynamo.admin.transport import Admin, Pin
+            from dynamo.admin.transport import AdminTransport, Pin
             from dynamo.client.drivers.sockets import read_key
 
-            self._admin = Admin(read_key(self.options().key))
+            self._admin = AdminTransport(read_key(self.options().key))
             self._admin.pin = self._pin = Pin(_wrong_ring)
         return self._admin
 

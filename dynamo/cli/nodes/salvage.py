@@ -39,7 +39,7 @@ from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECK_BYTES, decode_hint, digest, intact, seed
 
 if TYPE_CHECKING:
-    from dynamo.storage.offline import Missing, Remains
+    from dynamo.storage.offline import Missing, SalvageReader
 
 NAMED_MAX = 5  # ranges and keys that are named, of each kind
 CORRECTED_BYTES_MAX = 16_384  # above that, looking for a flipped bit takes a second and more
@@ -136,10 +136,10 @@ def stores_in(directory: Path) -> dict[str, Path]:
 @contextmanager
 def reading(
     stores: Mapping[str, Path], near: Path | None, older: bool
-) -> Iterator[dict[str, Remains]]:
+) -> Iterator[dict[str, SalvageReader]]:
     """Open the stores, keeping temporary files under `near`."""
     from dynamo.storage import StoreLocked
-    from dynamo.storage.offline import Remains
+    from dynamo.storage.offline import SalvageReader
 
     # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
@@ -147,7 +147,7 @@ def reading(
     try:
         with ExitStack() as stack:
             yield {
-                name: stack.enter_context(Remains(path, draft / name, older))
+                name: stack.enter_context(SalvageReader(path, draft / name, older))
                 for name, path in stores.items()
             }
     except StoreLocked as error:
@@ -170,7 +170,7 @@ class _Origin(NamedTuple):
 
 
 def lines_of(
-    remains: Mapping[str, Remains], counts: Counts, aside: bool, told: Any
+    remains: Mapping[str, SalvageReader], counts: Counts, aside: bool, told: Any
 ) -> Iterator[bytes]:
     """Yield a line for every key with a value, reporting rows read to `told`."""
     for full, values, context in keys_of(remains, counts, aside, told):
@@ -183,7 +183,7 @@ def lines_of(
 
 
 def keys_of(
-    remains: Mapping[str, Remains],
+    remains: Mapping[str, SalvageReader],
     counts: Counts,
     aside: bool,
     told: Callable[[int], None],
@@ -209,7 +209,7 @@ def keys_of(
 
 
 def _shown(
-    remains: Mapping[str, Remains], origin: _Origin, full: bytes, clock: dvv.Clock, at_ms: int
+    remains: Mapping[str, SalvageReader], origin: _Origin, full: bytes, clock: dvv.Clock, at_ms: int
 ) -> list[dvv.Value]:
     """The values that a reader of the ring would see."""
     ids = dvv.ids_of(clock)
@@ -221,7 +221,9 @@ def _shown(
     return (newest.shown if is_newest else dvv.live)(clock, at_ms, dead)
 
 
-def _rows(store: Remains, space: int, counts: Counts, aside: bool, told: Any) -> Iterator[Found]:
+def _rows(
+    store: SalvageReader, space: int, counts: Counts, aside: bool, told: Any
+) -> Iterator[Found]:
     """Yield the decoded rows of a storage space in order."""
     for skey, record in store.rows(space):
         told(1)
@@ -263,7 +265,7 @@ def _corrected(skey: bytes, record: bytes) -> bytes | None:
     return None
 
 
-def _origin(remains: Mapping[str, Remains]) -> _Origin:
+def _origin(remains: Mapping[str, SalvageReader]) -> _Origin:
     known: dict[str, Properties] = {}
     secret = b""
     for store in remains.values():
@@ -277,7 +279,7 @@ def _origin(remains: Mapping[str, Remains]) -> _Origin:
     return _Origin(secret, known)
 
 
-def _secret_of(store: Remains) -> bytes:
+def _secret_of(store: SalvageReader) -> bytes:
     """The secret that seals contexts of a store's ring, if it still lies beside the data."""
     from dynamo.net.key_files import SecretFileError
     from dynamo.server.keyring import read_ring_secret
@@ -329,7 +331,7 @@ class _Missing(NamedTuple):
     any: bool
 
     @classmethod
-    def of(cls, remains: Mapping[str, Remains]) -> _Missing:
+    def of(cls, remains: Mapping[str, SalvageReader]) -> _Missing:
         stores = remains.values()
         return cls(
             sum(store.count_lost() for store in stores),
@@ -340,7 +342,9 @@ class _Missing(NamedTuple):
         )
 
 
-def _tell(shell: Shell, remains: Mapping[str, Remains], counts: Counts, into: Path | None) -> int:
+def _tell(
+    shell: Shell, remains: Mapping[str, SalvageReader], counts: Counts, into: Path | None
+) -> int:
     """Report the recovered and missing data, and return the exit code."""
     missing = _Missing.of(remains)
     if shell.json:

@@ -71,7 +71,7 @@ class Named(Parted):
 
 
 def sat_at(monkeypatch: pytest.MonkeyPatch, desk: Any) -> None:
-    monkeypatch.setattr("dynamo.admin.transport.Admin", lambda key=None: desk)
+    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: desk)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
 
