@@ -18,7 +18,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import seal_record
 from dynamo.sim.campaigns.sometimes import GROUPS, SOMETIMES, missed
 from dynamo.sim.checkers import disks, lasting
-from dynamo.sim.checkers.checker import Changes, Judge
+from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.lasting import Lasting
 from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
@@ -565,7 +565,7 @@ def test_last_write_wins_is_not_checked_while_a_node_lacks_the_bucket_properties
 def test_tell_committed_reports_a_batch_to_the_judges() -> None:
     seen = []
 
-    class Recorder(Judge):
+    class Recorder(Checker):
         spaces = (OBJECTS,)
 
         def committed(self, host: Host, first: Changes) -> None:

@@ -32,7 +32,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.sim import bugs
-from dynamo.sim.bugs.entry import Plant
+from dynamo.sim.bugs.entry import Patcher
 from dynamo.sim.campaigns.farm import Farm
 from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.sometimes import SOMETIMES, missed
@@ -447,4 +447,4 @@ def test_every_injected_bug_matches_the_signatures_it_replaces() -> None:
         with entry.planted():
             pass
     with pytest.raises(TypeError, match=r"merge takes \['mine', 'theirs'\]"):
-        Plant().set(dvv, "merge", lambda one, other: one)
+        Patcher().set(dvv, "merge", lambda one, other: one)

@@ -163,7 +163,7 @@ def test_attribute_replaced_twice_is_restored_to_the_original() -> None:
             return "real"
 
     first = vars(Real)["done"]
-    plant = bugs.Plant()
+    plant = bugs.Patcher()
     plant.set(Real, "done", lambda self: "once")
     plant.set(Real, "done", lambda self: "twice")
     plant.clear()
@@ -180,7 +180,7 @@ def test_patching_an_inherited_attribute_leaves_nothing_on_the_subclass() -> Non
     class Heir(Parent):
         """Inherits the attribute."""
 
-    plant = bugs.Plant()
+    plant = bugs.Patcher()
     plant.set(Heir, "kept", 2)
     assert (Parent.kept, Heir.kept) == (1, 2)
     plant.clear()
@@ -189,7 +189,7 @@ def test_patching_an_inherited_attribute_leaves_nothing_on_the_subclass() -> Non
 
 def test_patching_a_missing_attribute_raises() -> None:
     with pytest.raises(AttributeError, match="Fanout has no old_name"):
-        bugs.Plant().set(Fanout, "old_name", None)
+        bugs.Patcher().set(Fanout, "old_name", None)
 
 
 # --- Hunting --------------------------------------------------------------------------------------

@@ -144,7 +144,7 @@ REQUESTS: tuple[tuple[Message, str, str], ...] = (  # request, admin key, node k
 )
 
 
-class People(Asker):
+class AdminChecks(Asker):
     """Sends these requests to one node and checks each response against the expected outcome."""
 
     def __init__(self, world: World, node: str) -> None:
@@ -233,7 +233,7 @@ def meddle(world: World, wait_ms: int) -> None:
     inside = [name for name in world.running if world.census.status(name) == IN]
     if not inside:
         return
-    people = People(world, inside[world.seed % len(inside)])
+    people = AdminChecks(world, inside[world.seed % len(inside)])
     people.ask()
     until_ms = world.now_ms + TIMEOUT_MS
     while people.busy and world.now_ms < until_ms:

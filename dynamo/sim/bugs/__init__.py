@@ -34,7 +34,7 @@ from dynamo.sim.bugs import (
     slow_links,
     watches,
 )
-from dynamo.sim.bugs.entry import Entry, Plant
+from dynamo.sim.bugs.entry import Entry, Patcher
 from dynamo.sim.runs.simulation import Draw, Report, run
 
 __all__ = ["ENTRIES", "Catch", "Entry", "Plant", "hunt", "provoke"]

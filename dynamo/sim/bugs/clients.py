@@ -14,13 +14,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator import writes
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import context, dvv
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import DYING, LOSSY, RACES, near
 from dynamo.sim.clients import acts
 from dynamo.sim.clients.workload import Client
 from dynamo.sim.hardware.network import Weather
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 
 @mistake(
@@ -28,7 +28,7 @@ mistake = Shelf()
     "I2",
     near=near("kill", r=1, w=3, strictly=True, sloppy=False),
 )
-def timeout_passes_for_a_refusal(plant: Plant) -> None:
+def timeout_passes_for_a_refusal(plant: Patcher) -> None:
     """The client reports a put as not applied when its coordinator timed out."""
     real = Engine._refused
 
@@ -39,7 +39,7 @@ def timeout_passes_for_a_refusal(plant: Plant) -> None:
 
 
 @mistake("CL1", "I2", near=near("after", "sending", every_ms=40, tries=1))
-def broken_connection_proves_nothing_was_done(plant: Plant) -> None:
+def broken_connection_proves_nothing_was_done(plant: Patcher) -> None:
     """The client reports a put as not applied when its coordinator crashed."""
     real = Engine.lost
 
@@ -55,7 +55,7 @@ def broken_connection_proves_nothing_was_done(plant: Plant) -> None:
 
 
 @mistake("CL3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
-def late_answer_given_to_the_next(plant: Plant) -> None:
+def late_answer_given_to_the_next(plant: Patcher) -> None:
     """A late response is delivered to a different request."""
     real = Engine.handle
 
@@ -76,13 +76,13 @@ def late_answer_given_to_the_next(plant: Plant) -> None:
 
 
 @mistake("CL1, redis-raft: loops on any request", "I13")
-def deadline_forgotten(plant: Plant) -> None:
+def deadline_forgotten(plant: Patcher) -> None:
     """The client ignores its deadline."""
     plant.set(Engine, "_expire", lambda self, now_ms, op: None)
 
 
 @mistake("D5: an id names one put", "I14", "I2", "I12", "I6", near=RACES)
-def put_ids_shared_by_clients(plant: Plant) -> None:
+def put_ids_shared_by_clients(plant: Patcher) -> None:
     """Every client numbers its puts from one, so put ids collide."""
     real = Engine.__init__
 
@@ -94,7 +94,7 @@ def put_ids_shared_by_clients(plant: Plant) -> None:
 
 
 @mistake("D5: a retry that is a new request", "I4", "I3", near=DYING)
-def retried_under_another_id(plant: Plant) -> None:
+def retried_under_another_id(plant: Patcher) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
     real_message, real_note = Attempt.message, Client._note_attempt
     at = 8  # the highest byte of the counter in an id: 0 for the first attempt
@@ -123,7 +123,7 @@ def retried_under_another_id(plant: Plant) -> None:
 
 
 @mistake("D4: a client may send any bytes", "D4", near=RACES)
-def contexts_not_checked(plant: Plant) -> None:
+def contexts_not_checked(plant: Patcher) -> None:
     """Contexts are accepted without checking their origin or key."""
     real = context.unseal
 
@@ -137,7 +137,7 @@ def contexts_not_checked(plant: Plant) -> None:
 
 
 @mistake("an expired value must not be returned", "I3", near=near(mortal=0.5))
-def expired_shown(plant: Plant) -> None:
+def expired_shown(plant: Patcher) -> None:
     """An expired value is returned for as long as its row exists."""
     plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.dead))
 
@@ -150,13 +150,13 @@ def expired_shown(plant: Plant) -> None:
     "D1",
     near=near(encode=True, weather=Weather(corrupt=0.05)),
 )
-def frames_not_checked(plant: Plant) -> None:
+def frames_not_checked(plant: Patcher) -> None:
     """Frame checksums are not verified."""
     plant.set(frames, "crc32", lambda body: 0)
 
 
 @mistake("I8: jepsen set-full", "I8", near=near(weights={"set": 1}))
-def merge_function_drops(plant: Plant) -> None:
+def merge_function_drops(plant: Patcher) -> None:
     """A merge function discards one side of a conflict."""
 
     def union(siblings: Sequence[Any]) -> Any:

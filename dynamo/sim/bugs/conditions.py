@@ -10,17 +10,17 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.scan import Found
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LOSSY, near
 
-mistake = Shelf("conditions")
+mistake = BugRegistry("conditions")
 
 RACING = near(weights={"race": 1}, clients=2, load_ms=600)
 CLEARING = near(weights={"clear": 1}, clients=2, load_ms=600)
 
 
 @mistake("I17: check, then act", "I17", near=RACING)
-def condition_checked_only_by_the_client(plant: Plant) -> None:
+def condition_checked_only_by_the_client(plant: Patcher) -> None:
     """A conditional write is sent as an ordinary put, so every racing call succeeds."""
     real = conditional.put_if_same
 
@@ -34,20 +34,20 @@ def condition_checked_only_by_the_client(plant: Plant) -> None:
 
 
 @mistake("I17: expiry does not change the context", "I17", near=RACING)
-def missing_value_matches(plant: Plant) -> None:
+def missing_value_matches(plant: Patcher) -> None:
     """`if_match` accepts a key whose value has expired or been deleted."""
     real = conditional._matches
     plant.set(conditional, "_matches", lambda found, etag: not found.values or real(found, etag))
 
 
 @mistake("I17: unknown outcomes", "I17", near=near(weights={"race": 1}, weather=LOSSY), rare=True)
-def unknown_outcome_reported_as_failed_condition(plant: Plant) -> None:
+def unknown_outcome_reported_as_failed_condition(plant: Patcher) -> None:
     """A conflict counts as a failed condition although an earlier attempt may have been applied."""
     plant.set(conditional, "_is_stored", lambda op: isinstance(answered(op), m.PutOk))
 
 
 @mistake("I1: concurrent writes survive delete_all", "I1", "I6", near=CLEARING)
-def delete_all_removes_newer_writes(plant: Plant) -> None:
+def delete_all_removes_newer_writes(plant: Patcher) -> None:
     """After a conflict, `delete_all` reads the key again and deletes whatever it finds."""
     real = clearing.delete_scanned
 
@@ -63,7 +63,7 @@ def delete_all_removes_newer_writes(plant: Plant) -> None:
 
 
 @mistake("I17: a new sibling does not replace the old value", "I17", near=CLEARING)
-def delete_all_skips_conflicts(plant: Plant) -> None:
+def delete_all_skips_conflicts(plant: Patcher) -> None:
     """`delete_all` skips a key that gained a sibling, leaving the scanned value in place."""
     real = clearing.delete_scanned
 

@@ -11,11 +11,11 @@ from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
 from dynamo.core.tombstones.deletions import Deletions
 from dynamo.core.tombstones.marks import Marks
-from dynamo.sim.bugs.entry import Plant, Shelf
-from dynamo.sim.clients.workload import Habit
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
+from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import Draw, deletes, returns
 
-mistake = Shelf("deletes")
+mistake = BugRegistry("deletes")
 
 
 def absent(drawn: Draw) -> Draw:
@@ -50,7 +50,7 @@ def coming_back(drawn: Draw) -> Draw:
     return replace(returns(drawn.seed), kinds=())
 
 
-def working(drawn: Draw, **how: Any) -> tuple[Habit | None, ...]:
+def working(drawn: Draw, **how: Any) -> tuple[ClientProfile | None, ...]:
     """Change the habits of every client except the loner."""
     return tuple(x if x is None or x.loner else replace(x, **how) for x in drawn.habits)
 
@@ -63,7 +63,7 @@ def with_old_contexts(drawn: Draw) -> Draw:
 
 
 @mistake("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", near=absent)
-def collected_by_grace_seconds(plant: Plant) -> None:
+def collected_by_grace_seconds(plant: Patcher) -> None:
     """Each replica purges old tombstones without consulting the others."""
 
     def run(self: TombstoneGC, now_ms: int) -> None:
@@ -75,7 +75,7 @@ def collected_by_grace_seconds(plant: Plant) -> None:
 
 
 @mistake("Y3, riak_kv#1777", "I3", "I1", near=absent)
-def collected_while_an_owner_is_away(plant: Plant) -> None:
+def collected_while_an_owner_is_away(plant: Patcher) -> None:
     """Tombstone collection ignores unreachable replicas and their pending hints."""
     ask, go_on, stands = (
         TombstoneGC._ask,
@@ -117,7 +117,7 @@ class _Sunny:
 
 
 @mistake("Y1, scylladb#23712", "I3", "I1", "I9", near=absent)
-def collected_while_a_hint_lives(plant: Plant) -> None:
+def collected_while_a_hint_lives(plant: Patcher) -> None:
     """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
     send = HintDelivery._send
 
@@ -133,19 +133,19 @@ def collected_while_a_hint_lives(plant: Plant) -> None:
 
 
 @mistake("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
-def old_disk_believed(plant: Plant) -> None:
+def old_disk_believed(plant: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
     plant.set(Marks, "_set_aside", lambda self, arc: None)
 
 
 @mistake("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
-def removed_node_believed(plant: Plant) -> None:
+def removed_node_believed(plant: Patcher) -> None:
     """Replicas keep no record of purged keys, so a removed node resurrects them."""
     plant.set(Deletions, "note", lambda self, skey, obj: None)
 
 
 @mistake("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
-def old_actor_continued(plant: Plant) -> None:
+def old_actor_continued(plant: Patcher) -> None:
     """An actor resumes its counter from a stale context."""
     plant.set(RetiredActors, "meet", lambda self, actor, n, may_be_purged: True)
     plant.set(RetiredActors, "final", lambda self, actor: None)

@@ -20,10 +20,10 @@ from dynamo.core.rows.replica import HINT_ARC, Replica
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
 from dynamo.core.values.records import counted
-from dynamo.sim.bugs.entry import Plant, SameBytes, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher, SameBytes
 from dynamo.sim.bugs.needs import BLINDLY, FALLS, LONELY, RACES, UNREPAIRED, near
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 
 @mistake(
@@ -34,7 +34,7 @@ mistake = Shelf()
     "I6",
     near=near("wipe", every_ms=40, longest_ms=20, keys=12, weights=BLINDLY, forced=UNREPAIRED),
 )
-def actor_survives_its_disk(plant: Plant) -> None:
+def actor_survives_its_disk(plant: Patcher) -> None:
     """A wiped node reuses its old actors and counts from zero."""
     real_init, real_mint = Node.__init__, Replica.mint
 
@@ -55,7 +55,7 @@ def actor_survives_its_disk(plant: Plant) -> None:
     "I12",
     near=near("kill", n=1, every_ms=60, longest_ms=600, load_ms=2_000, keys=6),
 )
-def stand_in_counts_on(plant: Plant) -> None:
+def stand_in_counts_on(plant: Patcher) -> None:
     """A fallback node reuses an actor after delivering and deleting its hint."""
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc == HINT_ARC))
 
@@ -68,7 +68,7 @@ def stand_in_counts_on(plant: Plant) -> None:
     near=near("forget", every_ms=20, longest_ms=10, keys=12, weights=BLINDLY, forced=UNREPAIRED),
     rare=True,
 )
-def actor_survives_its_row(plant: Plant) -> None:
+def actor_survives_its_row(plant: Patcher) -> None:
     """A key whose row was lost restarts its counter under the same actor."""
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc != HINT_ARC))
     _never_notice_amnesia(plant)
@@ -84,7 +84,7 @@ def actor_survives_its_row(plant: Plant) -> None:
         "torn", every_ms=30, longest_ms=30, keys=8, weights=BLINDLY, forced=(("repair lost", 0.7),)
     ),
 )
-def unclean_start_unnoticed(plant: Plant) -> None:
+def unclean_start_unnoticed(plant: Patcher) -> None:
     """A store that lost its last writes is opened as if it had lost none."""
     real = Identity._open
 
@@ -111,7 +111,7 @@ def unclean_start_unnoticed(plant: Plant) -> None:
         exchange_ms=100_000,
     ),
 )
-def power_cut_unnoticed(plant: Plant) -> None:
+def power_cut_unnoticed(plant: Patcher) -> None:
     """A store ignores that peers may have writes that it lost in a power failure."""
     real = Identity._open
 
@@ -133,14 +133,14 @@ def power_cut_unnoticed(plant: Plant) -> None:
     near=near("relapse", every_ms=40, longest_ms=600, gossip_ms=20, keys=8, weights=BLINDLY),
     rare=True,
 )
-def rollback_unnoticed(plant: Plant) -> None:
+def rollback_unnoticed(plant: Patcher) -> None:
     """A node that learns of its own rollback only increments its boot counter."""
     plant.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
     _never_notice_amnesia(plant)  # which would nearly always prevent the failure
 
 
 @mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
-def actors_named_alike(plant: Plant) -> None:
+def actors_named_alike(plant: Patcher) -> None:
     """Actors are derived from the key alone, so two nodes issue the same dot."""
     plant.set(Identity, "prefix", lambda self, arc: b"always")
     plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: True))
@@ -162,7 +162,7 @@ def _with_same_bytes(real: Any, where: Any) -> Any:
     return mint
 
 
-def _never_notice_amnesia(plant: Plant) -> None:
+def _never_notice_amnesia(plant: Patcher) -> None:
     plant.set(Replica, "notice_amnesia", lambda self, arc, mine, theirs: False)
     plant.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
 
@@ -171,7 +171,7 @@ def _never_notice_amnesia(plant: Plant) -> None:
 
 
 @mistake("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
-def siblings_kept_from_the_writer(plant: Plant) -> None:
+def siblings_kept_from_the_writer(plant: Patcher) -> None:
     """A put's response covers siblings that it omits, so the next put overwrites them unread."""
     real = Fanout._answer
 
@@ -186,7 +186,7 @@ def siblings_kept_from_the_writer(plant: Plant) -> None:
 
 
 @mistake("D4", "I6", "I1", near=RACES)
-def context_newer_than_its_values(plant: Plant) -> None:
+def context_newer_than_its_values(plant: Patcher) -> None:
     """A read returns its values with the context of a newer version of the row."""
     real = Visibility.sealed
 
@@ -198,21 +198,21 @@ def context_newer_than_its_values(plant: Plant) -> None:
 
 
 @mistake("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
-def nothing_superseded(plant: Plant) -> None:
+def nothing_superseded(plant: Patcher) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
     plant.set(dvv, "discard", lambda clock, context: clock)
     plant.set(Replica, "_follow", lambda self, arc, clock, context: b"")  # it bypasses `discard`
 
 
 @mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
-def last_write_wins(plant: Plant) -> None:
+def last_write_wins(plant: Patcher) -> None:
     """A read returns only the latest sibling, with a context that covers them all."""
     real = Visibility.shown
     plant.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
 
 
 @mistake("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)
-def only_the_new_value_replicated(plant: Plant) -> None:
+def only_the_new_value_replicated(plant: Patcher) -> None:
     """Replicas get the new value under its dot, and not the whole clock."""
     real = Fanout._message
 
@@ -229,7 +229,7 @@ def only_the_new_value_replicated(plant: Plant) -> None:
 
 
 @mistake("D2", "I6", "I1", "I12", "I9", near=RACES)
-def one_sibling_per_actor(plant: Plant) -> None:
+def one_sibling_per_actor(plant: Patcher) -> None:
     """A merge keeps one value per actor, losing concurrent writes through one coordinator."""
     real = dvv._sync
 
@@ -242,7 +242,7 @@ def one_sibling_per_actor(plant: Plant) -> None:
 
 
 @mistake("D2; riak_kv#1094", "I3", "I4", "I9", near=FALLS)
-def superseded_values_return(plant: Plant) -> None:
+def superseded_values_return(plant: Patcher) -> None:
     """A merge keeps values that one side has superseded."""
 
     def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
@@ -267,7 +267,7 @@ def _discard(clock: dvv.Clock, context: dvv.Context) -> dvv.Clock:
 
 
 @mistake("D2, riak_core#828: equal content, other hashes", "I5")
-def clocks_not_canonical(plant: Plant) -> None:
+def clocks_not_canonical(plant: Patcher) -> None:
     """The encoding of a vector clock depends on insertion order."""
 
     def merge(mine: dvv.Clock, theirs: dvv.Clock) -> dvv.Clock:
@@ -288,7 +288,7 @@ def clocks_not_canonical(plant: Plant) -> None:
 
 
 @mistake("D4: a delete covers what its client has read", "I6", "I1", near=RACES)
-def delete_covers_everything(plant: Plant) -> None:
+def delete_covers_everything(plant: Patcher) -> None:
     """A delete removes what its coordinator holds, read by its client or not."""
     real = Writes._context
 
@@ -299,7 +299,7 @@ def delete_covers_everything(plant: Plant) -> None:
 
 
 @mistake("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
-def tombstone_dropped_at_once(plant: Plant) -> None:
+def tombstone_dropped_at_once(plant: Patcher) -> None:
     """A delete leaves no tombstone, so a stale replica resurrects the value."""
     real = Replica._write
 
@@ -318,7 +318,7 @@ def tombstone_dropped_at_once(plant: Plant) -> None:
 
 
 @mistake("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
-def refused_and_stored(plant: Plant) -> None:
+def refused_and_stored(plant: Patcher) -> None:
     """A put is rejected with CONFLICT but stored anyway."""
     real = Writes._context
 

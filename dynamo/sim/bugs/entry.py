@@ -22,7 +22,7 @@ from dynamo.sim.runs.profiles import PROFILES, Draw, short
 _ABSENT = object()
 
 
-class Plant:
+class Patcher:
     """Patches attributes of classes and modules, and restores them."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ def _parameters(function: Any) -> list[str]:
     return [] if any(one.kind is one.VAR_POSITIONAL for one in taken) else [x.name for x in taken]
 
 
-Planting = Callable[[Plant], None]
+Planting = Callable[[Patcher], None]
 
 # A patch that no longer fits the code raises one of these, which proves nothing.
 MISFITS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
@@ -98,7 +98,7 @@ class Entry(NamedTuple):
     @contextmanager
     def planted(self) -> Iterator[None]:
         """Inject the bug for the duration of a `with` block."""
-        plant = Plant()
+        plant = Patcher()
         try:
             self.planting(plant)
             yield
@@ -106,7 +106,7 @@ class Entry(NamedTuple):
             plant.clear()
 
 
-class Shelf:
+class BugRegistry:
     """The entries of one module, in definition order."""
 
     def __init__(self, profile: str = "") -> None:

@@ -13,12 +13,12 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv
 from dynamo.core.values.newest import Backdated, Latest
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LATE, near
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.runs.profiles import Draw
 
-mistake = Shelf("expiry")
+mistake = BugRegistry("expiry")
 
 REWRITING = near(weights={"rewrite": 1}, clients=2, load_ms=300)
 CLEARING = near(
@@ -44,7 +44,7 @@ def one_node_stops(drawn: Draw) -> Draw:
 
 
 @mistake("I20: a permanent key stays permanent", "I20", near=REWRITING)
-def rewrite_applies_the_default_ttl(plant: Plant) -> None:
+def rewrite_applies_the_default_ttl(plant: Patcher) -> None:
     """`modify` gives a permanent key its bucket's default TTL."""
     real = Expiry.of
     plant.set(
@@ -53,13 +53,13 @@ def rewrite_applies_the_default_ttl(plant: Plant) -> None:
 
 
 @mistake("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
-def delete_all_wins_by_timestamp(plant: Plant) -> None:
+def delete_all_wins_by_timestamp(plant: Patcher) -> None:
     """A tombstone from `delete_all` has the current time, and hides an earlier concurrent write."""
     plant.set(Backdated, "made", Latest.made)
 
 
 @mistake("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)
-def purged_actor_replaced(plant: Plant) -> None:
+def purged_actor_replaced(plant: Patcher) -> None:
     """A key that is written with a context from before its purge gets an additional actor."""
     real = RetiredActors.final
     plant.set(RetiredActors, "final", lambda self, actor: real(self, actor) and UNKNOWN)
@@ -67,19 +67,19 @@ def purged_actor_replaced(plant: Plant) -> None:
 
 
 @mistake("I21: a via client reaches only one node", "I21", near=CYCLING)
-def purge_check_bypasses_via(plant: Plant) -> None:
+def purge_check_bypasses_via(plant: Patcher) -> None:
     """A client with `via=` sends its purge check directly to the other nodes."""
     plant.set(Relayable, "relayable", False)
 
 
 @mistake("I21: an unrelated node does not block a session", "I21", near=one_node_stops, rare=True)
-def purge_check_needs_every_node(plant: Plant) -> None:
+def purge_check_needs_every_node(plant: Patcher) -> None:
     """A session ignores the records of purges, and waits for a node that is down."""
     plant.set(freshness._PurgeCheck, "_is_proven", False)
 
 
 @mistake("I21: a stale replica has not purged the key", "I21", near=LAGGING, rare=True)
-def missing_version_reported_as_purged(plant: Plant) -> None:
+def missing_version_reported_as_purged(plant: Patcher) -> None:
     """A node reports every version that it lacks as purged."""
     plant.set(
         Replica, "purged", lambda self, arc, clock, actors: dict.fromkeys(actors, dvv.COUNTER_MAX)

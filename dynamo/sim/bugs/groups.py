@@ -10,10 +10,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator import group_pages, ranges
 from dynamo.core.coordinator.group_pages import Page
 from dynamo.core.coordinator.ranges import Ranges
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import UNREPAIRED, near
 
-mistake = Shelf("groups")
+mistake = BugRegistry("groups")
 
 # Many writes reach only two of three replicas, and the third is repaired late.
 _LAGGING: dict[str, Any] = {
@@ -33,13 +33,13 @@ WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
 
 
 @mistake("I18: a listing needs a read quorum", "I18", near=DIVERGED)
-def range_listed_by_one_replica(plant: Plant) -> None:
+def range_listed_by_one_replica(plant: Patcher) -> None:
     """The coordinator lists only its own keys, and omits those whose writes it missed."""
     plant.set(ranges, "level", lambda asked, own, owners: 1)
 
 
 @mistake("I18: pages end at different keys", "I18", near=DIVERGED, rare=True)
-def range_follows_the_longest_page(plant: Plant) -> None:
+def range_follows_the_longest_page(plant: Patcher) -> None:
     """Pages are merged up to the furthest replica, skipping keys that only a shorter page lacks."""
     real = group_pages.merged
 
@@ -52,7 +52,7 @@ def range_follows_the_longest_page(plant: Plant) -> None:
 
 
 @mistake("scylladb/scylladb#9119", "I18", near=DIVERGED)
-def range_limit_counts_deleted_keys(plant: Plant) -> None:
+def range_limit_counts_deleted_keys(plant: Patcher) -> None:
     """The limit counts listed keys, so one that turns out to be deleted shortens the result."""
     real = RangeWalk._read
 
@@ -66,6 +66,6 @@ def range_limit_counts_deleted_keys(plant: Plant) -> None:
 
 
 @mistake("R4: an unsynced replica does not count", "I18", near=WIPED, rare=True)
-def range_counts_unsynced_replica(plant: Plant) -> None:
+def range_counts_unsynced_replica(plant: Patcher) -> None:
     """The page of a replica that has just lost its disk counts toward R."""
     plant.set(Ranges, "_page", lambda self, head, span: self._pages.read(head, span))

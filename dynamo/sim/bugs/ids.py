@@ -8,15 +8,15 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import DYING, FORWARDS, dying
 from dynamo.sim.hardware.network import Weather
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 
 @mistake("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
-def forwarded_again_as_new(plant: Plant) -> None:
+def forwarded_again_as_new(plant: Patcher) -> None:
     """A put forwarded to a second replica is not marked as a retry."""
     real = Forward.silent
 
@@ -31,7 +31,7 @@ def forwarded_again_as_new(plant: Plant) -> None:
 
 
 @mistake("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
-def put_ids_not_remembered(plant: Plant) -> None:
+def put_ids_not_remembered(plant: Patcher) -> None:
     """The id of a superseded put is forgotten with its value."""
     plant.set(PutIds, "remember_all", lambda self, put_ids, arc, skey: None)
 
@@ -49,7 +49,7 @@ def put_ids_not_remembered(plant: Plant) -> None:
     ),
     rare=True,
 )
-def ids_compared_and_not_dots(plant: Plant) -> None:
+def ids_compared_and_not_dots(plant: Patcher) -> None:
     """A put counts as superseded only when no dot of it is left."""
 
     def settle(
@@ -67,7 +67,7 @@ def ids_compared_and_not_dots(plant: Plant) -> None:
 
 
 @mistake("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
-def second_dot_kept(plant: Plant) -> None:
+def second_dot_kept(plant: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
     plant.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
     plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

@@ -10,11 +10,11 @@ from dynamo.core.cluster.items import IN, LEFT, Record
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import HintRow
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import CONTESTED, GIVEN_UP, LEAVING, RACES, REHOUSED, moving, near
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS, World
 
-mistake = Shelf("membership")
+mistake = BugRegistry("membership")
 
 
 # --- Cluster state --------------------------------------------------------------------------------
@@ -28,13 +28,13 @@ mistake = Shelf("membership")
     near=CONTESTED,
     rare=True,
 )
-def news_never_compared(plant: Plant) -> None:
+def news_never_compared(plant: Patcher) -> None:
     """Gossip pushes each change once and never compares state."""
     plant.set(Gossip, "_speak", lambda self, receiver: None)
 
 
 @mistake("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))
-def register_adopted_and_not_written_down(plant: Plant) -> None:
+def register_adopted_and_not_written_down(plant: Patcher) -> None:
     """A register received by gossip is not persisted."""
     real = ClusterState.adopt
 
@@ -50,7 +50,7 @@ def register_adopted_and_not_written_down(plant: Plant) -> None:
 
 
 @mistake("G4, Das et al.: SWIM", "I13", "I10", "I5", near=REHOUSED, rare=True)
-def own_record_not_refuted(plant: Plant) -> None:
+def own_record_not_refuted(plant: Patcher) -> None:
     """A node that has moved does not refute an equally recent record of its old address."""
     plant.set(ClusterState, "_refute", lambda self, claimed: False)
     plant.set(ClusterState, "surpass", lambda self, incarnation: None)
@@ -63,7 +63,7 @@ def own_record_not_refuted(plant: Plant) -> None:
     near=near("skew", "kill", every_ms=50, clients=1, lanes=1, think_ms=50),
     rare=True,
 )
-def incarnation_from_the_clock(plant: Plant) -> None:
+def incarnation_from_the_clock(plant: Patcher) -> None:
     """A node's incarnation is its wall clock time at startup."""
     start, introduce = World.start, ClusterState._introduce
     at_ms = [0]
@@ -84,7 +84,7 @@ def incarnation_from_the_clock(plant: Plant) -> None:
 
 
 @mistake("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
-def removed_node_admitted_again(plant: Plant) -> None:
+def removed_node_admitted_again(plant: Patcher) -> None:
     """A removed node refutes its removal with a higher version."""
     real = Gossip._round
 
@@ -103,13 +103,13 @@ def removed_node_admitted_again(plant: Plant) -> None:
 
 
 @mistake("A3", "I10", near=RACES)
-def last_key_revoked(plant: Plant) -> None:
+def last_key_revoked(plant: Patcher) -> None:
     """The last admin key can be revoked."""
     plant.set(access, "_check_last", lambda cluster, name: None)
 
 
 @mistake("A1", "I10", near=RACES)
-def any_key_speaks_for_any_node(plant: Plant) -> None:
+def any_key_speaks_for_any_node(plant: Patcher) -> None:
     """An access key can be used under any node name."""
 
     def speaks_for(self: Access, public: str, sender: str) -> bool:
@@ -122,13 +122,13 @@ def any_key_speaks_for_any_node(plant: Plant) -> None:
 
 
 @mistake("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
-def hints_of_a_moved_home_dropped(plant: Plant) -> None:
+def hints_of_a_moved_home_dropped(plant: Patcher) -> None:
     """A hint is deleted if its target has stopped owning the key."""
     plant.set(HintDelivery, "_targets", lambda self, arc: [])
 
 
 @mistake("H5, riak_core#154", "I9", near=GIVEN_UP)
-def hints_of_a_removed_home_kept_for_it(plant: Plant) -> None:
+def hints_of_a_removed_home_kept_for_it(plant: Patcher) -> None:
     """A hint stays addressed to a node that has permanently left the ring."""
     real = HintDelivery._pass_on
 

@@ -9,10 +9,10 @@ from dynamo.core.coordinator.updates import Update
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import convergent, dvv, packed
 from dynamo.core.values.convergent import MAP, SET, State, Store
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import near
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 
 @mistake(
@@ -20,7 +20,7 @@ mistake = Shelf()
     "I7",
     near=near("after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200),
 )
-def update_repeated_elsewhere(plant: Plant) -> None:
+def update_repeated_elsewhere(plant: Patcher) -> None:
     """A client retries a possibly applied CRDT update on another node."""
     real = Engine._pick
 
@@ -39,7 +39,7 @@ def update_repeated_elsewhere(plant: Plant) -> None:
     "I8",
     near=near("isolate", nodes=3, apart=True, weights={"tag": 1}),
 )
-def only_what_is_held_is_known(plant: Plant) -> None:
+def only_what_is_held_is_known(plant: Patcher) -> None:
     """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
     real = Update.over
 
@@ -67,7 +67,7 @@ def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
     "I7",
     near=near("isolate", nodes=3, apart=True, weights={"fill": 1}),
 )
-def inner_maps_not_merged(plant: Plant) -> None:
+def inner_maps_not_merged(plant: Patcher) -> None:
     """Nested maps are taken from one replica instead of being merged."""
     real = packed._Join.stores
 
@@ -91,6 +91,6 @@ def inner_maps_not_merged(plant: Plant) -> None:
     "I4",
     near=near("isolate", apart=True, weights={"last": 1}),
 )
-def last_write_among_others(plant: Plant) -> None:
+def last_write_among_others(plant: Patcher) -> None:
     """A last-write-wins bucket returns all siblings."""
     plant.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))

@@ -18,11 +18,11 @@ from dynamo.core.rows.trees import Trees
 from dynamo.core.safety import paxos
 from dynamo.core.safety.paxos import Attempt, Held
 from dynamo.core.safety.sync_status import SyncStatus
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import BEREFT, CONTESTED, CROSSING, GIVEN_UP, LONELY, SLOWLY, moving
 from dynamo.sim.hardware.network import Weather
 
-mistake = Shelf("membership")
+mistake = BugRegistry("membership")
 
 
 # --- Operations during a partition move -----------------------------------------------------------
@@ -37,7 +37,7 @@ mistake = Shelf("membership")
     near=moving(r=1, w=3, gossip_ms=3_000, forced=(("register lost", 0.3), ("news lost", 0.9))),
     rare=True,
 )
-def no_fence(plant: Plant) -> None:
+def no_fence(plant: Patcher) -> None:
     """Requests are served without checking their ownership register version."""
     plant.set(Routing, "stale", lambda self, *request: False)
 
@@ -51,7 +51,7 @@ def no_fence(plant: Plant) -> None:
     near=moving(r=1, w=3, weather=Weather(delay_ms=3, jitter_ms=15)),
     rare=True,
 )
-def no_joint_quorum(plant: Plant) -> None:
+def no_joint_quorum(plant: Patcher) -> None:
     """While a partition moves, puts go only to the replicas that serve reads."""
     real = Put.aim
 
@@ -68,7 +68,7 @@ def no_joint_quorum(plant: Plant) -> None:
 
 
 @mistake("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
-def one_step_flip(plant: Plant) -> None:
+def one_step_flip(plant: Patcher) -> None:
     """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
     real = Attempt.result
 
@@ -82,7 +82,7 @@ def one_step_flip(plant: Plant) -> None:
 @mistake(
     "V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True
 )
-def phase_2_without_votes(plant: Plant) -> None:
+def phase_2_without_votes(plant: Patcher) -> None:
     """A new replica switches a partition without a vote."""
 
     def agree(self: Driver, move: Move) -> None:
@@ -94,7 +94,7 @@ def phase_2_without_votes(plant: Plant) -> None:
 
 
 @mistake("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
-def superseded_without_a_quorum_of_promises(plant: Plant) -> None:
+def superseded_without_a_quorum_of_promises(plant: Patcher) -> None:
     """A single Paxos promise, even the proposer's own, suffices for a new version."""
     real = Attempt.enough
     plant.set(
@@ -113,7 +113,7 @@ def _follower(attempt: Attempt) -> Ownership:
 
 
 @mistake("V2, Lamport: Paxos made simple", "I10", "I6", "I1", near=CROSSING, rare=True)
-def promise_not_kept(plant: Plant) -> None:
+def promise_not_kept(plant: Patcher) -> None:
     """A replica votes for a ballot lower than one that it has promised."""
     real = paxos.on_vote
 
@@ -132,7 +132,7 @@ def promise_not_kept(plant: Plant) -> None:
     near=BEREFT,
     rare=True,
 )
-def phase_2_left_to_its_driver(plant: Plant) -> None:
+def phase_2_left_to_its_driver(plant: Patcher) -> None:
     """Only the node that began a move can finish phase 2."""
     real = Moves._finishes
 
@@ -143,7 +143,7 @@ def phase_2_left_to_its_driver(plant: Plant) -> None:
 
 
 @mistake("R1: goals are stored, never derived again", "I10", near=SLOWLY)
-def target_derived_again(plant: Plant) -> None:
+def target_derived_again(plant: Patcher) -> None:
     """Each node recomputes target owners from its own view of the ring."""
     real = Moves._task
 
@@ -174,7 +174,7 @@ def target_derived_again(plant: Plant) -> None:
     near=GIVEN_UP,
     rare=True,
 )
-def copy_from_one_owner_only(plant: Plant) -> None:
+def copy_from_one_owner_only(plant: Patcher) -> None:
     """A transfer is considered complete after syncing with one replica, regardless of W."""
     real = paxos.need
     plant.set(paxos, "need", lambda *args: min(1, real(*args)))
@@ -188,7 +188,7 @@ def copy_from_one_owner_only(plant: Plant) -> None:
     near=moving(r=1, w=3),
     rare=True,
 )
-def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
+def gaining_owner_counts_before_its_copy_is_whole(plant: Patcher) -> None:
     """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
@@ -204,7 +204,7 @@ def gaining_owner_counts_before_its_copy_is_whole(plant: Plant) -> None:
 
 
 @mistake("O1: they may be the only copy", "I1", "I3", near=moving(forced=LONELY))
-def dropped_before_proof(plant: Plant) -> None:
+def dropped_before_proof(plant: Patcher) -> None:
     """A former owner drops its rows without handing them off."""
 
     def step(
@@ -228,7 +228,7 @@ def dropped_before_proof(plant: Plant) -> None:
         forced=(("copies lost", 0.4), ("offer lost", 0.5), ("repair lost", 0.7)),
     ),
 )
-def orphan_dropped_when_one_owner_confirmed(plant: Plant) -> None:
+def orphan_dropped_when_one_owner_confirmed(plant: Patcher) -> None:
     """A former owner drops its rows after only one replica has confirmed them."""
     real = RowHandover._confirm
 
@@ -243,7 +243,7 @@ def orphan_dropped_when_one_owner_confirmed(plant: Plant) -> None:
 
 
 @mistake("M1, riak_core#828", "I5", "I10", "N0", near=moving())
-def emptied_leaf_differs(plant: Plant) -> None:
+def emptied_leaf_differs(plant: Patcher) -> None:
     """An emptied Merkle leaf differs from one that never had rows."""
     real = Trees.drop
 

@@ -20,7 +20,7 @@ from typing import Any
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
-from dynamo.sim.clients.client_profiles import Habit, Levels, strict
+from dynamo.sim.clients.client_profiles import ClientProfile, Levels, strict
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.hardware.network import Weather
 from dynamo.sim.runs.profiles import Draw
@@ -56,9 +56,9 @@ WEIGHTS = {
     "borrow": 1,
     "set": 1,
 }
-HABIT = Habit(weights=WEIGHTS, keys=2, think_ms=5, timeout_ms=300, lanes=2)
+HABIT = ClientProfile(weights=WEIGHTS, keys=2, think_ms=5, timeout_ms=300, lanes=2)
 OF_CONFIG = {field.name for field in fields(Config)}
-OF_HABIT = {field.name for field in fields(Habit)}
+OF_HABIT = {field.name for field in fields(ClientProfile)}
 
 SETTLED_MS = 150
 WEIGHTS_MAX = (1, 3, 20)  # node weights, from an ordinary share to nearly everything
@@ -86,7 +86,7 @@ def near(
 
     `apart` gives each client its own coordinator. `strictly` uses overlapping quorums.
     `restless_ms` is the interval between weight changes, which keep partitions moving. `changes`
-    sets fields of `Config`, `Habit` or `Draw`.
+    sets fields of `Config`, `ClientProfile` or `Draw`.
     """
     config = replace(CONFIG, **{name: x for name, x in changes.items() if name in OF_CONFIG})
     habit = replace(HABIT, **{name: x for name, x in changes.items() if name in OF_HABIT})
@@ -104,7 +104,7 @@ def near(
         )
         for i in range(clients)
     ]
-    loner = Habit(
+    loner = ClientProfile(
         weights={"read": 1, "modify": 5},
         think_ms=10,
         timeout_ms=500,

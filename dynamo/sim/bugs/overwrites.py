@@ -12,10 +12,10 @@ from dynamo.core.cluster.ringtime import RingTime
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LONELY, dying, near
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 # Constant siblings, and clients that overwrite them unread through varying nodes.
 UNREAD = near("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
@@ -32,7 +32,7 @@ APART = near(
 )
 
 
-def _covering_all(plant: Plant, if_same: bool) -> None:
+def _covering_all(plant: Patcher, if_same: bool) -> None:
     """Make such puts replace everything that their coordinator holds."""
     real = Writes._context
 
@@ -50,7 +50,7 @@ def _covering_all(plant: Plant, if_same: bool) -> None:
     "I6",
     near=near(weights={"auto": 1}),
 )
-def auto_put_covers_what_is_held(plant: Plant) -> None:
+def auto_put_covers_what_is_held(plant: Patcher) -> None:
     """A put without a prior read replaces values that its client never received."""
     _covering_all(plant, if_same=False)
 
@@ -58,13 +58,13 @@ def auto_put_covers_what_is_held(plant: Plant) -> None:
 @mistake(
     "D4: a compare-and-set that compares nothing", "I1", "I6", near=near(weights={"change": 1})
 )
-def changed_though_it_was_not_the_same(plant: Plant) -> None:
+def changed_though_it_was_not_the_same(plant: Patcher) -> None:
     """A conditional write succeeds although the value has changed."""
     _covering_all(plant, if_same=True)
 
 
 @mistake("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
-def each_round_another_put(plant: Plant) -> None:
+def each_round_another_put(plant: Patcher) -> None:
     """A put that encounters unseen values continues under a new id."""
     real = overwrite.again
 
@@ -78,7 +78,7 @@ def each_round_another_put(plant: Plant) -> None:
 
 
 @mistake("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)
-def changed_anew_though_it_may_be_stored(plant: Plant) -> None:
+def changed_anew_though_it_may_be_stored(plant: Patcher) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
     real = writing._sent
 
@@ -92,13 +92,13 @@ def changed_anew_though_it_may_be_stored(plant: Plant) -> None:
 
 
 @mistake("D4", "I1", "I6", near=UNREAD)
-def unread_siblings_replaced(plant: Plant) -> None:
+def unread_siblings_replaced(plant: Patcher) -> None:
     """A put without a prior read replaces all siblings that its client received."""
     plant.set(dvv, "overwritten", lambda clock, context: context)
 
 
 @mistake("D4", "I1", "I6", near=APART)
-def siblings_that_are_missing_replaced(plant: Plant) -> None:
+def siblings_that_are_missing_replaced(plant: Patcher) -> None:
     """A node that holds only one of two siblings lets a put replace both without reading them."""
     real = dvv.overwritten
 
@@ -113,7 +113,7 @@ def siblings_that_are_missing_replaced(plant: Plant) -> None:
 
 
 @mistake("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
-def turn_handed_on_with_siblings(plant: Plant) -> None:
+def turn_handed_on_with_siblings(plant: Patcher) -> None:
     """A put queued behind another for the same key replaces the siblings that the first found."""
     real = Queues.ended
 
@@ -126,7 +126,7 @@ def turn_handed_on_with_siblings(plant: Plant) -> None:
     plant.set(Queues, "ended", ended)
 
 
-def _never_apart(plant: Plant) -> None:
+def _never_apart(plant: Patcher) -> None:
     real = Replica.mint
 
     def mint(
@@ -145,13 +145,13 @@ def _never_apart(plant: Plant) -> None:
 
 
 @mistake("D4: no version vector covers one of them without the other", "I4", near=SAVING)
-def values_not_kept_apart(plant: Plant) -> None:
+def values_not_kept_apart(plant: Patcher) -> None:
     """A value shares an actor with older siblings, so it cannot be replaced on its own."""
     _never_apart(plant)
 
 
 @mistake("D4", "I1", "I6", near=SAVING)
-def own_context_covers_siblings(plant: Plant) -> None:
+def own_context_covers_siblings(plant: Patcher) -> None:
     """The context for replacing a writer's own value also covers older siblings."""
 
     def dot_of(clock: dvv.Clock, put_id: bytes) -> dvv.Context:
@@ -164,13 +164,13 @@ def own_context_covers_siblings(plant: Plant) -> None:
 
 
 @mistake("L3", "L3", "I1", near=near("skew"))
-def own_clock_believed(plant: Plant) -> None:
+def own_clock_believed(plant: Patcher) -> None:
     """Nodes use their local wall clocks for timestamps and expiry."""
     plant.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
 
 
 @mistake("Equal results of two updates are a conflict", "I14", near=near(weights={"repeat": 1}))
-def equal_updates_read_as_one(plant: Plant) -> None:
+def equal_updates_read_as_one(plant: Patcher) -> None:
     """Equal siblings are reported as identical even if they are not plain puts."""
     real = dvv.are_identical
 
@@ -181,6 +181,6 @@ def equal_updates_read_as_one(plant: Plant) -> None:
 
 
 @mistake("A repeated plain put is not a conflict", "I14", near=near(weights={"repeat": 1}))
-def plain_puts_not_marked(plant: Plant) -> None:
+def plain_puts_not_marked(plant: Patcher) -> None:
     """The coordinator stores a plain put without its mark."""
     plant.set(dvv, "PLAIN", 0)

@@ -19,20 +19,20 @@ from dynamo.core.node import Node
 from dynamo.core.quorum.write_quorum import WriteQuorum
 from dynamo.core.rows.identity import Identity
 from dynamo.core.values import dvv
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import FALLS, FORWARDS, LATE, LONELY, LOSSY, RACES, near
 from dynamo.sim.clients.client_profiles import Levels
 from dynamo.sim.hardware.machine import Disk
 from dynamo.sim.hardware.network import Weather
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 
 # --- W --------------------------------------------------------------------------------------------
 
 
 @mistake("C2", "I12")
-def answer_counted_twice(plant: Plant) -> None:
+def answer_counted_twice(plant: Patcher) -> None:
     """A duplicated acknowledgement counts twice towards W."""
     real = Fanout.on_replicate_ok
 
@@ -45,7 +45,7 @@ def answer_counted_twice(plant: Plant) -> None:
 
 
 @mistake("C2: an unsolicited response", "N0", "I12", near=near("slow", weather=LOSSY))
-def answer_of_a_stranger(plant: Plant) -> None:
+def answer_of_a_stranger(plant: Patcher) -> None:
     """A put counts unsolicited acknowledgements that carry its request number."""
     real = Fanout.on_replicate_ok
 
@@ -63,7 +63,7 @@ def answer_of_a_stranger(plant: Plant) -> None:
     near=near(nodes=6, r=1, w=3, weather=LATE, weights={"cold": 1}, load_ms=3_000),
     rare=True,
 )
-def names_counted_and_not_disks(plant: Plant) -> None:
+def names_counted_and_not_disks(plant: Patcher) -> None:
     """A replica and the fallback node that handed off to it count as two."""
 
     def count(self: Put, node: str, home: str) -> None:
@@ -80,7 +80,7 @@ def names_counted_and_not_disks(plant: Plant) -> None:
 
 
 @mistake("C2", "I12", near=RACES)
-def acknowledged_by_the_coordinator_alone(plant: Plant) -> None:
+def acknowledged_by_the_coordinator_alone(plant: Patcher) -> None:
     """A put is acknowledged after one replica, regardless of W."""
     real = Fanout.progress
 
@@ -92,7 +92,7 @@ def acknowledged_by_the_coordinator_alone(plant: Plant) -> None:
 
 
 @mistake("C3", "I12", near=FALLS)
-def stand_in_counts_for_a_strict_put(plant: Plant) -> None:
+def stand_in_counts_for_a_strict_put(plant: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
     real, aim = Put.count, Put.aim
 
@@ -126,7 +126,7 @@ def stand_in_counts_for_a_strict_put(plant: Plant) -> None:
         forced=(("copies lost", 0.5),),
     ),
 )
-def numbers_begin_alike(plant: Plant) -> None:
+def numbers_begin_alike(plant: Patcher) -> None:
     """Request numbers repeat after a restart, so a late response matches a new request."""
     real = Node.__init__
 
@@ -157,7 +157,7 @@ def numbers_begin_alike(plant: Plant) -> None:
     "I6",
     near=near("kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)),
 )
-def sent_before_the_commit(plant: Plant) -> None:
+def sent_before_the_commit(plant: Patcher) -> None:
     """Responses are sent before the rows are committed."""
     real = Node.prepare
 
@@ -181,7 +181,7 @@ def sent_before_the_commit(plant: Plant) -> None:
     "I6",
     near=near("kill", n=1, every_ms=60, longest_ms=600, keys=6, levels=Levels(pw=1)),
 )
-def empty_stand_in_counts(plant: Plant) -> None:
+def empty_stand_in_counts(plant: Patcher) -> None:
     """A 'not found' from a non-replica counts towards the read quorum."""
     real = Serving.on_fetch
 
@@ -211,7 +211,7 @@ def empty_stand_in_counts(plant: Plant) -> None:
         forced=LONELY,
     ),
 )
-def blank_owner_counts(plant: Plant) -> None:
+def blank_owner_counts(plant: Patcher) -> None:
     """A 'not found' from a freshly wiped node counts towards the read quorum."""
     plant.set(Identity, "counts", lambda self, arc: True)
 
@@ -219,7 +219,7 @@ def blank_owner_counts(plant: Plant) -> None:
 @mistake(
     "R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY)
 )
-def first_answer_decides(plant: Plant) -> None:
+def first_answer_decides(plant: Patcher) -> None:
     """A read returns after the first response, regardless of R."""
     real = Reads._reach
 
@@ -231,7 +231,7 @@ def first_answer_decides(plant: Plant) -> None:
 
 
 @mistake("a put may overtake a get", "I6", "I1", near=RACES)
-def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
+def superseded_hidden_and_nothing_shown(plant: Patcher) -> None:
     """A get hides a concurrently superseded value without returning its successor."""
 
     def answer(self: Reads, op: Get) -> None:
@@ -250,7 +250,7 @@ def superseded_hidden_and_nothing_shown(plant: Plant) -> None:
 
 
 @mistake("an earlier owner may have applied the put", "I2", near=FORWARDS)
-def second_refusal_passed_on(plant: Plant) -> None:
+def second_refusal_passed_on(plant: Patcher) -> None:
     """A second replica's rejection is reported while the slow first replica stores the put."""
     real = Forwarding.on_forwarded
 
@@ -264,7 +264,7 @@ def second_refusal_passed_on(plant: Plant) -> None:
 
 
 @mistake("an owner that is slow may still store it", "I2", near=FORWARDS)
-def stand_in_forgets_the_forward(plant: Plant) -> None:
+def stand_in_forgets_the_forward(plant: Patcher) -> None:
     """A node rejects a put as not applied after forwarding it to slow replicas."""
     real = Writes._refuse
 
@@ -280,7 +280,7 @@ def stand_in_forgets_the_forward(plant: Plant) -> None:
     "I2",
     near=near("kill", r=1, w=3, strictly=True, sloppy=False),
 )
-def minted_and_denied(plant: Plant) -> None:
+def minted_and_denied(plant: Patcher) -> None:
     """A coordinator reports a timed-out put as not applied."""
     real = Put.expired
 

@@ -30,19 +30,19 @@ from dynamo.core.rows.trees import Trees
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, counted
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import FALLS, RACES, UNREPAIRED, near
 from dynamo.storage.contract import StoreError
 from dynamo.storage.memory import MemoryStore
 
-mistake = Shelf()
+mistake = BugRegistry()
 
 
 # --- Hints ----------------------------------------------------------------------------------------
 
 
 @mistake("H1: a lost message is a lost write", "I9", "I12", near=FALLS)
-def hint_erased_on_send(plant: Plant) -> None:
+def hint_erased_on_send(plant: Patcher) -> None:
     """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
 
@@ -57,7 +57,7 @@ def hint_erased_on_send(plant: Plant) -> None:
 
 
 @mistake("H1", "I9", near=FALLS)
-def hint_erased_though_it_grew(plant: Plant) -> None:
+def hint_erased_though_it_grew(plant: Patcher) -> None:
     """A delivered hint is deleted along with writes added to it during delivery."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
@@ -77,7 +77,7 @@ def hint_erased_though_it_grew(plant: Plant) -> None:
     "I9",
     near=near("full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)),
 )
-def hint_erased_by_a_refusal(plant: Plant) -> None:
+def hint_erased_by_a_refusal(plant: Patcher) -> None:
     """A full replica's rejection of a hint is treated as an acknowledgement."""
     real = HintDelivery.on_replicate_ok
 
@@ -88,7 +88,7 @@ def hint_erased_by_a_refusal(plant: Plant) -> None:
 
 
 @mistake("H4, riak_core#154", "N0", "I9", near=FALLS)
-def hints_forgotten_at_restart(plant: Plant) -> None:
+def hints_forgotten_at_restart(plant: Patcher) -> None:
     """Pending hints are forgotten on restart."""
     real = Hints.__init__
 
@@ -102,13 +102,13 @@ def hints_forgotten_at_restart(plant: Plant) -> None:
 
 
 @mistake("riak#1135: hints that are never delivered", "I9", near=FALLS)
-def hints_never_delivered(plant: Plant) -> None:
+def hints_never_delivered(plant: Patcher) -> None:
     """Hints are stored but never delivered."""
     plant.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
 
 
 @mistake("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
-def needed_hint_dropped_at_the_limit(plant: Plant) -> None:
+def needed_hint_dropped_at_the_limit(plant: Patcher) -> None:
     """Past the hint window or size limit, even required hints are acknowledged and dropped."""
     real = Hints.take
 
@@ -120,7 +120,7 @@ def needed_hint_dropped_at_the_limit(plant: Plant) -> None:
 
 
 @mistake("H3", "I5", "I1", "I10", near=FALLS)
-def hint_kept_as_an_own_row(plant: Plant) -> None:
+def hint_kept_as_an_own_row(plant: Patcher) -> None:
     """A fallback node stores a hint as its own row and never hands it off."""
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
@@ -133,7 +133,7 @@ def hint_kept_as_an_own_row(plant: Plant) -> None:
 
 
 @mistake("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
-def deletes_not_handed_off(plant: Plant) -> None:
+def deletes_not_handed_off(plant: Patcher) -> None:
     """A fallback node discards tombstones."""
     real = Hints.take
 
@@ -151,7 +151,7 @@ def deletes_not_handed_off(plant: Plant) -> None:
     "I15",
     near=near("kill", longest_ms=800, keys=16, hint_batch=1),
 )
-def hints_sent_all_at_once(plant: Plant) -> None:
+def hints_sent_all_at_once(plant: Patcher) -> None:
     """A returning replica is sent all its hints at once."""
 
     def send(
@@ -169,7 +169,7 @@ def hints_sent_all_at_once(plant: Plant) -> None:
 
 
 @mistake("M1, riak_kv#473", "N0", "I5", near=RACES)
-def leaf_not_updated(plant: Plant) -> None:
+def leaf_not_updated(plant: Patcher) -> None:
     """Overwriting a row does not update the Merkle tree."""
     real = Trees.change
 
@@ -181,7 +181,7 @@ def leaf_not_updated(plant: Plant) -> None:
 
 
 @mistake("M2, riak_kv#473", "N0", "I5", near=FALLS)
-def old_tree_believed(plant: Plant) -> None:
+def old_tree_believed(plant: Patcher) -> None:
     """Saved Merkle trees are reused at every later start, even after a crash."""
     real = Recount.__init__
 
@@ -201,7 +201,7 @@ def old_tree_believed(plant: Plant) -> None:
 
 
 @mistake("M2, riak_kv#478", "N0", "I5", near=FALLS)
-def tree_committed_apart(plant: Plant) -> None:
+def tree_committed_apart(plant: Patcher) -> None:
     """Merkle trees are saved periodically instead of atomically with their last row."""
     real = Recount.run
 
@@ -222,7 +222,7 @@ def tree_committed_apart(plant: Plant) -> None:
     near=near("rot", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
     rare=True,
 )
-def corrupt_taken_for_absent(plant: Plant) -> None:
+def corrupt_taken_for_absent(plant: Patcher) -> None:
     """A corrupt record is dropped, and its key is reported as absent."""
 
     def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
@@ -241,13 +241,13 @@ def corrupt_taken_for_absent(plant: Plant) -> None:
     near=near("block", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
     rare=True,
 )
-def lost_rows_taken_for_absent(plant: Plant) -> None:
+def lost_rows_taken_for_absent(plant: Patcher) -> None:
     """The keys in an unreadable block are reported as absent."""
     plant.set(Gaps, "_is_alone", lambda self, arc: True)
 
 
 @mistake("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
-def trees_keep_lost_rows(plant: Plant) -> None:
+def trees_keep_lost_rows(plant: Patcher) -> None:
     """The rows of an unreadable block remain in the Merkle tree."""
     real = Gaps.hear
 
@@ -279,7 +279,7 @@ def trees_keep_lost_rows(plant: Plant) -> None:
     ),
     rare=True,
 )
-def loss_not_written_down(plant: Plant) -> None:
+def loss_not_written_down(plant: Patcher) -> None:
     """The loss of a block is forgotten on restart."""
     real = Identity.set_synced
 
@@ -301,7 +301,7 @@ def loss_not_written_down(plant: Plant) -> None:
     "I5",
     near=near("rot", every_ms=10, keys=8),
 )
-def checks_not_checked(plant: Plant) -> None:
+def checks_not_checked(plant: Patcher) -> None:
     """Record checksums are not verified."""
 
     def record(self: Replica, skey: bytes) -> bytes:
@@ -318,7 +318,7 @@ def checks_not_checked(plant: Plant) -> None:
 
 
 @mistake("I14: values at the limit", "I14", near=near(large=0.2))
-def long_values_cut(plant: Plant) -> None:
+def long_values_cut(plant: Patcher) -> None:
     """Large values are silently truncated."""
     real = Writes._operation
 
@@ -329,7 +329,7 @@ def long_values_cut(plant: Plant) -> None:
 
 
 @mistake("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
-def failed_commit_ignored(plant: Plant) -> None:
+def failed_commit_ignored(plant: Patcher) -> None:
     """A failed commit is retried in the next step, after the disk has dropped its data."""
     real = Node.commit
 
@@ -351,13 +351,13 @@ def failed_commit_ignored(plant: Plant) -> None:
     "I5",
     near=near("wipe", every_ms=100, longest_ms=100),
 )
-def owners_never_compare(plant: Plant) -> None:
+def owners_never_compare(plant: Patcher) -> None:
     """Anti-entropy never runs, so replicas never recover missed writes."""
     plant.set(Schedule, "start", lambda self, now_ms: None)
 
 
 @mistake("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)
-def copied_and_not_merged(plant: Plant) -> None:
+def copied_and_not_merged(plant: Patcher) -> None:
     """Anti-entropy overwrites the local row instead of merging."""
 
     def take(self: MerkleDiff, walk: Any, skey: bytes, obj: bytes) -> None:
@@ -368,7 +368,7 @@ def copied_and_not_merged(plant: Plant) -> None:
 
 
 @mistake("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", near=RACES)
-def newest_row_wins(plant: Plant) -> None:
+def newest_row_wins(plant: Patcher) -> None:
     """A replica keeps the row with the later timestamp instead of merging both."""
 
     def newest(obj: bytes) -> int:
@@ -385,7 +385,7 @@ def newest_row_wins(plant: Plant) -> None:
 
 
 @mistake("O1: rows on the move", "I1", "I3", near=FALLS)
-def moved_and_not_copied(plant: Plant) -> None:
+def moved_and_not_copied(plant: Patcher) -> None:
     """A replica deletes a row after sending it to another replica."""
     real = MerkleDiff._push
 
@@ -405,7 +405,7 @@ def moved_and_not_copied(plant: Plant) -> None:
     "I5",
     near=near("wipe", longest_ms=100, keys=24, weights={"modify": 1, "remove": 1}),
 )
-def deletes_not_exchanged(plant: Plant) -> None:
+def deletes_not_exchanged(plant: Patcher) -> None:
     """Anti-entropy skips rows that contain only a tombstone."""
     real = Replica.rows
 
@@ -426,7 +426,7 @@ def deletes_not_exchanged(plant: Plant) -> None:
 
 
 @mistake("a flag that sticks", "I5", "I9", near=FALLS)
-def once_down_always_down(plant: Plant) -> None:
+def once_down_always_down(plant: Patcher) -> None:
     """A peer that was marked down is never marked up again."""
     real = FailureDetector.heard
 
@@ -438,7 +438,7 @@ def once_down_always_down(plant: Plant) -> None:
 
 
 @mistake("B1, riak_core#314: no cap", "I15", near=near(lanes=4, pending_ops_max=2))
-def no_limit_to_operations(plant: Plant) -> None:
+def no_limit_to_operations(plant: Patcher) -> None:
     """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
 
@@ -455,20 +455,20 @@ def no_limit_to_operations(plant: Plant) -> None:
 
 
 @mistake("I15", "I15", near=near(ids_max=8))
-def put_ids_kept_for_ever(plant: Plant) -> None:
+def put_ids_kept_for_ever(plant: Patcher) -> None:
     """The ids of superseded puts accumulate without limit."""
     plant.set(PutIds, "forget_ids", lambda self: None)
 
 
 @mistake("a generation that does not rise", "I11", near=FALLS)
-def start_counter_stands_still(plant: Plant) -> None:
+def start_counter_stands_still(plant: Patcher) -> None:
     """A node's boot counter does not increase on restart."""
     real = Rollback._begin
     plant.set(Rollback, "_begin", lambda self, number: real(self, max(1, number - 1)))
 
 
 @mistake("B1, riak_core#314", "I15", "I5", near=FALLS)
-def operations_never_forgotten(plant: Plant) -> None:
+def operations_never_forgotten(plant: Patcher) -> None:
     """Completed requests stay in the request table."""
     real = Operations.close
 
@@ -481,7 +481,7 @@ def operations_never_forgotten(plant: Plant) -> None:
 
 
 @mistake("N2", "I16", twice=True, near=RACES)
-def numbered_by_address(plant: Plant) -> None:
+def numbered_by_address(plant: Patcher) -> None:
     """Request numbers depend on memory addresses."""
     real = Operations.enter
 

@@ -8,10 +8,10 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forward
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
-from dynamo.sim.bugs.entry import Plant, Shelf
+from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.runs.profiles import Draw, wan
 
-mistake = Shelf("wan")
+mistake = BugRegistry("wan")
 
 
 def _distant(drawn: Draw) -> Draw:
@@ -19,19 +19,19 @@ def _distant(drawn: Draw) -> Draw:
 
 
 @mistake("I9: a slow link is not a failure", "I9", near=_distant)
-def replica_timeout_ignores_round_trip(plant: Plant) -> None:
+def replica_timeout_ignores_round_trip(plant: Patcher) -> None:
     """A put stores hints for distant replicas before they can respond."""
     plant.set(Fanout, "_due_ms", lambda self, op, name: 0)
 
 
 @mistake("I9: a slow link is not a failure", "I9", near=_distant)
-def forwarding_ignores_round_trip(plant: Plant) -> None:
+def forwarding_ignores_round_trip(plant: Patcher) -> None:
     """A request is forwarded again before a distant replica can respond."""
     plant.set(Forward, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
 
 
 @mistake("H1: later puts replicate themselves", "I9", near=_distant)
-def hot_key_keeps_its_hint(plant: Plant) -> None:
+def hot_key_keeps_its_hint(plant: Patcher) -> None:
     """A hint that refers to the local row is kept if that row changed during delivery."""
     real = HintDelivery._end
 
@@ -43,7 +43,7 @@ def hot_key_keeps_its_hint(plant: Plant) -> None:
 
 
 @mistake("H1", "I9", near=_distant)
-def identical_hint_taken_as_unchanged(plant: Plant) -> None:
+def identical_hint_taken_as_unchanged(plant: Patcher) -> None:
     """A hint that refers to the local row is deleted although a later put wrote it again."""
     real = Hints.keep_own
 

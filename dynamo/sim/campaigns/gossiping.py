@@ -96,7 +96,7 @@ def _twin(cluster: ClusterState, me: Member) -> ClusterState:
     return twin
 
 
-class Talker:
+class GossipNode:
     """One gossiping node."""
 
     __slots__ = ("cluster", "gossip", "outbox", "timer_ms")
@@ -116,7 +116,7 @@ class Talker:
         handlers.get(type(message), gossip.on_items)(sender, message, now_ms)
 
 
-class Crowd:
+class GossipCluster:
     """A ring of `nodes` members that gossip over a lossy network."""
 
     def __init__(self, nodes: int, seed: int, loss: float = 0.05, partitions: int = 64) -> None:
@@ -127,7 +127,7 @@ class Crowd:
         self._rng = random.Random(f"{seed}/crowd")
         self._heap: list[tuple[int, int, str, tuple[str, list[m.Message]] | None]] = []
         self._ordinal = 0
-        self.talkers: dict[str, Talker] = {}
+        self.talkers: dict[str, GossipNode] = {}
         self._addresses: dict[str, str] = {}
         founders = [member(number) for number in range(nodes)]
         first = self._founded(founders)
@@ -148,13 +148,13 @@ class Crowd:
         cluster.moved.clear()
         return cluster
 
-    def _add(self, me: Member, cluster: ClusterState, seeds: list[str]) -> Talker:
-        talker = Talker(self.config, cluster, self._rng, seeds)
+    def _add(self, me: Member, cluster: ClusterState, seeds: list[str]) -> GossipNode:
+        talker = GossipNode(self.config, cluster, self._rng, seeds)
         self.talkers[me.name] = talker
         self._addresses[f"@{me.host}:{me.peer_port}"] = me.name
         return talker
 
-    def join(self, me: Member, seed: Member) -> Talker:
+    def join(self, me: Member, seed: Member) -> GossipNode:
         """Add a node that knows only the address of one seed."""
         cluster = ClusterState(self.config, me, (), cast(Store, _Nowhere()), [], Counter())
         talker = self._add(me, cluster, [f"{seed.host}:{seed.peer_port}"])
@@ -222,7 +222,7 @@ class Crowd:
             self.run(round_ms // 4)
         return (self.now_ms - began_ms) / round_ms
 
-    def _attend(self, talker: Talker) -> None:
+    def _attend(self, talker: GossipNode) -> None:
         due_ms = max(talker.gossip.next_due_ms(), self.now_ms + 1)
         if not self.now_ms < talker.timer_ms <= due_ms:
             talker.timer_ms = due_ms
@@ -232,7 +232,7 @@ class Crowd:
         self._ordinal += 1
         heappush(self._heap, (at_ms, self._ordinal, name, frame))
 
-    def _send(self, talker: Talker) -> None:
+    def _send(self, talker: GossipNode) -> None:
         batches: dict[str, list[m.Message]] = {}
         for receiver, message in talker.outbox:
             batches.setdefault(receiver, []).append(message)
@@ -253,7 +253,7 @@ class Crowd:
 
 def measure(nodes: int, seed: int = 1, loss: float = 0.05, idle_rounds: int = 5) -> Figures:
     """Measure gossip while idle, while a new node learns the state, and after its join commits."""
-    crowd = Crowd(nodes, seed, loss)
+    crowd = GossipCluster(nodes, seed, loss)
     round_ms = crowd.config.gossip_ms
     crowd.run(idle_rounds * round_ms)
     per_node_s = nodes * idle_rounds * round_ms / 1000
@@ -283,7 +283,7 @@ def burst(nodes: int = 8, changes: int = 500, seed: int = 1, knowing: int = 4) -
     `knowing` nodes learn of each change immediately, from the nodes that move the partition.
     `rounds` counts from the last change. Bytes cover that second and the time after it.
     """
-    crowd = Crowd(nodes, seed, partitions=512)
+    crowd = GossipCluster(nodes, seed, partitions=512)
     rng = random.Random(f"{seed}/burst")
     round_ms = crowd.config.gossip_ms
     crowd.run(3 * round_ms)

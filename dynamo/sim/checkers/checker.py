@@ -30,7 +30,7 @@ def sorted_out(changes: list[Change]) -> tuple[Changes, Drafts]:
     return first, drafts
 
 
-class Judge:
+class Checker:
     """An invariant checker. Subclasses override event methods and report to the oracle."""
 
     numbers: ClassVar[tuple[str, ...]] = ()
@@ -77,7 +77,7 @@ class Watched:
     an event is passed only to the judges that override its method.
     """
 
-    def __init__(self, judges: list[Judge]) -> None:
+    def __init__(self, judges: list[Checker]) -> None:
         self.judges = judges
         # Bit mask of spaces -> listeners.
         self._on_commit: dict[int, list[Callable[..., None]]] = {}
@@ -110,9 +110,9 @@ class Watched:
             committed(host, first)
 
 
-def _listeners(judges: Iterable[Judge], method: str) -> list[Callable[..., None]]:
+def _listeners(judges: Iterable[Checker], method: str) -> list[Callable[..., None]]:
     """Return this method of every judge that overrides it."""
-    default = getattr(Judge, method)
+    default = getattr(Checker, method)
     return [
         getattr(judge, method) for judge in judges if getattr(type(judge), method) is not default
     ]

@@ -29,7 +29,7 @@ from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, HintRow, decode_hint, intact
-from dynamo.sim.checkers.checker import Changes, Drafts, Judge
+from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.lasting import Lasting
 from dynamo.sim.checkers.merging import Merging
 from dynamo.sim.checkers.ownership import Registers
@@ -111,7 +111,7 @@ NO_ROW = HintRow([], 0, b"")
 FEW_IDS = 100  # with fewer remembered put ids per node, D5 does not hold
 
 
-class Dots(Judge):
+class Dots(Checker):
     """Checks that each committed value was put to its key, byte for byte, under a dot that
     identifies no other put on any disk at any time.
     """
@@ -220,7 +220,7 @@ class Dots(Judge):
             oracle.committed(write)
 
 
-class Rows(Judge):
+class Rows(Checker):
     """Checks that each stored row only advances, by adding dots and superseding values.
 
     Injected faults are excluded. A corrupt row may be quarantined, and a former owner may drop a
@@ -318,7 +318,7 @@ def _has_all(host: Host, skey: bytes, clock: dvv.Clock) -> bool:
     return not fallen(clock, clock_of(record[CHECK_BYTES:]))
 
 
-class Hints(Judge):
+class Hints(Checker):
     """Checks that a hint is deleted only once its target has the data (H1) or it was rerouted to
     all current owners (H5), and that every hint is delivered, rerouted or pending.
 
@@ -436,7 +436,7 @@ class Hints(Judge):
             )
 
 
-class Counters(Judge):
+class Counters(Checker):
     """Checks that the boot counter increases with every start on the same disk."""
 
     numbers = ("I11",)
@@ -463,7 +463,7 @@ def _walks(exchange: Exchange) -> int:
     return sum(1 for _ in exchange.schedule.ordinary())
 
 
-class Bounds(Judge):
+class Bounds(Checker):
     """Checks that each node's tables are within their limits after a step, and empty at rest."""
 
     numbers = ("I15",)
@@ -526,7 +526,7 @@ class Bounds(Judge):
         return {what: count for what, count in left.items() if count}
 
 
-JUDGES: tuple[type[Judge], ...] = (
+JUDGES: tuple[type[Checker], ...] = (
     Dots,
     Rows,
     Hints,

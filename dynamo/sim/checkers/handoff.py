@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 from dynamo.core.cluster import links
 from dynamo.core.node import Node
-from dynamo.sim.checkers.checker import Judge
+from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.hardware.machine import Host
 
 if TYPE_CHECKING:
     from dynamo.sim.cluster.world import World
 
 
-class Handoff(Judge):
+class Handoff(Checker):
     """Checks each node once all nodes and links have worked for long enough to measure them."""
 
     numbers = ("I9",)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
-from dynamo.sim.checkers.checker import Judge
+from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.history import OK, Seen, Write
 from dynamo.sim.hardware.machine import Host
 
@@ -45,7 +45,7 @@ def install(world: World, bucket: bytes, properties: Properties) -> None:
             host.disk.commit(sync=True)
 
 
-class Lasting(Judge):
+class Lasting(Checker):
     """Checks reads from the last-write-wins bucket."""
 
     numbers = ("I1", "I4", "I5")

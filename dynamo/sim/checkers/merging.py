@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import convergent as cv
-from dynamo.sim.checkers.checker import Judge
+from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.history import FAIL, OK, Write
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def kind_of(key: bytes) -> int:
     return cv.SET if key.startswith(SETS) else cv.MAP if key.startswith(MAPS) else cv.COUNTER
 
 
-class Merging(Judge):
+class Merging(Checker):
     """Records each key's updates, and checks that reads are consistent with them."""
 
     numbers = ("I7", "I8")

@@ -18,7 +18,7 @@ import msgspec
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
-from dynamo.sim.checkers.checker import Changes, Judge
+from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.hardware.machine import Host
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def _alone(host: Host, owners: tuple[str, ...]) -> bool:
     return host.node is not None and all(map(host.node.cluster.forced, owners))
 
 
-class Registers(Judge):
+class Registers(Checker):
     """Checks that registers, wishes and records never regress, and that versions form one chain."""
 
     numbers = ("I10", "I11")

@@ -29,7 +29,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.ring import arc_of
 from dynamo.core.quorum.levels import quorum
-from dynamo.sim.checkers.checker import Judge
+from dynamo.sim.checkers.checker import Checker
 
 if TYPE_CHECKING:
     from dynamo.sim.clients.caller import Caller
@@ -55,7 +55,7 @@ def is_cramped(config: Config) -> bool:
     return config.pending_ops_max < 64 or config.pending_bytes_max < 4_096
 
 
-class Reach(Judge):
+class Reach(Checker):
     """Checks that no request fails while enough nodes are reachable."""
 
     numbers = ("I13",)

@@ -42,7 +42,7 @@ def strict(config: Config, copies: int) -> Levels:
 
 
 @dataclass(frozen=True, slots=True)
-class Habit:
+class ClientProfile:
     """How one client behaves. `weights` by action, see `acts`."""
 
     weights: dict[str, int]
@@ -77,7 +77,7 @@ RATE = 101
 
 def habits(
     rng: random.Random, config: Config, nodes: int, exact: bool, crowded: bool
-) -> tuple[Habit, ...]:
+) -> tuple[ClientProfile, ...]:
     """Generate the clients of a seed, with the loner last."""
     copies = min(config.n, nodes)
     keys = rng.choice((1, 2, 4, 8) if crowded else (2, 4, 8, 16))
@@ -94,7 +94,7 @@ def habits(
         if not crowded:
             pace_ms = 1_000 * count // RATE
         found.append(
-            Habit(
+            ClientProfile(
                 weights=weights,
                 keys=keys,
                 think_ms=rng.choice((5, 20, 60)),
@@ -117,7 +117,7 @@ def habits(
                 hasty=rng.choice((0.0, 0.0, 0.0, 0.05)),
             )
         )
-    loner = Habit(
+    loner = ClientProfile(
         weights={"read": 1, "modify": 5},
         think_ms=10 if crowded else 100,
         timeout_ms=500,
@@ -138,7 +138,7 @@ BESIDES = {
 }
 
 
-def besides(seed: int, found: tuple[Habit, ...]) -> tuple[Habit, ...]:
+def besides(seed: int, found: tuple[ClientProfile, ...]) -> tuple[ClientProfile, ...]:
     """Return the same clients, which in some seeds also use buckets with other semantics.
 
     A separate generator is used, so that all other seeds stay unchanged.

@@ -33,7 +33,7 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.history import FAIL, INFO, NEVER_MS, OK, Write
 from dynamo.sim.checkers.history import Seen as Bits
 from dynamo.sim.clients.caller import Caller, Ended
-from dynamo.sim.clients.client_profiles import OWN_LEVELS, Habit, Levels, strict
+from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
 
@@ -102,7 +102,7 @@ class Client(Caller):
     """One application: chooses actions, tracks contexts and reports to the oracle."""
 
     def __init__(
-        self, name: str, habit: Habit, world: World, rng: random.Random, until_ms: int
+        self, name: str, habit: ClientProfile, world: World, rng: random.Random, until_ms: int
     ) -> None:
         super().__init__(name, world, rng, habit.via)
         self.habit = habit
@@ -123,7 +123,7 @@ class Client(Caller):
         self.limits = list(accumulate(habit.weights.values()))
         self.pace = Pace(0, [habit.pace_ms or 1])
         self._busy = 0  # running lanes
-        self._more = 0  # actions still to start in the current group (see `Habit.together`)
+        self._more = 0  # actions still to start in the current group (see `ClientProfile.together`)
         self._next: Callable[[Client], Lane] | None = None
         self._due: list[tuple[int, Lane | None]] = []  # sleeping lanes; None: one between actions
         self._due_ms = NEVER_MS  # the earliest of them

@@ -31,7 +31,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import Acks
-from dynamo.sim.checkers.checker import Judge, Watched
+from dynamo.sim.checkers.checker import Checker, Watched
 from dynamo.sim.checkers.disks import JUDGES, Broken, note_broken
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.rest import unsettled
@@ -590,12 +590,12 @@ class World:
     # --- judges -----------------------------------------------------------------------------------
 
     @property
-    def judges(self) -> list[Judge]:
+    def judges(self) -> list[Checker]:
         """The invariant checkers that observe this world. Assign a list to replace them."""
         return self._watched.judges
 
     @judges.setter
-    def judges(self, judges: list[Judge]) -> None:
+    def judges(self, judges: list[Checker]) -> None:
         self._watched = Watched(judges)
         self.on_step = self._watched.on_step
         self.on_answer = self._watched.on_answer

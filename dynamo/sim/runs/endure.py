@@ -27,7 +27,7 @@ from dynamo.sim.checkers.history import FAIL, INFO
 from dynamo.sim.checkers.reach import UNDERSTOOD_MS, is_cramped
 from dynamo.sim.checkers.rest import unsettled
 from dynamo.sim.clients.acts import choose
-from dynamo.sim.clients.workload import Client, Habit
+from dynamo.sim.clients.workload import Client, ClientProfile
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import across, one_way
 from dynamo.sim.runs.profiles import Draw
@@ -147,7 +147,7 @@ class Endure:
         keys = max((habit.keys for habit in self._drawn.habits if habit is not None), default=1)
         askers = []
         for name in self.core:
-            habit = Habit(
+            habit = ClientProfile(
                 weights={"cold": 1, "read": 2},
                 keys=keys,
                 think_ms=10,

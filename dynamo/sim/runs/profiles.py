@@ -29,7 +29,7 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.checkers.oracle import NEVER_MS
 from dynamo.sim.clients.client_profiles import besides, habits, strict
-from dynamo.sim.clients.workload import Habit
+from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES, Fault
 from dynamo.sim.hardware.network import Weather
@@ -74,7 +74,7 @@ class Draw:
     every_ms: int  # mean time between faults
     longest_ms: int  # a fault's longest duration
     load_ms: int
-    habits: tuple[Habit | None, ...]  # None: omitted, so that the others keep their names
+    habits: tuple[ClientProfile | None, ...]  # None: omitted, so that the others keep their names
     encode: bool
     split: bool
     notice_lost: bool
@@ -253,7 +253,7 @@ def conditions(seed: int) -> Draw:
     drawn = _drawn(seed, rng, rng.choice((3, 4, 5)), "conditions")
     faulty = seed % 4 != 0
     clients = tuple(
-        Habit({"race": 5, "clear": 1}, timeout_ms=rng.choice((150, 400)), sloppy=sloppy)
+        ClientProfile({"race": 5, "clear": 1}, timeout_ms=rng.choice((150, 400)), sloppy=sloppy)
         for sloppy in (True, True, False)
     )
     return replace(
@@ -372,7 +372,7 @@ def groups(seed: int) -> Draw:
     """Ordered groups and watch. Even seeds have every kind of fault; odd seeds change the ring."""
     drawn, rng = (turnover if seed % 2 else deletes)(seed), random.Random(f"{seed}/groups")
     load_ms = 3_000
-    habit = Habit(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
+    habit = ClientProfile(GROUP_WEIGHTS, think_ms=25, lanes=2, mortal=rng.choice((0.0, 0.1)))
     careful = replace(habit, levels=strict(drawn.config, drawn.copies))
     if rng.random() < 0.4 and not drawn.singly:  # replicas often differ when they are listed
         lagging = dict(drawn.forced) | {"copies lost": 0.25, "repair lost": 0.7}
@@ -396,7 +396,7 @@ def groups(seed: int) -> Draw:
 def expiry(seed: int) -> Draw:
     """Expiring keys and purges. Three seeds in four have crashes and network faults."""
     drawn, rng = conditions(seed), random.Random(f"{seed}/expiry")
-    habit = Habit({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
+    habit = ClientProfile({"cycle": 6, "rewrite": 3, "clear_newest": 1}, think_ms=60, lanes=6)
     return replace(
         drawn,
         profile="expiry",
@@ -419,7 +419,7 @@ def _brief(rng: random.Random, config: Config) -> Config:
     )
 
 
-def _deleting(rng: random.Random, habit: Habit) -> Habit:
+def _deleting(rng: random.Random, habit: ClientProfile) -> ClientProfile:
     """Return the same client, changed to mostly delete and rewrite keys."""
     if habit.loner:
         return habit
@@ -467,7 +467,7 @@ def wan(seed: int) -> Draw:
         exchange_ms=3_000,
     )
     weights = {"read": 1, "modify": 1, "blind": 1, "set": 4, "count": 2}
-    habit = Habit(weights, keys=3, hot=0.7, think_ms=30, timeout_ms=3_000, lanes=8)
+    habit = ClientProfile(weights, keys=3, hot=0.7, think_ms=30, timeout_ms=3_000, lanes=8)
     return replace(
         drawn,
         profile="wan",

@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from dynamo.core.base.config import Config
-from dynamo.sim.clients.workload import Habit
+from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.hardware.network import Weather
 from dynamo.sim.runs.regress import plain
@@ -257,7 +257,7 @@ class Shrinker:
 
     def _habits(self) -> Steps:
         """Reduce the clients' kinds of actions, and reset their options."""
-        ordinary = _defaults(Habit, "keys", "think_ms", "timeout_ms", "loner", "acts")
+        ordinary = _defaults(ClientProfile, "keys", "think_ms", "timeout_ms", "loner", "acts")
         for i in range(len(self.best.habits)):
             if (habit := self.best.habits[i]) is None:
                 continue
@@ -295,15 +295,17 @@ class Shrinker:
         habits[i] = replace(habit, **changes)
         return replace(self.best, habits=tuple(habits))
 
-    def _each_habit(self, change: Callable[[Habit], Habit]) -> tuple[Habit | None, ...]:
+    def _each_habit(
+        self, change: Callable[[ClientProfile], ClientProfile]
+    ) -> tuple[ClientProfile | None, ...]:
         return tuple(habit and change(habit) for habit in self.best.habits)
 
 
-def _unpinned(names: list[str], habit: Habit) -> Habit:
+def _unpinned(names: list[str], habit: ClientProfile) -> ClientProfile:
     return habit if habit.pinned in names else replace(habit, pinned="")
 
 
-def _narrowed(keys: int, habit: Habit) -> Habit:
+def _narrowed(keys: int, habit: ClientProfile) -> ClientProfile:
     return replace(habit, keys=min(keys, habit.keys))
 
 

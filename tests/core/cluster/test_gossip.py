@@ -637,7 +637,7 @@ def test_garbage_never_crashes_a_node_and_is_never_forwarded(standing, sent):
 @settings(max_examples=300)
 def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
     """G3: the frame checksum does not catch memory corruption that precedes it."""
-    some = gossiping.Crowd(3, 1, 0, partitions=8)
+    some = gossiping.GossipCluster(3, 1, 0, partitions=8)
     one, two, *_ = some.talkers.values()
     one.cluster.change("w/n1", DesiredStatus(2, it.LEAVING, 1, 0))
     one.cluster.adopt(3, ring.proposal(1, ring.COPYING, one.cluster.table.owners(3), ("n0", "n1")))
@@ -697,7 +697,7 @@ def test_change_reaches_a_thousand_nodes_within_twelve_rounds():
 
 
 def test_rounds_converge_without_pushed_updates():
-    crowd = gossiping.Crowd(100, 3)
+    crowd = gossiping.GossipCluster(100, 3)
     crowd.run(2000)
     crowd.commit("n7", "n8x")
     crowd.talkers["n7"].cluster.news.clear()
