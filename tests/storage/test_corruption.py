@@ -550,8 +550,8 @@ def test_flipped_bit_in_a_single_block_table_does_not_survive_repair(
         shutil.copytree(path, copy)
         for table in copy.glob("*.sst"):
             damaged_store.flip(table, at)
-        for manifest in copy.glob("MANIFEST-*"):
-            damaged_store.blot(manifest, 0, PAGE)
+        for file in copy.glob("MANIFEST-*"):
+            damaged_store.blot(file, 0, PAGE)
         again, _ = damaged_store.open_it(copy)
         assert again.get(OBJECTS, b"key") in (b"value", None)
         assert again.unclean
@@ -581,8 +581,8 @@ def test_flipped_bit_in_the_manifest_does_not_prevent_table_repair(
     path = killed.copy(tmp_path / "n1")
     store, losses = damaged_store.open_it(path)
     damaged_store.use(store)  # compact now, so that the table corrupted below is not replaced
-    for manifest in path.glob("MANIFEST-*"):
-        damaged_store.flip(manifest, 30)
+    for file in path.glob("MANIFEST-*"):
+        damaged_store.flip(file, 30)
     live = [path / table["name"].lstrip("/") for table in store._db.live_files()]
     damaged_store.blot(max(live, key=lambda table: table.stat().st_size), 50_000)
     assert 0 < damaged_store.judge(killed, store, losses) < 60

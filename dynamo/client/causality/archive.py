@@ -1,4 +1,4 @@
-"""Compact storage, within a byte budget, for the contexts that overflow the caches in `context_cache`.
+"""Compact storage, within a byte budget, for the contexts that overflow the context cache.
 
 A cached context takes several hundred bytes of Python objects. Here it is a packed record in one
 of many byte strings, called pages, and its size does not depend on the length of the key:

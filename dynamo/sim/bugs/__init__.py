@@ -37,7 +37,7 @@ from dynamo.sim.bugs import (
 from dynamo.sim.bugs.entry import Entry, Patcher
 from dynamo.sim.runs.simulation import Draw, Report, run
 
-__all__ = ["ENTRIES", "Catch", "Entry", "Plant", "hunt", "provoke"]
+__all__ = ["ENTRIES", "Catch", "Entry", "Patcher", "hunt", "provoke"]
 
 SEEDS_MAX = 300
 
