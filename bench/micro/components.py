@@ -143,7 +143,7 @@ def _ring_pieces() -> list[Piece]:
     skey = ring.storage_key(KEY, PARTITIONS)
     record = seal_record(skey, PAYLOAD)
     return [
-        ("ring: key to owners", 1, lambda: table.owners(ring.arc_of(KEY, PARTITIONS))),
+        ("ring: key to owners", 1, lambda: table.owners(ring.partition_of(KEY, PARTITIONS))),
         ("ring: storage key", 1, lambda: ring.storage_key(KEY, PARTITIONS)),
         (
             "ring: bootstrap of 1,024 arcs, 12 nodes",
@@ -314,7 +314,7 @@ class Trio:
         """Send requests to the first replica, digest reads to the second, and run until idle."""
         table = self._nodes["n1"].table
         for message in messages:
-            owners = table.owners(ring.arc_of(message.key, self._config.partitions))
+            owners = table.owners(ring.partition_of(message.key, self._config.partitions))
             owner = owners[bool(message.flags & m.BRIEF)]
             self._inboxes[owner].append((b"client", message, self._now_ms))
         for _ in range(100):

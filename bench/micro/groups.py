@@ -18,7 +18,7 @@ from typing import Any
 
 import dynamo
 from dynamo.core.base import groups, sort_keys
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.core.values import dvv
 from dynamo.sim import Ring
@@ -90,7 +90,7 @@ def repair_cost(keys: list[bytes]) -> str:
             skey = storage_key(full, ring.world.config.partitions)
             obj = dvv.encode([(b"%012d" % number, 1, [(b"%016d" % number, 0, 1, 0, VALUE)])])
             for node in nodes[number == len(keys) // 2 :]:
-                node.replica.merge(skey_arc(skey), skey, obj, [])
+                node.replica.merge(partition_of_storage_key(skey), skey, obj, [])
         nodes[0].exchange.hurry_all()
         while nodes[0].replica.keys < len(keys):
             ring.advance(0.1)

@@ -58,9 +58,9 @@ def as_fields(register: Ownership) -> tuple[int, int, int, list[str], list[str]]
     return (*register[:3], list(register.cur), list(register.next))
 
 
-def lesson(req: int, arc: int, register: Ownership) -> tuple[Any, ...]:
+def lesson(req: int, partition: int, register: Ownership) -> tuple[Any, ...]:
     """Return the fields of a REGISTER message."""
-    return (req, arc, *as_fields(register))
+    return (req, partition, *as_fields(register))
 
 
 def reap_at_exit(

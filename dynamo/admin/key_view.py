@@ -95,7 +95,7 @@ class Tombstone:
 
 @dataclass
 class KeyView:
-    arc: int
+    partition: int
     owners: list[str]
     fallbacks: list[str]
     states: dict[str, str]

@@ -13,7 +13,7 @@ from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
 from dynamo.core.base import reports
 
-COPYING, SWITCHED = 1, 2  # phases of an arc on its way (see `dynamo.core.cluster.ring`)
+COPYING, SWITCHED = 1, 2  # phases of a partition move (see `dynamo.core.cluster.ring`)
 GONE = ("left", "removed")
 
 
@@ -70,20 +70,20 @@ class Membership:
     def moving(self) -> list[int]:
         """Partitions that are not yet on their target replicas."""
         goals = self._goals
-        arcs = []
-        for arc, (_, phase, cur, _) in enumerate(self._registers):
-            goal = goals[arc] if arc < len(goals) else ()
+        partition_ids = []
+        for partition, (_, phase, cur, _) in enumerate(self._registers):
+            goal = goals[partition] if partition < len(goals) else ()
             if phase in (COPYING, SWITCHED) or (goal and set(goal) != set(cur)):
-                arcs.append(arc)
-        return arcs
+                partition_ids.append(partition)
+        return partition_ids
 
     def balance_of(self, name: str) -> tuple[int, int]:
         """Count the partitions that a node has yet to receive and to hand off."""
         gains = loses = 0
         goals = self._goals
-        for arc in self.moving:
-            _, _, cur, coming = self._registers[arc]
-            goal = (goals[arc] if arc < len(goals) else ()) or coming
+        for partition in self.moving:
+            _, _, cur, coming = self._registers[partition]
+            goal = (goals[partition] if partition < len(goals) else ()) or coming
             gains += name in goal and name not in cur
             loses += name in cur and name not in goal
         return gains, loses

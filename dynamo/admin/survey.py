@@ -237,12 +237,12 @@ class Survey(NamedTuple):
     def w(self) -> int:
         return self.ring.w or _quorum(self.ring)
 
-    def arcs_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
+    def partitions_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
         """Partitions with fewer than `needed` live replicas, treating `without` as down."""
         gone = {*self.away, *without}
         return [
-            arc
-            for arc, owners in enumerate(self.ring.owners)
+            partition
+            for partition, owners in enumerate(self.ring.owners)
             if sum(name not in gone for name in owners) < needed
         ]
 
@@ -348,7 +348,7 @@ def runs(found: Survey) -> str:
 # --- shared messages ------------------------------------------------------------------------------
 
 STATE_STYLES = {"up": "green", "suspect": "yellow", "down": "bold red"}
-ARCS_SHOWN = 5
+PARTITIONS_SHOWN = 5
 ACCEPT = "restore them from a backup, or run dynamo repair accept"
 
 
@@ -368,7 +368,7 @@ def keys_lost(gap: reports.Loss) -> str:
     keys = show.plural(gap["keys"], "key") if gap["keys"] else "some keys"
     if gap["keys"] and not gap["counted"]:
         keys = f"at least {keys}"
-    shown = [*map(str, gap["arcs"][:ARCS_SHOWN])]
+    shown = [*map(str, gap["arcs"][:PARTITIONS_SHOWN])]
     if more := len(gap["arcs"]) - len(shown):
         shown.append(f"{more:,} more")
     return f"{keys} in {'partition' if len(shown) == 1 else 'partitions'} {show.listed(shown)}"

@@ -14,7 +14,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
 from dynamo.core.admin.usage import CURSORS_MAX
 from dynamo.core.base import reports
-from dynamo.core.cluster.ring import arc_range
+from dynamo.core.cluster.ring import partition_range
 
 Page = TypeVar("Page", bound=reports.PartitionPage)
 
@@ -65,20 +65,22 @@ def reasons(nodes: dict[str, str]) -> str:
 def _pages(shell: Shell, query: reports.Query[Page]) -> Iterator[Page]:
     """Page through every partition once, on all nodes in parallel, failing over as needed."""
     ring = shell.ring()
-    cursors = {arc: arc_range(arc)[0].hex() for arc in range(ring.partitions)}
+    cursors = {
+        partition: partition_range(partition)[0].hex() for partition in range(ring.partitions)
+    }
     skipped: dict[str, str] = {}
     unsynced: set[tuple[str, int]] = set()
     failures: Counter[str] = Counter()
     with shell.progress(ring.partitions, "Reading partitions") as bar:
         while cursors:
             work: dict[str, list[str]] = defaultdict(list)
-            for arc, cursor in cursors.items():
-                owners = ring.owners[arc]
-                usable = [x for x in owners if x not in skipped and (x, arc) not in unsynced]
+            for partition, cursor in cursors.items():
+                owners = ring.owners[partition]
+                usable = [x for x in owners if x not in skipped and (x, partition) not in unsynced]
                 if not usable:
                     why = reasons({x: skipped.get(x, "has no synced copy") for x in owners})
-                    raise exits.Unhealthy(f"partition {arc} cannot be read: {why}")
-                work[usable[arc % len(usable)]].append(cursor)
+                    raise exits.Unhealthy(f"partition {partition} cannot be read: {why}")
+                work[usable[partition % len(usable)]].append(cursor)
             queries = {name: query.about(",".join(work[name][:CURSORS_MAX])) for name in work}
             answers = shell.admin.status_each(ring.nodes, queries, shell.ask_s)
             for name in work:
@@ -90,8 +92,10 @@ def _pages(shell: Shell, query: reports.Query[Page]) -> Iterator[Page]:
                 elif not page.get("cursors") and not page.get("unsynced"):
                     skipped[name] = TOO_OLD
                 else:
-                    unsynced.update((name, arc) for arc in page["unsynced"])
-                    cursors |= {int(arc): cursor for arc, cursor in page["cursors"].items()}
+                    unsynced.update((name, partition) for partition in page["unsynced"])
+                    cursors |= {
+                        int(partition): cursor for partition, cursor in page["cursors"].items()
+                    }
                     yield page
-            cursors = {arc: cursor for arc, cursor in cursors.items() if cursor}
+            cursors = {partition: cursor for partition, cursor in cursors.items() if cursor}
             bar.advance(ring.partitions - len(cursors) - bar.done)

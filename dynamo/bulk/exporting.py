@@ -23,7 +23,7 @@ from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Found, Position, Walk
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import messages as m
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import storage_key
 from dynamo.storage.synced import sync
 
@@ -134,7 +134,7 @@ class Target:
             skey = storage_key(record_of(last, b"").full, self._subject.partitions)
         except BadLine:
             raise self._damaged() from None
-        return skey_arc(skey), skey
+        return partition_of_storage_key(skey), skey
 
     def _damaged(self) -> Refused:
         return Refused(f"{self.partial} contains an invalid line. Start over with --restart")

@@ -69,26 +69,30 @@ def list_keys(
     """
     head = ring.full_key(bucket_name("bucket", bucket).encode(), b"")
     match = _full_key(shell, found, bucket, "", prefix) if prefix else head
-    arc, start = from_cursor(after, match)[1] if after else (0, b"")
+    partition, start = from_cursor(after, match)[1] if after else (0, b"")
     partitions, deadline = found.ring.partitions, time.monotonic() + SEARCH_S
     keys: set[bytes] = set()
     skipped, window = 0, 1
     seeds = ",".join(str(found.ring.nodes[name]) for name in found.answers)
     with connect(f"dynamo://{seeds}", key=shell.options().key) as client:
-        while arc < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
-            starts = dict.fromkeys(range(arc, min(arc + window, partitions)), b"") | {arc: start}
+        while partition < partitions and len(keys) < PAGE_KEYS and time.monotonic() < deadline:
+            starts = dict.fromkeys(range(partition, min(partition + window, partitions)), b"") | {
+                partition: start
+            }
             for pages in _pages(Raw(client), found, match, starts, shell.ask_s):
                 skipped += not pages
                 keys.update(key for page in pages for key in page.keys)
                 start = min((page.upto for page in pages if page.upto), default=b"")
-                arc += not start
+                partition += not start
                 if start or len(keys) >= PAGE_KEYS:
                     break
             window = 1 if start else min(2 * window, WINDOW_MAX)
     return {
         "keys": [_entry(full) for full in sorted(keys)],
-        "after": to_cursor(partitions, (arc, start), match) if arc < partitions else None,
-        "searched": arc / partitions,
+        "after": to_cursor(partitions, (partition, start), match)
+        if partition < partitions
+        else None,
+        "searched": partition / partitions,
         "skipped": skipped,
     }
 
@@ -97,26 +101,29 @@ def _pages(
     raw: Raw, found: Survey, match: bytes, starts: dict[int, bytes], timeout_s: float
 ) -> list[list[m.ScanIs]]:
     """For each partition in `starts`, request one page from each of its live replicas."""
-    pages: dict[int, list[m.ScanIs]] = {arc: [] for arc in starts}
+    pages: dict[int, list[m.ScanIs]] = {partition: [] for partition in starts}
     denials: list[AccessDenied] = []
 
-    def request(arc: int, node: str) -> Flow[m.ScanIs]:
-        fields = (arc, found.ring.version, 0, match, starts[arc], PAGE_ROWS, "", 1)
+    def request(partition: int, node: str) -> Flow[m.ScanIs]:
+        fields = (partition, found.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1)
         op = Op(m.Scan, b"", until_ms(int(timeout_s * 1000)), fields, tries=TRIES, pin=node)
         yield op
         page: m.ScanIs = answered(op)
         return page
 
-    def collect(arc: int, page: m.ScanIs, error: Exception | None) -> None:
+    def collect(partition: int, page: m.ScanIs, error: Exception | None) -> None:
         if error is None:
-            pages[arc].append(page)
+            pages[partition].append(page)
         elif isinstance(error, AccessDenied):
             denials.append(error)
 
     live = [
-        (arc, node) for arc in starts for node in found.ring.owners[arc] if node in found.answers
+        (partition, node)
+        for partition in starts
+        for node in found.ring.owners[partition]
+        if node in found.answers
     ]
-    raw.stream(((arc, request(arc, node)) for arc, node in live), collect)
+    raw.stream(((partition, request(partition, node)) for partition, node in live), collect)
     if denials:
         raise denials[0]
     return list(pages.values())
@@ -131,7 +138,7 @@ def inspect(shell: Shell, found: Survey, bucket: str, group: str, key: str) -> d
         "label": _entry(full)["label"],
         "headline": key_view.headline(view),
         "converged": all(holding.current for holding in replicas),
-        "partition": view.arc,
+        "partition": view.partition,
         "values": [_value(view, value) for value in view.values],
         "nodes": [_holding(view, holding) for holding in view.holdings if holding.role],
         "notes": [note for note in explain.notes(view, found.sides()) if note],

@@ -57,7 +57,7 @@ def snapshot(
         "checks": [{"name": check.name, "fine": check.fine} for check in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": found.away,
-        "under_replicated": len(found.arcs_below(found.ring.n)),
+        "under_replicated": len(found.partitions_below(found.ring.n)),
         "segments": _segments(facts),
         "transfers": list(islice(transfer_rows(facts.transfers), TRANSFERS_MAX)),
         "matrix": _matrix(found, current),
@@ -67,7 +67,9 @@ def snapshot(
 def _segments(facts: Facts) -> list[dict[str, object]]:
     """Divide the ring into segments of `count` partitions that have the same replicas."""
     moving = set(facts.known.moving)
-    partitions = [(owners, arc in moving) for arc, owners in enumerate(facts.found.ring.owners)]
+    partitions = [
+        (owners, partition in moving) for partition, owners in enumerate(facts.found.ring.owners)
+    ]
     runs = sorted(Counter(partitions).items(), key=lambda run: [*map(show.rank, run[0][0])])
     return [{"owners": owners, "moving": moves, "count": count} for (owners, moves), count in runs]
 

@@ -566,8 +566,8 @@ class Node:
         self.hint_delivery.run(now_ms, self.pace.slowed)
         doubted = self.replica.identity.take_doubted()
         if doubted:
-            for arc in doubted:
-                exchange.watch(arc)
+            for partition in doubted:
+                exchange.watch(partition)
             exchange.look_soon(now_ms, exchange.peer_progress.peers)
         if hints.needs_repair:
             exchange.look_soon(now_ms, hints.needs_repair)
@@ -585,7 +585,9 @@ class Node:
         """Monitor the current peers, and count the other nodes that the registers name."""
         peers, writers = self.cluster.peers(), self.table.writers
         known = {*peers, self.name}
-        named = {name: None for arc in range(self.config.partitions) for name in writers(arc)}
+        named = {
+            name: None for partition in range(self.config.partitions) for name in writers(partition)
+        }
         absent = sum(name not in known for name in named)
         self.detector.follow(peers, now_ms, absent)
         self.duplicates.follow()

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Self
 
 from dynamo.client.errors import DynamoError, NotConverged
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.demo import scene as sc
 from dynamo.demo.records import LICENCE
@@ -112,7 +112,7 @@ class Director:
             elapsed_s=time.monotonic() - self._began,
             nodes=tuple(self._node(name) for name in stage.addresses),
             owners=tuple(stage.owners),
-            cart_arc=_arc(CART),
+            cart_partition=_partition_of(CART),
             loaded=stage.loaded,
             records=len(stage.records.cities),
             load_on=traffic.on,
@@ -341,9 +341,9 @@ class Director:
         return several
 
 
-def _arc(key: str) -> int:
+def _partition_of(key: str) -> int:
     full = full_key(b"default", key.encode())
-    return skey_arc(storage_key(full, LOCAL["partitions"]))
+    return partition_of_storage_key(storage_key(full, LOCAL["partitions"]))
 
 
 def _first_line(error: Exception) -> str:

@@ -46,7 +46,7 @@ class Scene:
     elapsed_s: float = 0.0
     nodes: tuple[NodeScene, ...] = ()
     owners: tuple[tuple[str, ...], ...] = ()
-    cart_arc: int = -1
+    cart_partition: int = -1
     loaded: int = 0
     records: int = 0
     load_on: bool = False

@@ -141,9 +141,9 @@ def _ring(scene: Scene) -> list[Text]:
     nodes = {node.name: node for node in scene.nodes}
     for row, label in enumerate(labels):
         text = Text().append(f" {label:{LABEL}}", QUIET)
-        for arc, names in enumerate(owners):
+        for partition, names in enumerate(owners):
             node = nodes.get(names[row]) if row < len(names) else None
-            text.append(*_cell(node, arc == scene.cart_arc))
+            text.append(*_cell(node, partition == scene.cart_partition))
         found.append(text)
     return found
 
@@ -151,13 +151,15 @@ def _ring(scene: Scene) -> list[Text]:
 def _ring_head(scene: Scene) -> Text:
     """Draw the cart's marker, with the caption on whichever side has room."""
     text = Text().append(" " * (LABEL + 1))
-    told, arc = "one column per partition", scene.cart_arc
+    told, partition = "one column per partition", scene.cart_partition
     mark = "cart:7 ▼"
-    if arc < 0:
+    if partition < 0:
         return text.append(told, QUIET)
-    if arc > len(told) + len(mark):
-        return text.append(told, QUIET).append(mark.rjust(arc + 1 - len(told)), STRONG)
-    shown = mark.rjust(arc + 1) if arc + 1 >= len(mark) else " " * arc + "▼ cart:7"
+    if partition > len(told) + len(mark):
+        return text.append(told, QUIET).append(mark.rjust(partition + 1 - len(told)), STRONG)
+    shown = (
+        mark.rjust(partition + 1) if partition + 1 >= len(mark) else " " * partition + "▼ cart:7"
+    )
     return text.append(shown, STRONG).append(f"  {told}", QUIET)
 
 

@@ -740,7 +740,7 @@ def survey_of(down: Collection[str] = (), **more: dict[str, Any]) -> Survey:
     members = [Member(name, "127.0.0.1", 7000 + at, 7100 + at) for at, name in enumerate(names)]
     table = Table(members, 3, 64)
     nodes = {m.name: Address(m.host, m.client_port) for m in members}
-    ring = Ring("c", 1, 3, 64, 0, 0, nodes, [table.owners(arc) for arc in range(64)])
+    ring = Ring("c", 1, 3, 64, 0, 0, nodes, [table.owners(partition) for partition in range(64)])
     answers = {
         name: {
             "peers": {o: "down" if o in down else "up" for o in names if o != name},

@@ -635,11 +635,13 @@ def test_idle_ring_with_zones_is_shown_as_balanced(
     assert said(capsys, "ring").count("100 %") >= len(zones)
 
 
-@pytest.mark.parametrize(("nodes", "arcs"), [(1, 1), (4, 64), (30, 1024), (3, 4096)])
+@pytest.mark.parametrize(("nodes", "partitions"), [(1, 1), (4, 64), (30, 1024), (3, 4096)])
 def test_svg_is_well_formed_and_shows_every_node(
-    nodes: int, arcs: int, tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    nodes: int, partitions: int, tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ring = use(FakeRing({f"n{i:02}": f"z{i % 3}" for i in range(nodes)}, (), arcs), monkeypatch)
+    ring = use(
+        FakeRing({f"n{i:02}": f"z{i % 3}" for i in range(nodes)}, (), partitions), monkeypatch
+    )
     ring.nodes[f"n{nodes - 1:02}"].state = "down" if nodes > 1 else "up"
     file = tmp_path / "ring.svg"
     assert str(file) in said(capsys, "ring", "--svg", str(file))

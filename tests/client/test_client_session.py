@@ -25,7 +25,7 @@ from dynamo.client.protocol.routing import Node, Ring
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
-from dynamo.core.cluster.ring import arc_of, full_key
+from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.sim.checkers.merging import doubled
 from tests.support.client_fakes import TAG, failed, ring_is
 
@@ -118,7 +118,7 @@ def test_requests_go_to_the_primary_replica_of_their_partition() -> None:
         desk.put(key=key)
         (address, _), *others = desk.sent()
         assert others == []
-        assert address == (A1, A2, A3, A4)[owners[arc_of(key, 8)][0]]
+        assert address == (A1, A2, A3, A4)[owners[partition_of(key, 8)][0]]
 
 
 def test_operations_wait_for_the_ring_and_then_go_out_together() -> None:
@@ -817,7 +817,7 @@ def test_replica_without_an_address_counts_but_is_never_contacted() -> None:
     desk.session.handle(desk.now, A1, [ring_is(question.req, members)], TAG)
     ring = desk.session.ring
     assert ring is not None
-    assert [len(arc) for arc in ring.owners] == [3] * 8
+    assert [len(partition) for partition in ring.owners] == [3] * 8
     assert desk.session.addresses() == [A2, A3]
     op = desk.put(timeout_ms=3_000)
     asked = set()

@@ -27,19 +27,19 @@ from tests.support.hand import Hand, value_id
 
 
 def ask(
-    hand: Hand, via: str, arc: int, *, match: bytes = b"", start: bytes = b"", limit: int = 100,
-    ver: int = 1, timeout_ms: int = 1_000, ms: int = 2,
+    hand: Hand, via: str, partition: int, *, match: bytes = b"", start: bytes = b"",
+    limit: int = 100, ver: int = 1, timeout_ms: int = 1_000, ms: int = 2,
 ) -> m.Message | None:  # fmt: skip
     hand._req += 1
-    message = m.Scan(hand._req, timeout_ms, arc, ver, 0, match, start, limit)
+    message = m.Scan(hand._req, timeout_ms, partition, ver, 0, match, start, limit)
     return hand._ask(via, message, ms)
 
 
-def page(hand: Hand, via: str, arc: int, **options) -> tuple[list[str], bytes, int]:
+def page(hand: Hand, via: str, partition: int, **options) -> tuple[list[str], bytes, int]:
     """Return a page's keys without their bucket, its continuation, and whether it counts for a
     quorum.
     """
-    answer = ask(hand, via, arc, **options)
+    answer = ask(hand, via, partition, **options)
     assert answer is not None
     assert isinstance(answer, m.ScanIs), answer
     keys, upto, stamp = answer.keys, answer.upto, answer.stamp
@@ -54,57 +54,57 @@ def filled(count: int = 40, **config) -> Hand:
     return hand
 
 
-def keys_of(hand: Hand, arc: int, count: int = 40) -> list[str]:
+def keys_of(hand: Hand, partition: int, count: int = 40) -> list[str]:
     """Return the keys of a partition in storage order."""
-    keys = [f"k{i}" for i in range(count) if hand.arc(f"k{i}") == arc]
+    keys = [f"k{i}" for i in range(count) if hand.partition(f"k{i}") == partition]
     return sorted(keys, key=hand.skey)
 
 
 def test_page_lists_the_keys_of_its_partition_in_storage_order():
     hand = filled()
-    for arc in range(8):
-        assert page(hand, "n2", arc) == (keys_of(hand, arc), b"", 1)
+    for partition in range(8):
+        assert page(hand, "n2", partition) == (keys_of(hand, partition), b"", 1)
 
 
 def test_pages_follow_each_other_without_gap_or_repetition():
     hand = filled()
-    for arc in range(8):
+    for partition in range(8):
         found, start = [], b""
         for _ in range(100):
-            keys, start, _ = page(hand, "n1", arc, start=start, limit=2)
+            keys, start, _ = page(hand, "n1", partition, start=start, limit=2)
             assert len(keys) <= 2
             found += keys
             if not start:
                 break
-        assert found == keys_of(hand, arc)
+        assert found == keys_of(hand, partition)
 
 
 def test_page_lists_only_keys_with_the_prefix():
     hand = filled()
     match = hand.full("k1")
-    found = [key for arc in range(8) for key in page(hand, "n1", arc, match=match)[0]]
+    found = [key for partition in range(8) for key in page(hand, "n1", partition, match=match)[0]]
     assert sorted(found) == sorted(f"k{i}" for i in range(40) if f"k{i}".startswith("k1"))
-    assert all(page(hand, "n1", arc, match=b"\x05other")[0] == [] for arc in range(8))
+    assert all(page(hand, "n1", partition, match=b"\x05other")[0] == [] for partition in range(8))
 
 
 def test_filtered_rows_count_toward_the_page_limit():
     hand = filled()
-    arc = hand.arc()
-    keys, upto, _ = page(hand, "n1", arc, match=b"\x05other", limit=1)
+    partition = hand.partition()
+    keys, upto, _ = page(hand, "n1", partition, match=b"\x05other", limit=1)
     assert keys == []
-    assert upto == hand.skey(keys_of(hand, arc)[0])
+    assert upto == hand.skey(keys_of(hand, partition)[0])
 
 
 def test_tombstones_and_expired_values_are_left_out():
     hand = Hand()
     hand.put("n1", "v1")
-    assert page(hand, "n1", hand.arc())[0] == ["k"]
+    assert page(hand, "n1", hand.partition())[0] == ["k"]
     hand.delete("n1", "gone")
-    assert page(hand, "n1", hand.arc()) == ([], b"", 1)
+    assert page(hand, "n1", hand.partition()) == ([], b"", 1)
     hand.put("n1", "v2", key="short", ttl_ms=50)
-    assert page(hand, "n1", hand.arc("short"))[0] == ["short"]
+    assert page(hand, "n1", hand.partition("short"))[0] == ["short"]
     hand.run(60)
-    assert page(hand, "n1", hand.arc("short"))[0] == []
+    assert page(hand, "n1", hand.partition("short"))[0] == []
 
 
 def test_value_concurrent_with_a_tombstone_is_listed():
@@ -112,7 +112,7 @@ def test_value_concurrent_with_a_tombstone_is_listed():
     context = hand.context("n1")
     hand.put("n1", "v1", mode=m.BLIND)
     hand.delete("n1", "gone", mode=m.CAUSAL, context=context)
-    assert page(hand, "n1", hand.arc())[0] == ["k"]
+    assert page(hand, "n1", hand.partition())[0] == ["k"]
 
 
 def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
@@ -124,7 +124,7 @@ def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
     hand.run(500)
     hand.put(hand.owners()[0], "v1")
     assert hand.hints(spare) == 1
-    assert page(hand, spare, hand.arc()) == (["k"], b"", 0)
+    assert page(hand, spare, hand.partition()) == (["k"], b"", 0)
 
 
 def test_replica_that_also_holds_a_hint_lists_the_key_once():
@@ -135,7 +135,7 @@ def test_replica_that_also_holds_a_hint_lists_the_key_once():
     coordinator = hand.owners()[0]
     hand.put(coordinator, "v1")
     assert hand.hints(coordinator) == 1
-    assert page(hand, coordinator, hand.arc()) == (["k"], b"", 1)
+    assert page(hand, coordinator, hand.partition()) == (["k"], b"", 1)
 
 
 def test_a_page_never_ends_between_the_two_rows_of_one_key():
@@ -150,7 +150,7 @@ def test_a_page_never_ends_between_the_two_rows_of_one_key():
     value = (value_id("v2"), 0, 1, 0, b"v2")
     node.hints.take(hand.skey(), hand.owners()[1], dvv.encode([(b"a" * 12, 1, [value])]), True, 1)
     hand.lose = lambda src, dst, message: True  # prevents hinted handoff
-    assert page(hand, owner, hand.arc(), limit=1, ms=1)[0] == ["k"]
+    assert page(hand, owner, hand.partition(), limit=1, ms=1)[0] == ["k"]
 
 
 def test_unsynced_replica_marks_its_page():
@@ -160,30 +160,30 @@ def test_unsynced_replica_marks_its_page():
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.start("n3")
     hand.run(20)
-    assert page(hand, "n3", hand.arc()) == ([], b"", 0)
+    assert page(hand, "n3", hand.partition()) == ([], b"", 0)
     hand.settle()
-    assert page(hand, "n3", hand.arc()) == (keys_of(hand, hand.arc()), b"", 1)
+    assert page(hand, "n3", hand.partition()) == (keys_of(hand, hand.partition()), b"", 1)
 
 
 def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
     hand = filled(exchange_ms=1_000_000)
-    arc = hand.arc("k7")
+    partition = hand.partition("k7")
     store, skey = hand.stores["n2"], hand.skey("k7")
     record = store.get(OBJECTS, skey)
     # Corrupt the record but keep its checksum, so that the Merkle root does not change.
     store.put(OBJECTS, skey, record[:-1] + bytes([record[-1] ^ 1]))
     store.commit()
     hand.lose = lambda src, dst, message: True
-    keys, _, synced = page(hand, "n2", arc, ms=1)
-    assert keys == [key for key in keys_of(hand, arc) if key != "k7"]
+    keys, _, synced = page(hand, "n2", partition, ms=1)
+    assert keys == [key for key in keys_of(hand, partition) if key != "k7"]
     assert synced == 0, "its silence about k7 is no evidence"
     assert store.get(QUARANTINE, skey) is not None
     hand.settle()
-    assert page(hand, "n2", arc) == (keys_of(hand, arc), b"", 1)
+    assert page(hand, "n2", partition) == (keys_of(hand, partition), b"", 1)
 
 
 @pytest.mark.parametrize(
-    ("arc", "start", "limit", "text"),
+    ("partition", "start", "limit", "text"),
     [
         (8, b"", 10, "partition 8 does not exist: the range is 0 to 7"),
         (-1, b"", 10, "partition -1 does not exist"),
@@ -195,9 +195,9 @@ def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
         (2, b"", -5, "must be 1 or more"),
     ],
 )
-def test_invalid_page_request_is_rejected_and_the_node_keeps_serving(arc, start, limit, text):
+def test_invalid_page_request_is_rejected_and_the_node_keeps_serving(partition, start, limit, text):
     hand = filled(4)
-    answer = ask(hand, "n1", arc, start=start, limit=limit)
+    answer = ask(hand, "n1", partition, start=start, limit=limit)
     assert answer is not None
     assert (type(answer), answer.req, answer.code) == (m.Failed, hand._req, m.INVALID)
     assert text in answer.text
@@ -212,28 +212,28 @@ def test_unmatched_start_or_prefix_returns_an_empty_page():
 
 def test_page_is_served_for_any_ownership_version():
     hand = filled()
-    arc = hand.arc()
+    partition = hand.partition()
     for ver in (0, 1, 99):
-        assert page(hand, "n1", arc, ver=ver)[0] == keys_of(hand, arc)
+        assert page(hand, "n1", partition, ver=ver)[0] == keys_of(hand, partition)
 
 
 def test_page_is_stamped_with_the_ownership_version():
     hand = filled(nodes=4)
     a, b, c = hand.owners()
     (d,) = [name for name in hand.names if name not in (a, b, c)]
-    arc, table = hand.arc(), hand.nodes[b].table
-    assert ask(hand, b, arc).stamp == (1 << 2) << 8 | 3
-    assert ask(hand, d, arc).stamp == 0, "no owner"
+    partition, table = hand.partition(), hand.nodes[b].table
+    assert ask(hand, b, partition).stamp == (1 << 2) << 8 | 3
+    assert ask(hand, d, partition).stamp == 0, "no owner"
     moved = ring.proposal(1, ring.DONE, (d, b, c), ())
     hand.isolate(a, b)
-    hand.nodes[b].cluster.adopt(arc, moved)
-    assert ask(hand, b, arc).stamp == (moved.ver << 2 | ring.DONE) << 8 | 3
-    assert table.owners(arc) == (d, b, c)
-    hand.nodes[a].cluster.adopt(arc, moved)
-    assert ask(hand, a, arc).stamp == 0, "an owner no more"
+    hand.nodes[b].cluster.adopt(partition, moved)
+    assert ask(hand, b, partition).stamp == (moved.ver << 2 | ring.DONE) << 8 | 3
+    assert table.owners(partition) == (d, b, c)
+    hand.nodes[a].cluster.adopt(partition, moved)
+    assert ask(hand, a, partition).stamp == 0, "an owner no more"
 
 
-def full_arc(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[Hand, int]:
+def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[Hand, int]:
     """Return one node with an average of `rows` rows in each of two partitions."""
     hand = Hand(nodes=1, partitions=2)
     store, node = hand.stores["n1"], hand.nodes["n1"]
@@ -249,28 +249,28 @@ def full_arc(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[Hand,
 
 
 def test_page_row_count_is_capped():
-    hand, arc = full_arc(1_200)
-    keys, upto, _ = page(hand, "n1", arc, limit=1 << 60)
+    hand, partition = full_partition(1_200)
+    keys, upto, _ = page(hand, "n1", partition, limit=1 << 60)
     assert len(keys) == ROWS_MAX
     assert upto == hand.skey(keys[-1])
 
 
 def test_a_page_is_bounded_in_bytes_of_rows_and_of_keys():
-    hand, arc = full_arc(60, value_bytes=100_000)
-    keys, upto, _ = page(hand, "n1", arc, limit=1_000)
+    hand, partition = full_partition(60, value_bytes=100_000)
+    keys, upto, _ = page(hand, "n1", partition, limit=1_000)
     assert 10 <= len(keys) <= 12
     assert upto
-    hand, arc = full_arc(500, key_bytes=1_000)
-    keys, upto, _ = page(hand, "n1", arc, limit=1_000)
+    hand, partition = full_partition(500, key_bytes=1_000)
+    keys, upto, _ = page(hand, "n1", partition, limit=1_000)
     assert sum(map(len, keys)) <= ANSWER_BYTES + 1_010
     assert upto
 
 
 def test_scans_take_a_bounded_share_of_a_step_and_puts_come_first():
-    hand, arc = full_arc(600)
+    hand, partition = full_partition(600)
     for _ in range(20):
         hand._req += 1
-        scan = m.Scan(hand._req, 1_000, arc, 1, 0, b"", b"", 200)
+        scan = m.Scan(hand._req, 1_000, partition, 1, 0, b"", b"", 200)
         hand.flying.append(("client", "n1", scan))
     first = hand._req - 19
     hand._req += 1
@@ -285,12 +285,12 @@ def test_scans_take_a_bounded_share_of_a_step_and_puts_come_first():
 
 
 def test_page_requests_beyond_the_queue_limit_are_rejected():
-    hand, arc = full_arc(300)
+    hand, partition = full_partition(300)
     reqs = []
     for _ in range(QUEUE_MAX + 5):
         hand._req += 1
         reqs.append(hand._req)
-        scan = m.Scan(hand._req, 10_000, arc, 1, 0, b"", b"", 1_000)
+        scan = m.Scan(hand._req, 10_000, partition, 1, 0, b"", b"", 1_000)
         hand.flying.append(("client", "n1", scan))
     hand.run(1)
     refused = [
@@ -301,10 +301,10 @@ def test_page_requests_beyond_the_queue_limit_are_rejected():
 
 
 def test_expired_page_requests_are_dropped():
-    hand, arc = full_arc(1_000)
+    hand, partition = full_partition(1_000)
     for _ in range(10):
         hand._req += 1
-        scan = m.Scan(hand._req, 3, arc, 1, 0, b"", b"", 1_000)
+        scan = m.Scan(hand._req, 3, partition, 1, 0, b"", b"", 1_000)
         hand.flying.append(("client", "n1", scan))
     hand.run(20)
     stats = hand.nodes["n1"].stats
@@ -389,7 +389,7 @@ def hand(monkeypatch) -> Hand:
         Hand,
         "owners_of",
         lambda self, full: next(iter(self.nodes.values())).table.owners(
-            ring.arc_of(full, self.config.partitions)
+            ring.partition_of(full, self.config.partitions)
         ),
         raising=False,
     )
@@ -428,7 +428,7 @@ def test_key_missing_from_one_replica_is_yielded(hand, behind):
 def test_deleted_key_on_a_stale_replica_is_not_yielded(hand):
     hand.isolate("n3")
     hand.delete("n1", "gone", key="k5")
-    assert "k5" in page(hand, "n3", hand.arc("k5"))[0]
+    assert "k5" in page(hand, "n3", hand.partition("k5"))[0]
     hand.heal()
     assert "k5" not in Walker(hand).all()
 
@@ -483,12 +483,14 @@ def test_partial_scan_counts_partitions_with_no_live_replica(monkeypatch):
     gone = table.owners(0)
     left = [name for name in hand.names if name not in gone]
     monkeypatch.setattr(Hand, "owners_of", lambda self, full: left, raising=False)
-    held = [arc for arc in range(table.partitions) if {*table.owners(arc)} - {*gone}]
+    held = [
+        partition for partition in range(table.partitions) if {*table.owners(partition)} - {*gone}
+    ]
     for name in gone:
         hand.kill(name)
     walker = Walker(hand, 1, partial=True)
     found = walker.all()
-    assert sorted(found) == [key for key in everything() if hand.arc(key) in held]
+    assert sorted(found) == [key for key in everything() if hand.partition(key) in held]
     assert 0 < walker.walk.lost == table.partitions - len(held)
 
 
@@ -653,11 +655,13 @@ def test_replica_that_returns_malformed_keys_is_ignored(hand, bad):
     def lying(self, op: Op) -> None:
         real(self, op)
         if op.kind == m.Scan and op.pin == "n3" and op.answer is not None:
-            keys = [key for key in bad if type(key) is not bytes or hand_arc(key) != op.tail[0]]
+            keys = [
+                key for key in bad if type(key) is not bytes or hand_partition(key) != op.tail[0]
+            ]
             op.answer = replace(op.answer, keys=keys or [b""])
 
-    def hand_arc(key: bytes) -> int:
-        return ring.arc_of(key, 8) if key else -1
+    def hand_partition(key: bytes) -> int:
+        return ring.partition_of(key, 8) if key else -1
 
     walker = Walker(hand)
     walker.run = lying.__get__(walker)

@@ -70,8 +70,8 @@ def test_fallback_uses_a_new_actor_after_deleting_its_hint(monkeypatch):
 def one_actor(monkeypatch) -> None:
     """Break D3: always use the same actor for a partition, even after data is lost."""
 
-    def mint(self, arc, clock, context, value, update=None, *_):
-        actor = self.identity.prefix(arc) + b"always"
+    def mint(self, partition, clock, context, value, update=None, *_):
+        actor = self.identity.prefix(partition) + b"always"
         clock, n = dvv.put(clock, context, actor, value)
         return clock, actor, n
 
@@ -144,11 +144,11 @@ def test_actor_is_retired_when_a_peers_clock_is_ahead_of_its_own():
     hand.put(a, "v1")
     old = hand.record(a)
     hand.put(a, "v2")
-    before = hand.nodes[a].replica.identity.prefix(hand.arc())
+    before = hand.nodes[a].replica.identity.prefix(hand.partition())
     hand.forget_row(a, row=old)
     assert hand.read(b, r=3) == ["v2"]
     hand.run(20)
-    assert hand.nodes[a].replica.identity.prefix(hand.arc()) != before
+    assert hand.nodes[a].replica.identity.prefix(hand.partition()) != before
     assert hand.values(a) == ["v2"]
 
 
@@ -156,15 +156,15 @@ def test_restart_that_may_have_lost_writes_retires_all_actors():
     hand = Hand()
     a = hand.owners()[0]
     hand.put(a, "v1")
-    prefix = hand.nodes[a].replica.identity.prefix(hand.arc())
+    prefix = hand.nodes[a].replica.identity.prefix(hand.partition())
     hand.kill(a)
-    assert hand.start(a).replica.identity.prefix(hand.arc()) == prefix, (
+    assert hand.start(a).replica.identity.prefix(hand.partition()) == prefix, (
         "with synced writes, nothing was lost"
     )
     hand.kill(a)
     hand.stores[a].unclean = True
     node = hand.start(a)
-    assert node.replica.identity.prefix(hand.arc()) != prefix
+    assert node.replica.identity.prefix(hand.partition()) != prefix
     assert not node.ready, "X1: it must resync the writes that it may have lost"
 
 
@@ -496,7 +496,7 @@ def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
     assert all(node.ready for node in hand.nodes.values())
     assert hand.read(hand.owners()[1]) == ["v2"]
 
-    monkeypatch.setattr(Identity, "counts", lambda self, arc: True)
+    monkeypatch.setattr(Identity, "counts", lambda self, partition: True)
     _, answer = wiped_reader()
     assert [payload for _, payload in answer.values] == [b"v1"], (
         "the bug allows a stale read after an acknowledged write"
@@ -506,14 +506,14 @@ def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
 def test_a_request_under_an_older_register_is_refused_with_the_newer_one():
     hand = Hand()
     a, b, c = hand.owners()
-    arc = hand.arc()
-    register = hand.nodes[a].table.registers[arc]
+    partition = hand.partition()
+    register = hand.nodes[a].table.registers[partition]
     for name in (b, c):
-        hand.nodes[name].cluster.adopt(arc, register._replace(ver=2))
-    assert hand.nodes[a].table.registers[arc].ver == 1
+        hand.nodes[name].cluster.adopt(partition, register._replace(ver=2))
+    assert hand.nodes[a].table.registers[partition].ver == 1
     answer = hand.put(a, "v1")
     assert isinstance(answer, m.PutOk)
-    assert hand.nodes[a].table.registers[arc].ver == 2, "the refusal updated the register"
+    assert hand.nodes[a].table.registers[partition].ver == 2, "the refusal updated the register"
     assert hand.read(b) == ["v1"]
     assert any(isinstance(message, m.Refused) for _, _, message in hand.sent)
 
@@ -797,7 +797,7 @@ def read_beside_a_dying_owner() -> Hand:
     a, b, c = hand.owners()
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(4)
-    answering = hand.nodes[a].table.others(hand.arc(), a)[0]
+    answering = hand.nodes[a].table.others(hand.partition(), a)[0]
     hand.lose = lambda src, dst, message: (
         (src == answering and isinstance(message, m.ReplicateOk))
         or isinstance(message, (m.Roots, m.Keys))
@@ -823,8 +823,8 @@ def test_put_id_lookup_refused_for_a_stale_register_is_repeated():
     object created a millisecond later."""
     hand = Hand(timeout_ms_max=1_000)
     a, b, c = hand.owners()
-    arc = hand.arc()
-    hand.nodes[b].cluster.adopt(arc, hand.nodes[a].table.registers[arc]._replace(ver=2))
+    partition = hand.partition()
+    hand.nodes[b].cluster.adopt(partition, hand.nodes[a].table.registers[partition]._replace(ver=2))
     hand.hold = lambda src, dst, message: src == c and isinstance(message, m.IdIs)
     answer = hand.put(a, "x", attempt=1)
     sent = [message for _, dst, message in hand.sent if dst == b]
@@ -846,7 +846,7 @@ def test_record_with_a_corrupt_checksum_leaves_a_correct_root_hash():
     hand.stores[b].commit()
     assert hand.read(b) == ["v1"]
     hand.settle()
-    roots = {name: hand.nodes[name].replica.trees.root(hand.arc()) for name in (a, b, c)}
+    roots = {name: hand.nodes[name].replica.trees.root(hand.partition()) for name in (a, b, c)}
     assert len(set(roots.values())) == 1
     hand.nodes[b].check_rows()
 

@@ -96,7 +96,9 @@ def test_only_the_last_acknowledged_or_a_later_attempted_value_is_valid():
 # --- The screen, from canned scenes -----------------------------------------------------------
 
 NODES = tuple(NodeScene(f"n{i}", keys=6_000 + i) for i in range(1, 6))
-OWNERS = tuple(tuple(f"n{(arc + copy) % 5 + 1}" for copy in range(3)) for arc in range(64))
+OWNERS = tuple(
+    tuple(f"n{(partition + copy) % 5 + 1}" for copy in range(3)) for partition in range(64)
+)
 
 
 def moment(**changes: object) -> Scene:
@@ -105,7 +107,7 @@ def moment(**changes: object) -> Scene:
         "elapsed_s": 83.0,
         "nodes": NODES,
         "owners": OWNERS,
-        "cart_arc": 37,
+        "cart_partition": 37,
         "loaded": 10_000,
         "records": 10_000,
         "load_on": True,
@@ -169,10 +171,10 @@ def test_screen_does_not_rely_on_colour_alone():
 
 
 def test_cart_marker_is_above_its_partition():
-    for arc in range(64):
-        lines = screen(moment(cart_arc=arc), 80, 24)
+    for partition in range(64):
+        lines = screen(moment(cart_partition=partition), 80, 24)
         row = next(at for at, line in enumerate(lines) if line.startswith(" the ring"))
-        assert lines[row - 1].index("▼") == len(" the ring  ") + arc
+        assert lines[row - 1].index("▼") == len(" the ring  ") + partition
 
 
 @pytest.mark.parametrize(

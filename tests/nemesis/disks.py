@@ -31,7 +31,7 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
             for gap in store.gaps:
                 oracle.accuse("I14", gap.start[5:], f"{name} has corruption that it did not detect")
     owned: dict[str, dict[str, Rows]] = {
-        str(arc): {name: {} for name in those} for arc, those in enumerate(owners)
+        str(partition): {name: {} for name in those} for partition, those in enumerate(owners)
     }
     strays: dict[str, list[bytes]] = {}
     for name, rows in held.items():
@@ -39,9 +39,9 @@ def compare(oracle: Oracle, ring: Path, owners: Sequence[Sequence[str]]) -> None
             if not intact(skey, record):
                 oracle.accuse("I14", skey[4:], f"the row on {name} is corrupt on disk")
             elif _shows(record):
-                arc = owned[str(int.from_bytes(skey[:2], "big"))]
-                if name in arc:
-                    arc[name][skey[4:]] = record
+                partition = owned[str(int.from_bytes(skey[:2], "big"))]
+                if name in partition:
+                    partition[name][skey[4:]] = record
                 else:
                     strays.setdefault(name, []).append(skey[4:])
     oracle.rows_at_rest(owned)

@@ -51,7 +51,7 @@ class Bench:
         for name in self.world.hosts:
             self.world.start(name)
         self.world.run_until(300)
-        self.owners = self.world.table.owners(ring.arc_of(KEY, CONFIG.partitions))
+        self.owners = self.world.table.owners(ring.partition_of(KEY, CONFIG.partitions))
         self.other = next(name for name in self.world.hosts if name not in self.owners)
         for uid in ("a1", "a2", "b1", "d"):
             write = self.world.oracle.begin_write(KEY, uid, 0, 300, delete=uid == "d")
@@ -351,7 +351,7 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench)
     world.resume(name)
     node = world.hosts[name].node
     assert node is not None
-    node.exchange._peers[peer].differing[ring.arc_of(KEY, CONFIG.partitions)] = True
+    node.exchange._peers[peer].differing[ring.partition_of(KEY, CONFIG.partitions)] = True
     node.exchange.hurry([peer])
     world.run_until(world.now_ms + 4_000)
     assert node.exchange.schedule._under_way

@@ -39,7 +39,8 @@ def ring_is(
     n = min(n, len(members))
     table = owners or [list(range(n))] * partitions
     packed = b"".join(
-        bytes([len(arc)]) + b"".join(place.to_bytes(2, "big") for place in arc) for arc in table
+        bytes([len(partition)]) + b"".join(place.to_bytes(2, "big") for place in partition)
+        for partition in table
     )
     listed = [list(member) for member in members]
     return m.RingIs(req, "fake", version, n, partitions, 2, 2, listed, packed, list(limits))

@@ -202,7 +202,7 @@ class FakeRing:
             }
             for n in sorted({*members, *self.members()})
         ]
-        arcs = sum({*now} != {*then} for now, then in zip(self.cur, after, strict=True))
+        partitions = sum({*now} != {*then} for now, then in zip(self.cur, after, strict=True))
         return {
             "plan": self.plan_id,
             "ring": 37,
@@ -210,7 +210,7 @@ class FakeRing:
             "n": 3,
             "partitions": self.partitions,
             "moves": moves,
-            "arcs": arcs,
+            "arcs": partitions,
             "bytes": moves * 2_480_000,
             "seconds": moves * 0.47,
             "limit_bytes_per_s": LIMIT,
@@ -238,7 +238,7 @@ class FakeRing:
         self.staged = []
         return self._task(sentences, made["arcs"], made["moves"])
 
-    def _task(self, sentences: list[str], arcs: int, moves: int) -> dict[str, Any]:
+    def _task(self, sentences: list[str], partitions: int, moves: int) -> dict[str, Any]:
         name = f"c{len(self.tasks) + 3}-9f21"
         self.tasks.insert(
             0,
@@ -247,18 +247,18 @@ class FakeRing:
                 "state": "running",
                 "started_wall_ms": STARTED_MS + len(self.tasks),
                 "changes": sentences,
-                "arcs": arcs,
+                "arcs": partitions,
                 "arcs_done": 0,
                 "waiting": [],
             },
         )
-        return {"task": name, "arcs": arcs, "moves": moves}
+        return {"task": name, "arcs": partitions, "moves": moves}
 
     def _advance(self) -> None:
         left = self.step
-        for arc, goal in enumerate(self.goals):
-            if goal and {*goal} != {*self.cur[arc]} and left:
-                self.cur[arc] = goal
+        for partition, goal in enumerate(self.goals):
+            if goal and {*goal} != {*self.cur[partition]} and left:
+                self.cur[partition] = goal
                 left -= 1
         for task in self.tasks:
             if task["state"] == "running":

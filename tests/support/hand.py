@@ -90,10 +90,10 @@ class Hand:
 
     def owners(self, key: str = "k") -> tuple[str, ...]:
         table = next(iter(self.nodes.values())).table
-        return table.owners(self.arc(key))
+        return table.owners(self.partition(key))
 
-    def arc(self, key: str = "k") -> int:
-        return ring.arc_of(self.full(key), self.config.partitions)
+    def partition(self, key: str = "k") -> int:
+        return ring.partition_of(self.full(key), self.config.partitions)
 
     def full(self, key: str = "k") -> bytes:
         return ring.full_key(b"default", key.encode())

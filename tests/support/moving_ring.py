@@ -37,16 +37,16 @@ class Ring(Hand):
         self.put(self.a, "v")
         self.sent.clear()
 
-    def go(self, *owners: str, via: str = "", arc: int | None = None) -> None:
+    def go(self, *owners: str, via: str = "", partition: int | None = None) -> None:
         """Set the target replicas of a partition, as an operator's change would."""
         node = self.nodes[via or next(iter(self.nodes))]
         self.tasks += 1
-        number = self.arc() if arc is None else arc
+        number = self.partition() if partition is None else partition
         goal = Goal(self.tasks << ring.BALLOT_BITS, tie_of(owners, ()), owners)
         node.cluster.change(f"g/{number}", goal)
 
     def register(self, name: str) -> Ownership:
-        return self.nodes[name].table.registers[self.arc()]
+        return self.nodes[name].table.registers[self.partition()]
 
     def until(self, met: Callable[[], bool], ms: int = 15_000) -> int:
         """Run until `met()` is true, and return the elapsed virtual time in milliseconds."""
@@ -65,7 +65,7 @@ class Ring(Hand):
         return self.until(lambda: self.is_done(*owners), ms)
 
     def is_done(self, *owners: str) -> bool:
-        found = [node.table.registers[self.arc()] for node in self.nodes.values()]
+        found = [node.table.registers[self.partition()] for node in self.nodes.values()]
         return all(r.phase in (STABLE, DONE) and r.cur == owners for r in found)
 
     def why(self) -> str:
@@ -80,12 +80,16 @@ class Ring(Hand):
         owners = self.owners()
         keys = [
             "k",
-            *(key for key in (f"key{i}" for i in range(12)) if self.arc(key) == self.arc()),
+            *(
+                key
+                for key in (f"key{i}" for i in range(12))
+                if self.partition(key) == self.partition()
+            ),
         ]
         for name in owners:
             if name in self.nodes:
                 assert all(self.values(name, key) for key in keys), name
-                assert self.nodes[name].replica.synced(self.arc())
+                assert self.nodes[name].replica.synced(self.partition())
                 assert self.nodes[name].ready
         for name in self.nodes:
             assert self.read(name, r=min(2, len(owners))) == self.values(

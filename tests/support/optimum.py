@@ -24,10 +24,10 @@ def moved(before: list[Owners], after: list[Owners]) -> int:
 def least_moves(before: list[Owners], members: Members, n: int) -> int:
     """Return the minimum number of replica moves from `before` to a valid table for `members`."""
     quota = Quota(members, n, len(before))
-    names, arcs = quota.names, len(before)
+    names, partitions = quota.names, len(before)
     zones = sorted(set(quota.zone.values()))
-    columns = np.arange(arcs * len(names))
-    arc, node = columns // len(names), columns % len(names)
+    columns = np.arange(partitions * len(names))
+    partition, node = columns // len(names), columns % len(names)
     zone = np.array([zones.index(quota.zone[name]) for name in names])[node]
 
     def sums(rows: np.ndarray, count: int) -> coo_matrix:
@@ -36,14 +36,16 @@ def least_moves(before: list[Owners], members: Members, n: int) -> int:
     loads = sums(node, len(names))
     solved = linprog(
         [float(name not in owners) for owners in before for name in names],
-        A_ub=vstack([loads, -loads, sums(arc * len(zones) + zone, arcs * len(zones))]).tocsr(),
+        A_ub=vstack(
+            [loads, -loads, sums(partition * len(zones) + zone, partitions * len(zones))]
+        ).tocsr(),
         b_ub=[
             *(quota.high[name] for name in names),
             *(-quota.low[name] for name in names),
-            *[quota.zone_cap] * (arcs * len(zones)),
+            *[quota.zone_cap] * (partitions * len(zones)),
         ],
-        A_eq=sums(arc, arcs).tocsr(),
-        b_eq=[quota.length] * arcs,
+        A_eq=sums(partition, partitions).tocsr(),
+        b_eq=[quota.length] * partitions,
         bounds=(0, 1),
         method="highs",
     )

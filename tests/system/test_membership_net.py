@@ -25,7 +25,7 @@ from dynamo.admin.transport import REQ
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.planner import Quota
-from dynamo.core.cluster.ring import arc_of, full_key
+from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.demo import records
 from dynamo.embedded.ring import Ring, local
 from tests.support.optimum import least_moves, moved
@@ -75,9 +75,9 @@ def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:
     """Return, for each node, the partitions that it has rows of but does not own."""
     table = owners(ring)
     return {
-        name: [arc for arc in map(int, answer["roots"]) if name not in table[arc]]
+        name: [partition for partition in map(int, answer["roots"]) if name not in table[partition]]
         for name, answer in ask(ring, "roots", names).items()
-        if any(name not in table[arc] for arc in map(int, answer["roots"]))
+        if any(name not in table[partition] for partition in map(int, answer["roots"]))
     }
 
 
@@ -194,7 +194,9 @@ ZONES = ("east", "north", "west")
 def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
     with local(nodes=5, zones=ZONES, partitions=partitions) as ring:
         asyncio.run(store(ring, cities))
-        rows = Counter(arc_of(full_key(b"default", key.encode()), partitions) for key in cities)
+        rows = Counter(
+            partition_of(full_key(b"default", key.encode()), partitions) for key in cities
+        )
         with Load(ring, [f"live {at}" for at in range(20)], 10, 0.02, cities) as load:
             # The five nodes are spread 2, 2, 1 over the zones; with these it is 3, 3, 2.
             newcomers = [ring.add_node(zone=zone) for zone in ("west", "east", "north")]
@@ -264,9 +266,13 @@ def check_figures(
     assert least <= moves <= 1.2 * least
 
     pairs = zip(before, after, strict=True)
-    gained = [(arc, name) for arc, (old, new) in enumerate(pairs) for name in {*new} - {*old}]
-    due = sum(rows[arc] for arc, _ in gained)
-    spared = sum(rows[arc] for arc, name in gained if arc in (kept or {}).get(name, ()))
+    gained = [
+        (partition, name) for partition, (old, new) in enumerate(pairs) for name in {*new} - {*old}
+    ]
+    due = sum(rows[partition] for partition, _ in gained)
+    spared = sum(
+        rows[partition] for partition, name in gained if partition in (kept or {}).get(name, ())
+    )
     now = copied(ring)
     came, size = (sum(now[name][at] - had[name][at] for name in now) for at in (0, 1))
     print(
@@ -334,7 +340,7 @@ def alone(ring: Ring, name: str, keys: list[str]) -> dict[str, str]:
                 kv.put(key, f"{key} on its side", w=1, context=None)
                 told[key] = f"{key} on its side"
     table = owners(ring)
-    assert any(name in table[arc_of(full_key(b"default", key.encode()), 64)] for key in told)
+    assert any(name in table[partition_of(full_key(b"default", key.encode()), 64)] for key in told)
     return told
 
 

@@ -161,12 +161,14 @@ def comparing(facts: Facts) -> Iterator[Finding]:
         if answer["paused"]:
             yield Finding(f"anti-entropy is paused on {name}", suggest.command("repair resume"))
             continue
-        ages_ms = {(arc, peer): ms for arc, peer, ms, *_ in answer["pairs"] if peer not in away}
-        (arc, peer), since_ms = max(ages_ms.items(), key=itemgetter(1), default=((0, ""), 0))
+        ages_ms = {
+            (partition, peer): ms for partition, peer, ms, *_ in answer["pairs"] if peer not in away
+        }
+        (partition, peer), since_ms = max(ages_ms.items(), key=itemgetter(1), default=((0, ""), 0))
         age_s = since_ms / 1000
         if age_s > UNVERIFIED_S:
             yield Finding(
-                f"{name} and {peer} have not confirmed partition {arc} in sync for "
+                f"{name} and {peer} have not confirmed partition {partition} in sync for "
                 f"{show.span(age_s)}",
                 f"{suggest.command('repair')}; if it does not finish, check "
                 f"{suggest.command('repair status')}",
@@ -288,9 +290,9 @@ def transfers(facts: Facts) -> Iterator[Finding]:
         ]
         if stuck:
             first = max(stuck, key=lambda item: item["since_ms"])
-            arcs = show.plural(len(stuck), "partition is stalled", "partitions are stalled")
+            subject = show.plural(len(stuck), "partition is stalled", "partitions are stalled")
             yield Finding(
-                f"{arcs} at {name}, for {show.span(first['since_ms'] / 1000)}: {first['why']}",
+                f"{subject} at {name}, for {show.span(first['since_ms'] / 1000)}: {first['why']}",
                 f"{suggest.command('tasks')} shows what blocks the change; --abort rolls it back",
             )
 
@@ -346,9 +348,9 @@ def large_groups(facts: Facts) -> Iterator[Finding]:
     rows: dict[tuple[str, str, int], int] = {}
     for group in sorted(reported, key=lambda group: -group["rows"]):
         rows.setdefault((group["bucket"], group["group"], group["arc"]), group["rows"])
-    for (bucket, name, arc), count in rows.items():
+    for (bucket, name, partition), count in rows.items():
         which = f"group {show.key_text(bytes.fromhex(name))}" if name else "a group"
-        hidden = "" if name else f" (partition {arc}; its name requires the read role)"
+        hidden = "" if name else f" (partition {partition}; its name requires the read role)"
         yield Finding(
             f"{which} in bucket {show.key_text(bytes.fromhex(bucket))}{hidden} has {count:,} rows, "
             f"above the supported {GROUP_ROWS_SUPPORTED:,}",

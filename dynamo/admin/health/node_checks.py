@@ -71,7 +71,7 @@ def keys(facts: Facts) -> Iterator[Finding]:
             suggest.command("node drain", drained[0], off=True),
             level=CRITICAL,
         )
-    elif len(found.sides()) < 2 and (unread := found.arcs_below(found.r)):
+    elif len(found.sides()) < 2 and (unread := found.partitions_below(found.r)):
         share = f"{100 * len(unread) / len(found.ring.owners):.0f} %"
         yield Finding(
             f"{gone}{share} of the keys have fewer than R={found.r} replicas left",

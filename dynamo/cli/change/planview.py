@@ -83,13 +83,13 @@ def _change(now: int, after: int, partitions: int) -> Any:
 
 
 def _moves(plan: reports.Plan) -> str:
-    moves, arcs = plan["moves"], plan["arcs"]
-    if not arcs:
+    moves, partitions = plan["moves"], plan["arcs"]
+    if not partitions:
         return "No replica moves: membership changes, but partition ownership does not."
     total = max(1, sum(node["replicas_after"] for node in plan["nodes"]))
     text = (
-        f"Moves {moves:,} of {total:,} replicas ({100 * moves / total:.0f} %), in {arcs:,} of "
-        f"{plan['partitions']:,} partitions"
+        f"Moves {moves:,} of {total:,} replicas ({100 * moves / total:.0f} %), in {partitions:,} "
+        f"of {plan['partitions']:,} partitions"
     )
     if not moves:
         return f"{text}: replicas are only reordered or dropped."

@@ -162,8 +162,8 @@ def _show_all(shell: Shell, known: list[Task]) -> None:
 
 def done_text(task: Task) -> str:
     """Format a task's progress, as in "26 of 38 (68 %)"."""
-    done, arcs = task["arcs_done"], task["arcs"]
-    return f"{done:,} of {arcs:,} ({100 * done // arcs} %)" if arcs else "–"
+    done, total = task["arcs_done"], task["arcs"]
+    return f"{done:,} of {total:,} ({100 * done // total} %)" if total else "–"
 
 
 def _show_one(shell: Shell, task: Task) -> None:
@@ -256,11 +256,11 @@ def follow(shell: Shell, name: str) -> int:
         )
     if not shell.json:
         took = show.span(time.time() - ended["started_wall_ms"] / 1000)
-        arcs = f"{show.plural(ended['arcs'], 'partition')} in place"
-        arcs = arcs if ended["arcs"] else "No partition had to move"
+        outcome = f"{show.plural(ended['arcs'], 'partition')} in place"
+        outcome = outcome if ended["arcs"] else "No partition had to move"
         shell.print(
             show.text(("DONE", "bold green"), f": {'; '.join(ended['changes'])}. ")
-            + show.text(f"{arcs}, {took} after the commit.")
+            + show.text(f"{outcome}, {took} after the commit.")
         )
         shell.say(f"\nNext: {_after(ended['changes'])}")
     return exits.OK

@@ -17,7 +17,7 @@ PHASES = ("stable", "copying", "switched", "done")
 # lists them all.
 ROWS_MAX = 20
 # Maximum blockers shown, and partitions listed for each.
-WAITS_MAX, ARCS_MAX = 8, 4
+WAITS_MAX, PARTITIONS_MAX = 8, 4
 # Gossip exchanges shown per node on a wide and on a narrow terminal, and the width threshold.
 PEERS_MAX, PEERS_MIN, WIDE = 4, 2, 100
 
@@ -78,19 +78,19 @@ def _phase(item: reports.Transfer) -> str:
 
 def _waits(answers: dict[str, reports.Transfers]) -> list[tuple[tuple[str, str], str]]:
     """List each blocker once, with its first partitions and the next retry."""
-    arcs: dict[tuple[str, str], list[int]] = {}
+    partition_ids: dict[tuple[str, str], list[int]] = {}
     again_ms: dict[tuple[str, str], int] = {}
     for name, answer in answers.items():
         for item in answer.get("transfers", ()):
             if item.get("why"):
                 key = (name, str(item["why"]))
-                arcs.setdefault(key, []).append(item["arc"])
+                partition_ids.setdefault(key, []).append(item["arc"])
                 again_ms[key] = min(item["retry_ms"], again_ms.get(key, item["retry_ms"]))
     found = []
-    for (name, why), which in list(arcs.items())[:WAITS_MAX]:
-        named = [f"{arc:,}" for arc in which[:ARCS_MAX]]
-        if len(which) > ARCS_MAX:
-            named.append(f"{len(which) - ARCS_MAX:,} more")
+    for (name, why), which in list(partition_ids.items())[:WAITS_MAX]:
+        named = [f"{partition:,}" for partition in which[:PARTITIONS_MAX]]
+        if len(which) > PARTITIONS_MAX:
+            named.append(f"{len(which) - PARTITIONS_MAX:,} more")
         text = f"{name}, partition{'s' if len(which) > 1 else ''} {show.listed(named)}: {why}"
         if again_ms[name, why]:
             text += f"; retrying in {show.span(again_ms[name, why] / 1000)}"

@@ -43,7 +43,7 @@ UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0
 
 
 class Ring(NamedTuple):
-    """One node's view of the ring. `owners[arc]` is a partition's preference list."""
+    """One node's view of the ring. `owners[partition]` is a partition's preference list."""
 
     cluster: str
     version: int

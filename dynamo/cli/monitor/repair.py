@@ -52,7 +52,7 @@ COLUMNS = (
 Roots = dict[int, list[str | None]]  # partition -> each replica's Merkle root, or None
 
 
-class Arcs(show.ParamType):
+class PartitionRange(show.ParamType):
     """A partition number or range: 17, or 0..63."""
 
     name = "arcs"
@@ -84,7 +84,13 @@ class Arcs(show.ParamType):
     """
 )
 @click.argument("verb", metavar=f"[{'|'.join(VERBS)}]", type=click.Choice(VERBS), required=False)
-@click.option("--range", "arcs", type=Arcs(), metavar="A..B", help="Repair only these partitions.")
+@click.option(
+    "--range",
+    "partition_ids",
+    type=PartitionRange(),
+    metavar="A..B",
+    help="Repair only these partitions.",
+)
 @click.option("--node", metavar="NODE", help="Repair only the partitions of NODE.")
 @BUCKET
 @click.option("--read", is_flag=True, help="First read every row from disk to detect corruption.")
@@ -100,7 +106,7 @@ class Arcs(show.ParamType):
 def repair(
     shell: Shell,
     verb: str | None,
-    arcs: range | None,
+    partition_ids: range | None,
     node: str | None,
     bucket: str | None,
     read: bool,
@@ -113,7 +119,7 @@ def repair(
     Exits with 5 if replicas still differ afterwards, or if a key has no intact replica.
     """
     options = {
-        "--range": arcs,
+        "--range": partition_ids,
         "--node": node,
         "--bucket": bucket,
         "--read": read,
@@ -124,7 +130,7 @@ def repair(
     found = survey(shell)
     if verb == "status":
         return _status(shell, found)
-    chosen = _chosen(found, arcs, node)
+    chosen = _chosen(found, partition_ids, node)
     if dry_run:
         return _dry_run(shell, found, chosen)
     if rate is not None:
@@ -147,46 +153,54 @@ def _refuse_idle(verb: str | None, options: dict[str, Any]) -> None:
         raise click.UsageError(f"{show.listed(idle)} cannot be used with {beside}")
 
 
-def _chosen(found: Survey, arcs: range | None, node: str | None) -> list[int]:
+def _chosen(found: Survey, partition_ids: range | None, node: str | None) -> list[int]:
     owners = found.ring.owners
     if node is not None and node not in found.ring.nodes:
         raise exits.Refused(
             f"there is no member {node!r}; members: {show.listed(found.ring.nodes)}"
         )
-    if arcs is not None and arcs[-1] >= len(owners):
+    if partition_ids is not None and partition_ids[-1] >= len(owners):
         raise exits.Refused(
-            f"there is no partition {arcs[-1]}: this ring has partitions 0..{len(owners) - 1}"
+            f"there is no partition {partition_ids[-1]}: "
+            f"this ring has partitions 0..{len(owners) - 1}"
         )
-    return [arc for arc in arcs or range(len(owners)) if node is None or node in owners[arc]]
+    return [
+        partition
+        for partition in partition_ids or range(len(owners))
+        if node is None or node in owners[partition]
+    ]
 
 
 # --- comparing ------------------------------------------------------------------------------------
 
 
-def _roots(shell: Shell, found: Survey, arcs: list[int]) -> Roots:
+def _roots(shell: Shell, found: Survey, partition_ids: list[int]) -> Roots:
     """Fetch the Merkle roots of these partitions from their replicas."""
     answers = ask_those(shell, found, reports.ROOTS)
 
-    def said(name: str, arc: int) -> str | None:
+    def said(name: str, partition: int) -> str | None:
         answer = answers.get(name)
-        if answer is None or arc in answer["unknown"]:
+        if answer is None or partition in answer["unknown"]:
             return None
-        return str(answer["roots"].get(str(arc), NO_ROWS))
+        return str(answer["roots"].get(str(partition), NO_ROWS))
 
-    return {arc: [said(name, arc) for name in found.ring.owners[arc]] for arc in arcs}
+    return {
+        partition: [said(name, partition) for name in found.ring.owners[partition]]
+        for partition in partition_ids
+    }
 
 
 def _unequal(roots: Roots) -> list[int]:
-    return [arc for arc, said in roots.items() if None in said or len(set(said)) > 1]
+    return [partition for partition, said in roots.items() if None in said or len(set(said)) > 1]
 
 
-def _dry_run(shell: Shell, found: Survey, arcs: list[int]) -> int:
-    differing = _unequal(_roots(shell, found, arcs))
+def _dry_run(shell: Shell, found: Survey, partition_ids: list[int]) -> int:
+    differing = _unequal(_roots(shell, found, partition_ids))
     if differing:
         time.sleep(CONFIRM_S)
         differing = _unequal(_roots(shell, found, differing))
     if shell.json:
-        shell.emit({"arcs": len(arcs), "differing": differing, "silent": found.silent})
+        shell.emit({"arcs": len(partition_ids), "differing": differing, "silent": found.silent})
     elif differing:
         shell.print(
             show.text(
@@ -194,22 +208,27 @@ def _dry_run(shell: Shell, found: Survey, arcs: list[int]) -> int:
                     f"{show.plural(len(differing), 'partition differs', 'partitions differ')}",
                     "bold yellow",
                 ),
-                f" out of {len(arcs):,}: {_named(found, differing)}.",
+                f" out of {len(partition_ids):,}: {_named(found, differing)}.",
             )
         )
         shell.say(f"\nNext: {suggest.command('repair')}")
     else:
-        shell.print(f"All {len(arcs):,} partitions are in sync on all replicas.")
+        shell.print(f"All {len(partition_ids):,} partitions are in sync on all replicas.")
     return exits.UNHEALTHY if differing else exits.OK
 
 
-def _named(found: Survey, arcs: list[int]) -> str:
-    named = [f"{arc} ({', '.join(found.ring.owners[arc])})" for arc in arcs[:SHOWN_MAX]]
-    more = len(arcs) - SHOWN_MAX
+def _named(found: Survey, partition_ids: list[int]) -> str:
+    named = [
+        f"{partition} ({', '.join(found.ring.owners[partition])})"
+        for partition in partition_ids[:SHOWN_MAX]
+    ]
+    more = len(partition_ids) - SHOWN_MAX
     return ", ".join(named) + (f" and {more:,} more" if more > 0 else "")
 
 
-def _repair(shell: Shell, found: Survey, arcs: list[int], bucket: str | None, read: bool) -> int:
+def _repair(
+    shell: Shell, found: Survey, partition_ids: list[int], bucket: str | None, read: bool
+) -> int:
     began = time.monotonic()
     before = _brought(found.answers)
     if read:  # scrub first, so that anti-entropy repairs what it finds
@@ -219,14 +238,14 @@ def _repair(shell: Shell, found: Survey, arcs: list[int], bucket: str | None, re
     if bucket is not None:
         shell.client(timeout=None).wait_converged(shell.timeout or WAIT_S, bucket=bucket)
     else:
-        with shell.progress(len(arcs), "partitions") as progress:
-            left = _await_equal(shell, found, arcs, progress)
+        with shell.progress(len(partition_ids), "partitions") as progress:
+            left = _await_equal(shell, found, partition_ids, progress)
     after = _await_ready(shell)
     lost, gone = lost_keys(ask_those(shell, after, reports.REPAIR)), _all_gone(after)
     told = {
-        "arcs": len(arcs),
-        "differing": [arc for arc in left if not _misses(found, arc)],
-        "unknown": [arc for arc in left if _misses(found, arc)],
+        "arcs": len(partition_ids),
+        "differing": [partition for partition in left if not _misses(found, partition)],
+        "unknown": [partition for partition in left if _misses(found, partition)],
         "rows_brought": max(0, _brought(after.answers) - before),
         "took_s": round(time.monotonic() - began, 3),
         "lost": [_key_json(full) for full in lost],
@@ -254,14 +273,14 @@ def _tell(shell: Shell, found: Survey, told: dict[str, Any], bucket: str | None)
     if differing := told["differing"]:
         shell.print(show.text(("DIFFERENT", "bold yellow"), f": {_named(found, differing)}."))
     if unknown := told["unknown"]:
-        arcs = show.plural(len(unknown), "partition has a replica", "partitions have a replica")
-        why = f": {arcs} that is not responding ({show.listed(found.silent)})."
+        subject = show.plural(len(unknown), "partition has a replica", "partitions have a replica")
+        why = f": {subject} that is not responding ({show.listed(found.silent)})."
         shell.print(show.text(("NOT COMPARED", "bold yellow"), why))
 
 
-def _misses(found: Survey, arc: int) -> bool:
+def _misses(found: Survey, partition: int) -> bool:
     """Whether the partition cannot be compared because a replica is not responding."""
-    return any(name in found.silent for name in found.ring.owners[arc])
+    return any(name in found.silent for name in found.ring.owners[partition])
 
 
 def _await_ready(shell: Shell) -> Survey:
@@ -293,9 +312,11 @@ def _until(seconds: float, look: Callable[[], bool]) -> bool:
     return True
 
 
-def _await_equal(shell: Shell, found: Survey, arcs: list[int], progress: Progress) -> list[int]:
+def _await_equal(
+    shell: Shell, found: Survey, partition_ids: list[int], progress: Progress
+) -> list[int]:
     """Wait for the partitions to sync, and return those that did not."""
-    left = list(arcs)
+    left = list(partition_ids)
     nudged = time.monotonic()
 
     def look() -> bool:
@@ -307,7 +328,7 @@ def _await_equal(shell: Shell, found: Survey, arcs: list[int], progress: Progres
         progress.advance(len(left) - len(now))
         left = now
         # Without the owners that do not answer there is nothing to wait for.
-        return all(_misses(found, arc) for arc in left)
+        return all(_misses(found, partition) for partition in left)
 
     _until(shell.timeout or WAIT_S, look)
     return left

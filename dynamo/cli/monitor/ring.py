@@ -92,19 +92,19 @@ def place(ring: Ring, full: bytes) -> dict[str, Any]:
     """Return a key's hash, partition, replicas, and fallback nodes in preference order."""
     import mmh3
 
-    from dynamo.core.cluster.ring import arc_of
+    from dynamo.core.cluster.ring import partition_of
 
-    arc = arc_of(full, ring.partitions)
+    partition = partition_of(full, ring.partitions)
     hashed = groups.prefix_of(full) if groups.is_grouped(full) else full
-    owners = list(ring.owners[arc])
+    owners = list(ring.owners[partition])
     walked = dict.fromkeys(owners)
     for step in range(1, ring.partitions):
-        walked |= dict.fromkeys(ring.owners[(arc + step) % ring.partitions])
+        walked |= dict.fromkeys(ring.owners[(partition + step) % ring.partitions])
         if len(walked) == len(ring.nodes):
             break
     return {
         "hash": mmh3.mmh3_x64_128_digest(hashed).hex(),
-        "partition": arc,
+        "partition": partition,
         "owners": owners,
         "fallbacks": list(walked)[len(owners) :],
     }

@@ -58,8 +58,8 @@ class Picture(NamedTuple):
         """The first partition of each cell."""
         return list(range(0, len(self.ring.owners), self.per_cell))
 
-    def owner(self, arc: int, place: int = 0) -> Share | None:
-        owners = self.ring.owners[arc]
+    def owner(self, partition: int, place: int = 0) -> Share | None:
+        owners = self.ring.owners[partition]
         return self.nodes.get(owners[place]) if place < len(owners) else None
 
 
@@ -82,7 +82,7 @@ def picture(found: Survey, known: Membership) -> Picture:
             float(replica / should) if should else None,
         )
     per_cell = max(1, -(-len(ring.owners) // CELLS_MAX))
-    moving = frozenset(arc // per_cell for arc in known.moving)
+    moving = frozenset(partition // per_cell for partition in known.moving)
     return Picture(ring, found.r, found.w, nodes, per_cell, moving)
 
 
@@ -120,7 +120,7 @@ def draw(shell: Shell, made: Picture) -> None:
     shell.print()
     shell.print(_node_table(made))
     shell.print()
-    _draw_arcs(shell, made)
+    _draw_partitions(shell, made)
 
 
 def _head(made: Picture) -> list[str | tuple[str, str]]:
@@ -164,15 +164,15 @@ def _bar(part: float, columns: int = 16) -> str:
     return "█" * (halves // 2) + "▌" * (halves % 2)
 
 
-def _draw_arcs(shell: Shell, made: Picture) -> None:
+def _draw_partitions(shell: Shell, made: Picture) -> None:
     cells = made.cells
     what = "partition" if made.per_cell == 1 else f"{made.per_cell} partitions (the first is shown)"
     shell.print(f"Primary replicas in ring order, one symbol per {what}:")
     row = _row_cells()
     for start in range(0, len(cells), row):
         parts: list[str | tuple[str, str]] = [(f"{cells[start]:>6,}  ", "dim")]
-        for arc in cells[start : start + row]:
-            node = made.owner(arc)
+        for partition in cells[start : start + row]:
+            node = made.owner(partition)
             parts.append((node.sign, _on(node.colour)) if node else ".")
         shell.print(show.text(*parts))
         marks = "".join(

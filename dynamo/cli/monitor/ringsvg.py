@@ -94,7 +94,9 @@ def _paths(made: Picture, place: int, outer: float, inner: float) -> dict[str, s
 
 def _runs(made: Picture, place: int, apart: bool) -> Iterator[tuple[str, int, int]]:
     """Yield (node, start, end) for each run of cells on one node, or for each cell if `apart`."""
-    names = [node.name if (node := made.owner(arc, place)) else None for arc in made.cells]
+    names = [
+        node.name if (node := made.owner(partition, place)) else None for partition in made.cells
+    ]
     start = 0
     for end, name in enumerate(names, 1):
         if apart or end == len(names) or names[end] != name:
@@ -152,14 +154,14 @@ def _marks(made: Picture) -> Iterator[str]:
 
 def _scale(made: Picture) -> Iterator[str]:
     """Draw partition numbers around the ring."""
-    arcs = len(made.ring.owners)
-    steps = min(8, arcs)
+    partitions = len(made.ring.owners)
+    steps = min(8, partitions)
     for step in range(steps):
         turn = step / steps
         inside, outside = _point(turn, OUTER + 12), _point(turn, OUTER + 18)
         yield f'<path class="rule" fill="none" d="M{inside}L{outside}"/>'
         x, y = _point(turn, OUTER + 32).split()
-        text = f"{arcs * step // steps:,}"
+        text = f"{partitions * step // steps:,}"
         yield _text(float(x), float(y) + 4, text, "soft small", "middle")
 
 

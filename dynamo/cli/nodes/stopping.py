@@ -93,8 +93,12 @@ def _check(shell: Shell, settings: Settings) -> None:
 
 def refuse_if_needed(found: Survey, name: str) -> None:
     """Raise Refused if a partition would fall below W live replicas without `name`."""
-    before = set(found.arcs_below(found.w))
-    fallen = [arc for arc in found.arcs_below(found.w, without=[name]) if arc not in before]
+    before = set(found.partitions_below(found.w))
+    fallen = [
+        partition
+        for partition in found.partitions_below(found.w, without=[name])
+        if partition not in before
+    ]
     if not fallen:
         return
     part = 100 * len(fallen) / len(found.ring.owners)

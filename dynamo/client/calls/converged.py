@@ -1,7 +1,7 @@
 """`wait_converged`: checks that all replicas agree by querying every node.
 
 The ring has converged when every node has responded, no hints are pending, and all replicas of each
-partition (arc) report the same Merkle root. This covers writes acknowledged before the call:
+partition report the same Merkle root. This covers writes acknowledged before the call:
 
   W1  Hints are checked before roots. A target may respond just before a hint is delivered, and the
       sender just after, so roots count only from the round after the one without hints.
@@ -34,7 +34,7 @@ ROUND_MS = 1_000
 SHORTEST_MS = 250
 # Anti-entropy is triggered this often.
 NUDGE, NUDGE_EVERY_MS = "exchange", 1_000
-ARCS_MAX = 8  # partitions per round for which one bucket's checksum is computed
+ROUND_PARTITIONS_MAX = 8  # partitions per round for which one bucket's checksum is computed
 NAMED_MAX = 8
 NO_ROWS = "0" * 16
 
@@ -58,9 +58,9 @@ class Verdict:
     def learn_owners(self, owners: Owners) -> None:
         """Update the replica lists, and reopen the partitions whose list changed (W4)."""
         changed = [
-            arc
-            for arc, names in enumerate(owners)
-            if arc >= len(self.owners) or names != self.owners[arc]
+            partition
+            for partition, names in enumerate(owners)
+            if partition >= len(self.owners) or names != self.owners[partition]
         ]
         self.owners = owners
         self.open = sorted({*self.open, *changed})
@@ -74,18 +74,20 @@ class Verdict:
                 self.owed[home] = self.owed.get(home, 0) + count
         if self.hints_done:  # W1: found in an earlier round
             self.compared = True
-            self.open = [arc for arc in self.open if not self._equal(arc, answers)]
+            self.open = [
+                partition for partition in self.open if not self._equal(partition, answers)
+            ]
         elif not self.silent and not any(answer["hints"] for answer in answers.values()):
             self.hints_done = True
         return self.hints_done and not self.open and not self.silent and bool(self.owners)
 
-    def _equal(self, arc: int, answers: Answers) -> bool:
-        owners = self.owners[arc]
+    def _equal(self, partition: int, answers: Answers) -> bool:
+        owners = self.owners[partition]
         if any(name not in answers for name in owners):
             return False
-        if any(arc in answers[name]["unknown"] for name in owners):
+        if any(partition in answers[name]["unknown"] for name in owners):
             return False
-        return len({answers[name]["roots"].get(str(arc), NO_ROWS) for name in owners}) == 1
+        return len({answers[name]["roots"].get(str(partition), NO_ROWS) for name in owners}) == 1
 
     def error(self, seconds: float) -> NotConverged:
         reasons = []
@@ -96,30 +98,39 @@ class Verdict:
             reasons.append(
                 f"hints left: {', '.join(f'{count:,} for {home}' for home, count in owed.items())}"
             )
-        arcs = self.open if self.compared else []
-        if arcs:
-            reasons.append(f"{len(arcs):,} partitions differ: {self._named(arcs)}")
+        partition_ids = self.open if self.compared else []
+        if partition_ids:
+            reasons.append(
+                f"{len(partition_ids):,} partitions differ: {self._named(partition_ids)}"
+            )
         elif not reasons:
             reasons.append("hinted handoff has just finished, and replicas are not yet compared")
-        nodes = [*self.silent, *owed, *(name for arc in arcs for name in self.owners[arc])]
+        nodes = [
+            *self.silent,
+            *owed,
+            *(name for partition in partition_ids for name in self.owners[partition]),
+        ]
         return NotConverged(
             f"replicas did not converge within {seconds:.3g} s: {'; '.join(reasons)}",
-            arcs=arcs,
+            arcs=partition_ids,
             nodes=list(dict.fromkeys(nodes)),
         )
 
-    def _named(self, arcs: list[int]) -> str:
-        named = [f"{arc} ({', '.join(self.owners[arc])})" for arc in arcs[:NAMED_MAX]]
-        if len(arcs) > NAMED_MAX:
-            named.append(f"and {len(arcs) - NAMED_MAX:,} more")
+    def _named(self, partition_ids: list[int]) -> str:
+        named = [
+            f"{partition} ({', '.join(self.owners[partition])})"
+            for partition in partition_ids[:NAMED_MAX]
+        ]
+        if len(partition_ids) > NAMED_MAX:
+            named.append(f"and {len(partition_ids) - NAMED_MAX:,} more")
         return ", ".join(named)
 
-    def judge_bucket(self, arcs: list[int], answers: Answers) -> None:
+    def judge_bucket(self, partition_ids: list[int], answers: Answers) -> None:
         """Close the partitions whose replicas agree on the requested bucket."""
-        for arc in arcs:
-            held = [answers.get(name, {}).get(str(arc)) for name in self.owners[arc]]
+        for partition in partition_ids:
+            held = [answers.get(name, {}).get(str(partition)) for name in self.owners[partition]]
             if None not in held and len(set(held)) == 1:
-                self.open.remove(arc)
+                self.open.remove(partition)
 
 
 def unpack_owners(packed: bytes, names: list[str]) -> Owners:
@@ -169,10 +180,10 @@ class Convergence:
             if verdict.judge(answers):
                 return None
             if self._prefix and verdict.compared and not verdict.silent:
-                arcs = verdict.open[:ARCS_MAX]
-                names = ",".join(map(str, arcs))
+                partition_ids = verdict.open[:ROUND_PARTITIONS_MAX]
+                names = ",".join(map(str, partition_ids))
                 what = f"bucket {self._prefix.hex()} {names}"
-                verdict.judge_bucket(arcs, (yield from self._ask(verdict.nodes, what)))
+                verdict.judge_bucket(partition_ids, (yield from self._ask(verdict.nodes, what)))
                 if not verdict.open:
                     return None
             if self._now_ms >= self._until_ms:

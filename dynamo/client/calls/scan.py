@@ -1,6 +1,6 @@
 """The state machine of a scan over all keys of the ring. It does no I/O.
 
-    list    each replica of a partition (arc) lists its keys, page by page in storage order
+    list    each replica of a partition lists its keys, page by page in storage order
     read    each key that any replica lists is read at r, and yielded if it has a value
 
 Keys are visited by partition and then by storage key, not alphabetically, so a position is one
@@ -59,7 +59,7 @@ from dynamo.client.protocol.routing import Ring
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
-from dynamo.core.base.storage_keys import skey_arc, skey_key, skey_leaf
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key, skey_leaf
 from dynamo.core.cluster import ring as rings
 
 PAGE_ROWS = 256  # per request, which a node handles in one step
@@ -156,7 +156,7 @@ class Walk:
             return None
         found = self._ready.popleft()
         skey = rings.storage_key(found.full, self.partitions)
-        self._taken = (skey_arc(skey), skey)
+        self._taken = (partition_of_storage_key(skey), skey)
         return found
 
     @property
@@ -185,9 +185,9 @@ class Walk:
     @property
     def share(self) -> float:
         """The fraction of the ring that has been scanned, from 0 to 1."""
-        arc, skey = self.position
+        partition, skey = self.position
         leaf = skey_leaf(skey) / rings.LEAVES if skey else 0.0
-        return (arc + leaf) / self._partitions if self._partitions else 0.0
+        return (partition + leaf) / self._partitions if self._partitions else 0.0
 
     def fetch(self) -> Fetch:
         """Fetch until a key is ready or the scan is complete.
@@ -224,20 +224,20 @@ class Walk:
             )
         self._ring, self._partitions = ring, ring.partitions
         if groups.is_grouped(self.match):  # a group is in one partition
-            self._front = max(self._front, (rings.arc_of(self.match, ring.partitions), b""))
+            self._front = max(self._front, (rings.partition_of(self.match, ring.partitions), b""))
 
-    def _owners(self, arc: int) -> list[str]:
+    def _owners(self, partition: int) -> list[str]:
         """The names of a partition's replicas."""
         assert self._ring is not None, "the ring is fetched first"
-        return [node.name for node in self._ring.owners[arc]]
+        return [node.name for node in self._ring.owners[partition]]
 
-    def _needed(self, arc: int, owners: int = 0) -> int:
+    def _needed(self, partition: int, owners: int = 0) -> int:
         """Return how many synced replicas must respond to cover every acknowledged write.
 
         `owners` is the replica count, if it has changed since the ring was fetched.
         """
         assert self._ring is not None, "the ring is fetched first"
-        n = owners or len(self._ring.owners[arc])
+        n = owners or len(self._ring.owners[partition])
         named = {m.DEFAULT: self._ring.r, m.QUORUM: n // 2 + 1, m.ALL: n}
         r = named.get(self._level, self._level)
         return min(max(r, n - self._ring.w + 1), n)
@@ -265,18 +265,18 @@ class Walk:
                     raise error
         self._grow()
 
-    def _asked(self, arc: int) -> list[str]:
-        return [name for name in self._owners(arc) if name not in self._gone]
+    def _asked(self, partition: int) -> list[str]:
+        return [name for name in self._owners(partition) if name not in self._gone]
 
-    def _go_without(self, arc: int, heard: dict[tuple[int, str], _Listing]) -> bool:
+    def _go_without(self, partition: int, heard: dict[tuple[int, str], _Listing]) -> bool:
         """In a partial scan, give up on the replicas that cannot list this partition.
 
         The ring has just been refreshed, so at least one node is reachable.
         """
         if not self._partial:
             return False
-        for name in self._owners(arc):
-            made = heard.get((arc, name))
+        for name in self._owners(partition):
+            made = heard.get((partition, name))
             if made is None:
                 self._gone.add(name)
             if made is None or not made.stamp:
@@ -284,21 +284,23 @@ class Walk:
         return True
 
     def _moves(
-        self, arc: int, heard: dict[tuple[int, str], _Listing]
+        self, partition: int, heard: dict[tuple[int, str], _Listing]
     ) -> Generator[list[Op], list[Op], bool]:
         """Whether the partition is being rebalanced, so that a retry may succeed."""
         if self._tries >= MOVES_MAX:
             return False
         self._tries += 1
-        before = self._owners(arc)
+        before = self._owners(partition)
         yield from self._learn()
-        stamps = {made.stamp for (other, _), made in heard.items() if other == arc and made.stamp}
-        return len(stamps) > 1 or self._owners(arc) != before
+        stamps = {
+            made.stamp for (other, _), made in heard.items() if other == partition and made.stamp
+        }
+        return len(stamps) > 1 or self._owners(partition) != before
 
     def _spots(self) -> list[Position]:
         """Return where to list next: at the front, and in a few partitions after it."""
-        arc = self._front[0]
-        beyond = range(arc + 1, min(arc + self._window, self._partitions))
+        partition = self._front[0]
+        beyond = range(partition + 1, min(partition + self._window, self._partitions))
         return [self._front, *((other, b"") for other in beyond)]
 
     def _ask(self, spots: list[Position]) -> Iterator[tuple[Any, Flow[_Listing]]]:
@@ -310,11 +312,11 @@ class Walk:
 
     def _pages(self, name: str, spot: Position, patient: bool) -> Flow[_Listing]:
         """List `pace` rows from one replica, page by page."""
-        arc, start = spot
+        partition, start = spot
         keys: list[bytes] = []
         upto, stamp, rows = start, -1, self._pace
         while rows > 0:
-            op = self._page_op(name, arc, upto, min(rows, PAGE_ROWS), patient)
+            op = self._page_op(name, partition, upto, min(rows, PAGE_ROWS), patient)
             yield op
             if op.answer is None:
                 self._left_out[name] = LEFT_OUT
@@ -328,31 +330,35 @@ class Walk:
                     f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
                     "an older one: upgrade the nodes, or connect without via="
                 )
-            keys += self._checked(page.keys, arc)
+            keys += self._checked(page.keys, partition)
             stamp = page.stamp if stamp in (-1, page.stamp) else 0
             rows -= PAGE_ROWS
             if page.upto and page.upto <= upto:
-                raise Malformed(f"{name} made no progress listing partition {arc}")
+                raise Malformed(f"{name} made no progress listing partition {partition}")
             upto = page.upto
             if not upto:
                 break
         return _Listing(keys, upto, max(stamp, 0))
 
-    def _page_op(self, name: str, arc: int, start: bytes, rows: int, patient: bool) -> Op:
+    def _page_op(self, name: str, partition: int, start: bytes, rows: int, patient: bool) -> Op:
         assert self._ring is not None, "the ring is fetched first"
         # Leave the rest of the time for a retry, in case a node has just crashed.
         until_ms = self._until(None if patient else self._options.timeout_ms / 4_000)
-        tail = (arc, self._ring.version, 0, self.match, start, rows)
+        tail = (partition, self._ring.version, 0, self.match, start, rows)
         if via := self._options.via:  # that node relays the request
             return Op(m.Scan, b"", until_ms, (*tail, name, 1), tries=TRIES, pin=via)
         return Op(m.Scan, b"", until_ms, (*tail, "", 1), tries=TRIES, pin=name)
 
-    def _checked(self, keys: list[Any], arc: int) -> list[bytes]:
+    def _checked(self, keys: list[Any], partition: int) -> list[bytes]:
         found = []
         for key in keys:
             skey = rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
-            if not skey or skey_arc(skey) != arc or not groups.matches(key, self.match):
-                raise Malformed(f"a replica of partition {arc} listed a key outside the scan")
+            if (
+                not skey
+                or partition_of_storage_key(skey) != partition
+                or not groups.matches(key, self.match)
+            ):
+                raise Malformed(f"a replica of partition {partition} listed a key outside the scan")
             found.append(skey)
         return found
 
@@ -369,38 +375,40 @@ class Walk:
     def _absorb(self, spots: list[Position], heard: dict[tuple[int, str], _Listing]) -> bool:
         """Advance as far as enough replicas have listed. Returns False if there is no progress."""
         before, through = self._front, 0
-        for arc, _ in spots:
-            lists = [made for (other, _), made in heard.items() if other == arc]
-            if not self._enough(arc, lists) and not self._are_left(arc, heard):
+        for partition, _ in spots:
+            lists = [made for (other, _), made in heard.items() if other == partition]
+            if not self._enough(partition, lists) and not self._are_left(partition, heard):
                 break
             # Stop at the slowest replica's position, since it has not listed anything beyond.
             end = min((made.upto for made in lists if made.upto), default=b"")
             named = {skey for made in lists for skey in made.keys if not end or skey <= end}
             self._keys.extend(sorted(named))
-            following = self._partitions if groups.is_grouped(self.match) else arc + 1
-            self._front = (arc, end) if end else (following, b"")
+            following = self._partitions if groups.is_grouped(self.match) else partition + 1
+            self._front = (partition, end) if end else (following, b"")
             if end:
                 break
             through += 1
         self._window = min(self._window * 2, WINDOW_MAX) if through == len(spots) else 1
         return self._front != before
 
-    def _enough(self, arc: int, lists: list[_Listing]) -> bool:
+    def _enough(self, partition: int, lists: list[_Listing]) -> bool:
         """Whether enough listings with the same ownership record cover a partition."""
         counted = Counter(made.stamp for made in lists if made.stamp)
-        return any(count >= self._needed(arc, stamp & 255) for stamp, count in counted.items())
+        return any(
+            count >= self._needed(partition, stamp & 255) for stamp, count in counted.items()
+        )
 
-    def _are_left(self, arc: int, heard: dict[tuple[int, str], _Listing]) -> bool:
+    def _are_left(self, partition: int, heard: dict[tuple[int, str], _Listing]) -> bool:
         """Whether these are all the listings available, and a partial scan accepts them."""
         if not self.missing:
             return False
-        made = {name: heard.get((arc, name)) for name in self._owners(arc)}
+        made = {name: heard.get((partition, name)) for name in self._owners(partition)}
         few = sum(found is not None for found in made.values())
         known = all(name in self.missing or (x is not None and x.stamp) for name, x in made.items())
         if not known:
             return False
         self.lost += not few
-        self._few[arc] = few
+        self._few[partition] = few
         return True
 
     def _grow(self) -> None:
@@ -409,19 +417,19 @@ class Walk:
         self._left_out = {name: left - 1 for name, left in self._left_out.items() if left > 1}
 
     def _unavailable(
-        self, arc: int, heard: dict[tuple[int, str], _Listing], needed: int
+        self, partition: int, heard: dict[tuple[int, str], _Listing], needed: int
     ) -> ScanUnavailable:
         said, counted = [], 0
-        for name in self._owners(arc):
-            made = heard.get((arc, name))
+        for name in self._owners(partition):
+            made = heard.get((partition, name))
             counted += made is not None and made.stamp > 0
             state = "no response" if made is None else "ok" if made.stamp else "not synced"
             said.append(f"{name} {state}")
         return ScanUnavailable(
-            f"the scan stopped at partition {arc} of {self._partitions}: {needed} replicas must "
-            f"list their keys, but {counted} did ({'; '.join(said)})",
+            f"the scan stopped at partition {partition} of {self._partitions}: {needed} replicas "
+            f"must list their keys, but {counted} did ({'; '.join(said)})",
             hint="Resume with after=error.cursor when the replicas are available",
-            arc=arc,
+            arc=partition,
             cursor=self.cursor,
             op="scan",
             required=needed,
@@ -454,7 +462,7 @@ class Walk:
                     raise self._unreadable(skey, error)
                 return
             self._keys.popleft()
-            self._read_upto = (skey_arc(skey), skey)
+            self._read_upto = (partition_of_storage_key(skey), skey)
             found = Found(skey_key(skey), results.found[skey], began)
             if found.answer.values:
                 self._ready.append(found)
@@ -462,28 +470,28 @@ class Walk:
         self._value_bytes = max(size // count, 1)
 
     def _get_one(self, skey: bytes) -> Flow[Op]:
-        op = self._get(skey_key(skey), self._count(skey_arc(skey)))
+        op = self._get(skey_key(skey), self._count(partition_of_storage_key(skey)))
         yield op
         if op.error is not None:
             raise op.error
         return op
 
-    def _count(self, arc: int) -> int | None:
+    def _count(self, partition: int) -> int | None:
         """Return the number of replicas to read, or None for the caller's consistency level.
 
         A partial scan reads all remaining replicas, or the ring's R if none is down.
         """
         assert self._ring is not None, "the ring is fetched first"
-        return (self._few.get(arc) or self._ring.r) if self._partial else None
+        return (self._few.get(partition) or self._ring.r) if self._partial else None
 
     def _unreadable(self, skey: bytes, error: Exception) -> Exception:
         """Convert a failed read into an error from which the scan can resume."""
         if not isinstance(error, OperationError | ConnectionFailed):
             return error
-        arc = skey_arc(skey)
+        partition = partition_of_storage_key(skey)
         stopped = ScanUnavailable(
-            f"the scan stopped at partition {arc} of {self._partitions}: {error}",
-            arc=arc,
+            f"the scan stopped at partition {partition} of {self._partitions}: {error}",
+            arc=partition,
             cursor=self.cursor,
             op="scan",
             key=shown_key(skey_key(skey)),
@@ -515,7 +523,7 @@ def from_cursor(cursor: str, match: bytes) -> tuple[int, Position]:
         raw = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
         if raw[0] != _VERSION or crc32(raw[_HEAD:]) != int.from_bytes(raw[1:_HEAD], "big"):
             raise ValueError
-        partitions, matched, arc, start = _unpack(raw[_HEAD:])
+        partitions, matched, partition, start = _unpack(raw[_HEAD:])
     except (binascii.Error, ValueError, IndexError, msgspec.MsgspecError):
         raise ConfigurationError(
             f"after={cursor[:20]!r} is not a cursor: pass the .cursor of a scan, or of the error "
@@ -526,4 +534,4 @@ def from_cursor(cursor: str, match: bytes) -> tuple[int, Position]:
             "after= is a cursor for another bucket or another prefix: resume with the "
             "bucket and prefix of the original scan"
         )
-    return partitions, (arc, start)
+    return partitions, (partition, start)

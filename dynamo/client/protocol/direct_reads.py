@@ -41,7 +41,7 @@ class DirectReads:
         if pr or flags != m.SLOPPY or op.pin or op.notes is not None:
             return False
         needed = level(r, ring.r, ring.n)
-        owners = (ring.readers if op.spread else ring.owners)[op.arc][:needed]
+        owners = (ring.readers if op.spread else ring.owners)[op.partition][:needed]
         if needed < 2 or len(owners) < needed or (fallbacks.owed and not fallbacks.allows()):
             return False
         for node in owners:

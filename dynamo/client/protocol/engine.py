@@ -53,7 +53,7 @@ from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import NUMBERS, Malformed, Message
-from dynamo.core.cluster.ring import arc_of
+from dynamo.core.cluster.ring import partition_of
 
 NO_TAG = bytes(8)
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 10, 200
@@ -627,7 +627,7 @@ class Engine:
         if op.kind is m.Wait:
             self._waits.route(now_ms, op)
             return
-        if op.arc < 0 and not self._admit(now_ms, op):
+        if op.partition < 0 and not self._admit(now_ms, op):
             return
         if op.place is not None and not self._queues.admits(op):
             self._wheel.add(op, op.started_ms + (op.deadline_ms - op.started_ms) // 2)
@@ -676,7 +676,7 @@ class Engine:
         if op.binding is not None and self._is_excluded(now_ms, op):
             return False
         if not op.key:
-            op.arc = 0
+            op.partition = 0
             return True
         w, pw = op.levels  # or r and pr
         # Both sizes are overestimates. `impossible` makes the exact check.
@@ -686,7 +686,7 @@ class Engine:
             if error is not None:
                 self.end(now_ms, op, error=error)
                 return False
-        op.arc = arc_of(op.key, ring.partitions)
+        op.partition = partition_of(op.key, ring.partitions)
         if op.kind is m.Put:
             # Nodes remember put ids for twice the longest deadline: no retry may come later.
             if op.deadline_ms > op.started_ms + ring.timeout_ms_max:
@@ -703,13 +703,13 @@ class Engine:
             return ring.pinned(name, self._nodes)
         if op.once and (op.open or op.maybe_applied):
             return ring.pinned(op.home, self._nodes)
-        for node in (ring.readers if op.spread else ring.owners)[op.arc]:
+        for node in (ring.readers if op.spread else ring.owners)[op.partition]:
             if not node.avoided:
                 if not op.asked or node not in op.asked:
                     return node
             elif node.probe_ms <= now_ms:
                 self._finder.probe(now_ms, node)
-        return ring.beyond(op.arc, op.asked)
+        return ring.beyond(op.partition, op.asked)
 
     def _rest_at(self, now_ms: int, op: Op, node: Node) -> None:
         op.rouse()  # it rests at one node only: another would send what is over

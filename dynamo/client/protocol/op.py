@@ -58,14 +58,13 @@ class Op:
     """One logical request, and what became of it.
 
     `tail` holds the last fields of its message: PUT (w, pw, flags, ttl_ms, value), GET (r, pr,
-    flags), RING (known_version,), STATUS (what,), SCAN (arc, ver, phase, match, start, limit,
+    flags), RING (known_version,), STATUS (what,), SCAN (partition, ver, phase, match, start, limit,
     node, groups), RANGE (r, span), CHANGE (verb, json). Optional fields may follow.
     `pin` names the only node, by name or address, that may be asked.
     """
 
     __slots__ = (
         "answer",
-        "arc",
         "asked",
         "asked_ms",
         "binding",
@@ -84,6 +83,7 @@ class Op:
         "notes",
         "once",
         "open",
+        "partition",
         "parts",
         "patience_ms",
         "pin",
@@ -133,7 +133,7 @@ class Op:
             self.size += len(context) + len(tail[_VALUE])
             self.once = tail[_FLAGS] & m.UPDATE != 0
         self.home = ""
-        self.arc = -1
+        self.partition = -1
         self.spread = False  # a read that need not start at the primary
         self.put_id = b""
         self.started_ms = self.due_ms = self.patience_ms = self.ended_ms = 0
@@ -166,7 +166,7 @@ class Op:
         """Reset the routing state for a new engine, keeping the put id and attempt count."""
         self.uncertain = self.kind is m.Put and (self.uncertain or self.sent > 0)
         self.done = False
-        self.arc = -1
+        self.partition = -1
         self.failure = self.resting_at = None
         self.parts = []
         self.whole = None

@@ -221,12 +221,12 @@ class Ring:
     def __repr__(self) -> str:
         return f"<Ring {self.cluster!r} version {self.version}, {len(self.nodes)} nodes>"
 
-    def beyond(self, arc: int, asked: list[Node]) -> Node:
+    def beyond(self, partition: int, asked: list[Node]) -> Node:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
         for node in self.nodes:
             if not node.avoided and node not in asked:
                 return node
-        candidates = [node for node in (*self.owners[arc], *self.nodes) if node.address]
+        candidates = [node for node in (*self.owners[partition], *self.nodes) if node.address]
         return min(candidates, key=lambda node: (node.avoided, asked.count(node), node.blocked_ms))
 
     def pinned(self, name: str, nodes: dict[str, Node]) -> Node:
@@ -252,7 +252,8 @@ def _spread(owners: list[tuple[Node, ...]]) -> list[tuple[Node, ...]]:
         if nodes[0] is not primary:
             return owners
     return [
-        nodes[arc % len(nodes) :] + nodes[: arc % len(nodes)] for arc, nodes in enumerate(owners)
+        nodes[partition % len(nodes) :] + nodes[: partition % len(nodes)]
+        for partition, nodes in enumerate(owners)
     ]
 
 
@@ -284,12 +285,12 @@ def _renamed(owners: list[tuple[Node, ...]], by_name: dict[str, Node]) -> list[t
     """Return the same replica lists with the nodes' current addresses."""
     shared: dict[tuple[Node, ...], tuple[Node, ...]] = {}
     try:
-        for arc in owners:
-            if arc not in shared:
-                shared[arc] = tuple(by_name[node.name] for node in arc)
+        for partition in owners:
+            if partition not in shared:
+                shared[partition] = tuple(by_name[node.name] for node in partition)
     except KeyError as missing:
         raise Malformed(f"a list of nodes without the replica {missing}") from None
-    return [shared[arc] for arc in owners]
+    return [shared[partition] for partition in owners]
 
 
 def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tuple[Node, ...]]:
@@ -302,12 +303,12 @@ def _unpack(owners: bytes, partitions: int, nodes: tuple[Node, ...]) -> list[tup
             packed = owners[at + 1 : end]
             if end == at + 1 or end > len(owners):
                 raise Malformed("a partition without replicas")
-            arc = shared.get(packed)
-            if arc is None:
+            partition = shared.get(packed)
+            if partition is None:
                 places = range(0, len(packed), 2)
-                arc = tuple(nodes[packed[i] << 8 | packed[i + 1]] for i in places)
-                shared[packed] = arc
-            found.append(arc)
+                partition = tuple(nodes[packed[i] << 8 | packed[i + 1]] for i in places)
+                shared[packed] = partition
+            found.append(partition)
             at = end
     except IndexError:
         raise Malformed("partition assignments that do not match the ring") from None

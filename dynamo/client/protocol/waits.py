@@ -14,7 +14,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.wheel import NEVER_MS, Wheel
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.ring import arc_of
+from dynamo.core.cluster.ring import partition_of
 
 if TYPE_CHECKING:
     from dynamo.client.protocol.discovery import RingDiscovery
@@ -155,7 +155,7 @@ class Waits:
         ring = self._engine.ring
         if ring is None:
             return None
-        nodes = ring.owners[arc_of(op.topic, ring.partitions)]
+        nodes = ring.owners[partition_of(op.topic, ring.partitions)]
         op.replicas = len(nodes)
         if self._via:
             try:

@@ -83,14 +83,14 @@ from dynamo.core.cluster.membership_ops import (
     wishes,
 )
 from dynamo.core.cluster.planner import tie_of
-from dynamo.core.cluster.ring import arc_range
+from dynamo.core.cluster.ring import partition_range
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 
 ROUNDS = 10  # gossip rounds without a new decision, enough for all nodes to converge
 # With changes staged, wait longer for the operator to commit, but not indefinitely.
 ROUNDS_STAGED = 100
-SAMPLE_ARCS, SAMPLE_ROWS = 32, 8
+SAMPLE_PARTITIONS, SAMPLE_ROWS = 32, 8
 
 _encode = msgspec.msgpack.Encoder().encode
 Body = dict[str, Any]
@@ -248,14 +248,16 @@ class Changes:
 
     def _sample(self) -> Sample:
         replica = self._replica
-        arcs = len(self._cluster.table.arcs_of(self._cluster.name))
+        partitions = len(self._cluster.table.partitions_of(self._cluster.name))
         held = list(replica.trees.roots())
         rows = size = 0
-        for arc in held[:: max(1, len(held) // SAMPLE_ARCS)]:
-            for _, record in self._store.scan(OBJECTS, *arc_range(arc), limit=SAMPLE_ROWS):
+        for partition in held[:: max(1, len(held) // SAMPLE_PARTITIONS)]:
+            for _, record in self._store.scan(
+                OBJECTS, *partition_range(partition), limit=SAMPLE_ROWS
+            ):
                 rows += 1
                 size += len(record)
-        return Sample(arcs, replica.keys / max(1, arcs), size / max(1, rows))
+        return Sample(partitions, replica.keys / max(1, partitions), size / max(1, rows))
 
     def _commit(self, body: Body) -> reports.Committed:
         verbs, _, decision = self._decision()
@@ -273,7 +275,11 @@ class Changes:
 
     @staticmethod
     def _told(number: int, decision: Decision) -> reports.Committed:
-        return {"task": task_id(number), "arcs": len(decision.arcs), "moves": decision.moves}
+        return {
+            "task": task_id(number),
+            "arcs": len(decision.partition_ids),
+            "moves": decision.moves,
+        }
 
     def _carry_out(
         self, decision: Decision, entries: list[tuple[str, ...]], over: Iterable[int] = ()
@@ -286,14 +292,14 @@ class Changes:
         held = {name: cluster.wishes.get(name, out) for name in sorted(decision.wishes)}
         for name, wish in sorted(decision.wishes.items()):
             cluster.change(f"w/{name}", wish)
-        for arc, owners in decision.goals.items():
-            cluster.change(f"g/{arc}", Goal(number, tie_of(owners, ()), owners))
+        for partition, owners in decision.goals.items():
+            cluster.change(f"g/{partition}", Goal(number, tie_of(owners, ()), owners))
         entries = [*entries, *over_entries(over)]
         entries.append(signature(decision.members, self._config.n))
         before = tuple((name, wish.status, wish.weight) for name, wish in held.items())
         started_ms = min(max(0, self._turn.wall_ms), COUNTER_MAX)
         cluster.change(f"t/{number}", Task(RUNNING, started_ms, tuple(entries), before))
-        cluster.events.append(("ring change", task_id(number), len(decision.arcs)))
+        cluster.events.append(("ring change", task_id(number), len(decision.partition_ids)))
         self._cluster.turn.sync = True
         return number
 
@@ -421,7 +427,7 @@ class Changes:
         registers = cluster.table.registers
         if not cluster.confirmed or not all(register.ver for register in registers):
             return False
-        if self._hints.counts() or not self._replica.empty or cluster.table.arcs_of(me):
+        if self._hints.counts() or not self._replica.empty or cluster.table.partitions_of(me):
             return False
         return not any(me in goal.owners for goal in cluster.goals)
 

@@ -45,7 +45,7 @@ from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.access import listed
@@ -57,7 +57,7 @@ from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.rows.replica import HINT_ARC, Replica
+from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record
 from dynamo.core.version import VERSION
@@ -257,13 +257,17 @@ class Inspection:
         exchange, open_ = self._exchange, dict[int, None]()
         shared = dict[int, None]()
         for name, peer in exchange.peer_progress.peers.items():
-            shared.update(dict.fromkeys(peer.arcs))
+            shared.update(dict.fromkeys(peer.partition_ids))
             if not self._detector.usable(name):
                 continue
-            late = [arc for arc, equal_ms in peer.arcs.items() if equal_ms <= self._began_ms]
-            late += [arc for arc, sure in peer.differing.items() if sure]
-            open_.update({arc: None for arc in late if arc not in peer.moving})
-        open_.update({walk.arc: None for walk in exchange.schedule.ordinary() if walk.sure})
+            late = [
+                partition
+                for partition, equal_ms in peer.partition_ids.items()
+                if equal_ms <= self._began_ms
+            ]
+            late += [partition for partition, sure in peer.differing.items() if sure]
+            open_.update({partition: None for partition in late if partition not in peer.moving})
+        open_.update({walk.partition: None for walk in exchange.schedule.ordinary() if walk.sure})
         return {"arcs": len(open_), "of": len(shared)}
 
     def roots(self) -> reports.Roots:
@@ -275,27 +279,33 @@ class Inspection:
             "ready": self._exchange.ready and self._replica.trust.vouched,
             "hints": sum(owed.values()),
             "owed": owed,
-            "roots": {str(arc): f"{root:016x}" for arc, root in trees.roots().items()},
+            "roots": {str(partition): f"{root:016x}" for partition, root in trees.roots().items()},
             "unknown": sorted(trees.unknown),
         }
 
-    def _bucket(self, prefix: str = "", arcs: str = "") -> dict[str, str]:
+    def _bucket(self, prefix: str = "", partition_range: str = "") -> dict[str, str]:
         """Return, per partition, the XOR of the checksums of rows with this full-key prefix."""
         found: dict[str, str] = {}
         left = BUCKET_ROWS_MAX
         try:
-            head, chosen = bytes.fromhex(prefix), [int(arc) for arc in arcs.split(",") if arc]
+            head, chosen = (
+                bytes.fromhex(prefix),
+                [int(partition) for partition in partition_range.split(",") if partition],
+            )
         except ValueError:
             return found
-        for arc in chosen:
-            if not 0 <= arc < self._config.partitions or self._replica.trees.rows_of(arc) > left:
+        for partition in chosen:
+            if (
+                not 0 <= partition < self._config.partitions
+                or self._replica.trees.rows_of(partition) > left
+            ):
                 continue
             total = 0
-            for skey, record in self._store.scan(OBJECTS, *ring.arc_range(arc)):
+            for skey, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
                 left -= 1
                 if groups.matches(skey_key(skey), head):
                     total ^= counted(record)
-            found[str(arc)] = f"{total:016x}"
+            found[str(partition)] = f"{total:016x}"
         return found
 
     def hints(self) -> reports.Hints:
@@ -350,8 +360,8 @@ class Inspection:
     def key(self, full: bytes, actors: Sequence[bytes] = ()) -> reports.Key:
         """Return a key's placement, its row and hint here, and which of `actors` were purged."""
         skey = ring.storage_key(full, self._config.partitions)
-        arc = skey_arc(skey)
-        register = self._table.registers[arc]
+        partition = partition_of_storage_key(skey)
+        register = self._table.registers[partition]
         record: bytes = self._store.get(OBJECTS, skey) or b""
         # Do not quarantine a corrupt record here: queries have no side effects.
         corrupt = bool(record) and not intact(skey, record)
@@ -359,20 +369,22 @@ class Inspection:
         clock = [] if corrupt else dvv.decode(record[CHECK_BYTES:])
         return {
             "node": self._name,
-            "arc": arc,
+            "arc": partition,
             "ver": register.ver,
             "phase": register.phase,
             "owners": list(register.cur),
-            "fallbacks": self._table.fallbacks(arc, lambda name: True),
+            "fallbacks": self._table.fallbacks(partition, lambda name: True),
             "owner": self._name in register.cur,
-            "synced": self._name in register.cur and self._replica.identity.synced(arc),
+            "synced": self._name in register.cur and self._replica.identity.synced(partition),
             "corrupt": corrupt or self._store.get(QUARANTINE, skey) is not None,
             "row": self._object(skey, record[CHECK_BYTES:]) if record and not corrupt else None,
             "hint": self._hint(skey),
             "deleted": self._others.deleted_key(skey),
-            "purged": {a.hex(): n for a, n in self._replica.purged(arc, clock, actors).items()},
+            "purged": {
+                a.hex(): n for a, n in self._replica.purged(partition, clock, actors).items()
+            },
             "bucket": told(ring.split_key(full)[0].hex(), held),
-            "equal_ms": self._exchange.peer_progress.equal_ms(arc, self._turn.now_ms),
+            "equal_ms": self._exchange.peer_progress.equal_ms(partition, self._turn.now_ms),
         }
 
     def _hint(self, skey: bytes) -> reports.KeyHint | None:
@@ -384,23 +396,25 @@ class Inspection:
         return {"homes": homes, "since_wall_ms": since_wall_ms, "obj": shown}
 
     def _object(self, skey: bytes, obj: bytes) -> reports.StoredObject:
-        arc = skey_arc(skey)
+        partition = partition_of_storage_key(skey)
         return {
             "digest": seal_record(skey, obj)[:CHECK_BYTES].hex(),
             "entries": [
                 {
                     "actor": actor.hex(),
                     "n": n,
-                    "minted_here": self._is_own(arc, actor),
+                    "minted_here": self._is_own(partition, actor),
                     "values": [_value(n - i, value) for i, value in enumerate(values)],
                 }
                 for actor, n, values in dvv.decode(obj)
             ],
         }
 
-    def _is_own(self, arc: int, actor: bytes) -> bool:
+    def _is_own(self, partition: int, actor: bytes) -> bool:
         replica = self._replica
-        return replica.identity.is_own(arc, actor) or replica.identity.is_own(HINT_ARC, actor)
+        return replica.identity.is_own(partition, actor) or replica.identity.is_own(
+            HINT_PARTITION, actor
+        )
 
 
 def _value(n: int, value: dvv.Value) -> reports.Value:

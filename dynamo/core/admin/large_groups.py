@@ -10,7 +10,7 @@ from collections import Counter
 
 from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.rows.trees import Trees
 
@@ -43,6 +43,11 @@ def large_groups(store: Store, trees: Trees, named: bool) -> reports.LargeGroups
                 bucket, group, _ = groups.split(head)
                 name = group.hex() if named else ""
                 found.append(
-                    {"bucket": bucket.hex(), "group": name, "arc": skey_arc(leaf), "rows": count}
+                    {
+                        "bucket": bucket.hex(),
+                        "group": name,
+                        "arc": partition_of_storage_key(leaf),
+                        "rows": count,
+                    }
                 )
     return {"groups": found}

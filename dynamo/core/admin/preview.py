@@ -28,14 +28,14 @@ from dynamo.core.quorum import levels
 from dynamo.core.safety.paxos import movers
 
 SHOWN_MAX = 12  # messages of each kind; the rest are counted
-ARCS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
+PARTITIONS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
 
 
 class Sample(NamedTuple):
-    """Average sizes on this node. `arcs` is 0 if it has no partitions to sample."""
+    """Average sizes on this node. `partitions` is 0 if it has no partitions to sample."""
 
-    arcs: int
-    rows_per_arc: float
+    partitions: int
+    rows_per_partition: float
     bytes_per_row: float
 
 
@@ -62,7 +62,7 @@ class Preview:
     def told(self, notes: Iterable[str] = ()) -> reports.Plan:
         """Return the plan reply, adding `notes` to its warnings."""
         decision, config = self._decision, self._config
-        size = self._sample.rows_per_arc * self._sample.bytes_per_row
+        size = self._sample.rows_per_partition * self._sample.bytes_per_row
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
@@ -70,7 +70,7 @@ class Preview:
             "n": config.n,
             "partitions": config.partitions,
             "moves": decision.moves,
-            "arcs": len(decision.arcs),
+            "arcs": len(decision.partition_ids),
             "bytes": round(decision.moves * size),
             "seconds": round(self._most_taken() * size / config.transfer_bytes_per_s, 1),
             "limit_bytes_per_s": config.transfer_bytes_per_s,
@@ -138,22 +138,27 @@ class Preview:
 
     def _moving(self) -> list[tuple[int, tuple[Owners, Owners]]]:
         decision = self._decision
-        return [(arc, (decision.before[arc], decision.owners[arc])) for arc in decision.arcs]
+        return [
+            (partition, (decision.before[partition], decision.owners[partition]))
+            for partition in decision.partition_ids
+        ]
 
     def _risks(self) -> list[str]:
         thin: dict[str, dict[int, None]] = {}
         needed = 0
-        for arc, lists in self._moving():
+        for partition, lists in self._moving():
             for owners in lists:
                 left = self.usable(owners)
                 if self.needed(owners) == len(left):
                     needed = max(needed, self.needed(owners))
                     for name in left:
-                        thin.setdefault(name, {})[arc] = None
+                        thin.setdefault(name, {})[partition] = None
         return [
-            f"if {name} fails during the change, {_arcs(len(arcs))} will have fewer replicas than "
-            f"the quorum of {needed}"
-            for name, arcs in sorted(thin.items(), key=lambda item: (-len(item[1]), item[0]))
+            f"if {name} fails during the change, {_counted(len(partition_ids))} will have "
+            f"fewer replicas than the quorum of {needed}"
+            for name, partition_ids in sorted(
+                thin.items(), key=lambda item: (-len(item[1]), item[0])
+            )
         ]
 
     def _violations(self) -> list[str]:
@@ -165,10 +170,10 @@ class Preview:
                 f"{_members(len(members))} for N={config.n}: only {_copies(len(members))} per key"
             )
         per_member = config.partitions * quota.length / len(members)
-        if len(members) > config.n and per_member < ARCS_PER_MEMBER:
+        if len(members) > config.n and per_member < PARTITIONS_PER_MEMBER:
             found.append(
                 f"{config.partitions} partitions give each member {per_member:.0f} on average; "
-                f"with fewer than {ARCS_PER_MEMBER}, data is distributed unevenly"
+                f"with fewer than {PARTITIONS_PER_MEMBER}, data is distributed unevenly"
             )
         return found + self._stuck()
 
@@ -183,7 +188,7 @@ class Preview:
                 silenced |= {n: None for n in now if self._is_gone(n) and not self._given_up(n)}
         if not count:
             return []
-        text = f"{_arcs(count)} {_have(count)} too few reachable replicas to move, and "
+        text = f"{_counted(count)} {_have(count)} too few reachable replicas to move, and "
         if not silenced:
             return [text + "will wait until the nodes that are down return"]
         name = min(silenced)
@@ -204,16 +209,16 @@ class Preview:
         for name, count in sorted(gains.items()):
             if self._state(name) != UP:
                 found.append(
-                    f"{name} is {self._state(name)}: {_arcs(count)} assigned to it will have to "
+                    f"{name} is {self._state(name)}: {_counted(count)} assigned to it will have to "
                     "wait"
                 )
         for number, standing in standings(self._cluster).items():
             if standing.state == "running" and standing.open and self._decision.goals:
                 found.append(
-                    f"{task_id(number)} still has {_arcs(len(standing.open))} to move, which will "
-                    "be replanned"
+                    f"{task_id(number)} still has {_counted(len(standing.open))} to move, which "
+                    "will be replanned"
                 )
-        if self._decision.moves and not self._sample.arcs:
+        if self._decision.moves and not self._sample.partitions:
             found.append("this node has no partitions yet, so it cannot estimate the data to move")
         return found
 
@@ -253,11 +258,13 @@ class Preview:
             return f"no acknowledged writes: no partition had a write quorum on {who} alone"
         parts = []
         if every:
-            parts.append(f"{_arcs(every)} {_have(every)} no other replica: all keys there are lost")
+            parts.append(
+                f"{_counted(every)} {_have(every)} no other replica: all keys there are lost"
+            )
         if some:
             parts.append(
-                f"{_arcs(some)} {_have(some)} too few replicas left: writes there that only {who} "
-                "had acknowledged are lost"
+                f"{_counted(some)} {_have(some)} too few replicas left: writes there that only "
+                f"{who} had acknowledged are lost"
             )
         return "; ".join(parts)
 
@@ -273,7 +280,7 @@ def _shortened(sentences: list[str]) -> list[str]:
     return sentences[:SHOWN_MAX] + [f"and {rest} more like these"] * (rest > 0)
 
 
-def _arcs(count: int) -> str:
+def _counted(count: int) -> str:
     return "1 partition" if count == 1 else f"{count:,} partitions"
 
 

@@ -22,7 +22,7 @@ from typing import Any
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.base import reports
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
@@ -70,11 +70,11 @@ class Repair:
         """Return the hex full keys that are quarantined here and have no intact replica."""
         registers, me = self._table.registers, self._me
         open_ = self._exchange.sync_status.open  # these may still be repaired
-        missing = [(skey, skey_arc(skey)) for skey in self._replica.missing]
+        missing = [(skey, partition_of_storage_key(skey)) for skey in self._replica.missing]
         lost = [
             skey_key(skey).hex()
-            for skey, arc in missing
-            if me in registers[arc].readers and arc not in open_
+            for skey, partition in missing
+            if me in registers[partition].readers and partition not in open_
         ]
         return lost[:LOST_MAX]
 
@@ -95,7 +95,7 @@ class Repair:
         elif what == "rate":
             pace.set_rate(self._rate(body.get("bytes_per_s")))
         elif what == "compare":
-            self._exchange.compare(self._arcs(body.get("arcs")), self._turn.now_ms)
+            self._exchange.compare(self._partition_ids(body.get("arcs")), self._turn.now_ms)
         elif what == "read":
             self._scrub.hurry()
         elif what == "accept":
@@ -114,10 +114,12 @@ class Repair:
             )
         return rate
 
-    def _arcs(self, arcs: Any) -> list[int]:
+    def _partition_ids(self, partition_ids: Any) -> list[int]:
         count = self._table.partitions
-        if arcs is None:
+        if partition_ids is None:
             return list(range(count))
-        if type(arcs) is not list or any(type(a) is not int or not 0 <= a < count for a in arcs):
+        if type(partition_ids) is not list or any(
+            type(a) is not int or not 0 <= a < count for a in partition_ids
+        ):
             raise Refusal(f"arcs must be a list of partition numbers from 0 to {count - 1}")
-        return arcs
+        return partition_ids

@@ -101,8 +101,8 @@ class RingView:
             "state": standing.state,
             "started_wall_ms": task.started_wall_ms,
             "changes": [text for text in map(_sentence, task.verbs) if text],
-            "arcs": len(standing.arcs),
-            "arcs_done": len(standing.arcs) - len(standing.open),
+            "arcs": len(standing.partition_ids),
+            "arcs_done": len(standing.partition_ids) - len(standing.open),
             "waiting": self._waiting(number, standing) + here,
             "waiting_here": here,
         }
@@ -116,8 +116,8 @@ class RingView:
         if standing.state != "running":
             return []
         return [
-            f"{self._cluster.name} must first sync {_arcs(count)} with {name}, which is down; to "
-            f"abandon that node's replicas: dynamo cluster remove {name} --force"
+            f"{self._cluster.name} must first sync {_counted(count)} with {name}, which is down; "
+            f"to abandon that node's replicas: dynamo cluster remove {name} --force"
             for name, count in self._missed(standing.open).items()
         ]
 
@@ -130,18 +130,21 @@ class RingView:
         silent: Counter[str] = Counter()
         few = 0
         gone: list[str] = []
-        for arc in standing.open:
-            cur, goal = self._cluster.table.registers[arc].cur, self._cluster.goals[arc].owners
+        for partition in standing.open:
+            cur, goal = (
+                self._cluster.table.registers[partition].cur,
+                self._cluster.goals[partition].owners,
+            )
             silent.update(name for name in goal if name not in cur and self._state(name) != UP)
             if self._too_few(cur):
                 few += 1
                 gone += [n for n in cur if self._cluster.gone(n) and not self._cluster.forced(n)]
         found = [
-            f"{name} is {self._state(name)}: {_arcs(count)} waiting for it"
+            f"{name} is {self._state(name)}: {_counted(count)} waiting for it"
             for name, count in sorted(silent.items())
         ]
         if few:
-            text = f"too few current replicas are responding for {_arcs(few)}"
+            text = f"too few current replicas are responding for {_counted(few)}"
             if gone:  # removed nodes do not count even if they return
                 text += (
                     f"; to abandon the missing replicas: dynamo cluster remove {min(gone)} --force"
@@ -165,7 +168,7 @@ class RingView:
         return len(usable) < movers(self._config, cur, self._cluster.forced)
 
 
-def _arcs(count: int) -> str:
+def _counted(count: int) -> str:
     return "1 partition" if count == 1 else f"{count:,} partitions"
 
 

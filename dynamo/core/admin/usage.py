@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -84,16 +84,18 @@ class Usage:
         rows = size = 0
         for cursor in cursors.split(",", CURSORS_MAX)[:CURSORS_MAX]:
             start = bytes.fromhex(cursor)
-            arc = skey_arc(start)
-            if len(start) < 2 or arc >= table.partitions:
+            partition = partition_of_storage_key(start)
+            if len(start) < 2 or partition >= table.partitions:
                 raise ValueError(f"cursor {cursor[:16]!r} is in no partition")
-            is_replica = self._cluster.name in table.registers[arc].readers
-            if not is_replica or not self._replica.identity.counts(arc):
-                page["unsynced"].append(arc)
+            is_replica = self._cluster.name in table.registers[partition].readers
+            if not is_replica or not self._replica.identity.counts(partition):
+                page["unsynced"].append(partition)
                 continue
-            for skey, record in self._store.scan(OBJECTS, start, ring.arc_range(arc)[1]):
+            for skey, record in self._store.scan(
+                OBJECTS, start, ring.partition_range(partition)[1]
+            ):
                 if rows >= PAGE_ROWS or size >= PAGE_BYTES:
-                    page["cursors"][str(arc)] = skey.hex()
+                    page["cursors"][str(partition)] = skey.hex()
                     return
                 rows += 1
                 size += len(record)
@@ -102,4 +104,4 @@ class Usage:
                     clock = dvv.decode(record[CHECK_BYTES:])
                     if live := self._visibility.told(clock, self._visibility.keeps_newest(full)):
                         yield LiveKey(full, len(skey) + len(record), len(live))
-            page["cursors"][str(arc)] = ""
+            page["cursors"][str(partition)] = ""

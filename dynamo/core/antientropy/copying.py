@@ -30,21 +30,21 @@ class Copy:
 
     __slots__ = (
         "allowed",
-        "arc",
         "ask",
         "bytes",
         "differ",
         "met",
         "need",
         "owed",
+        "partition",
         "retry",
         "rows",
         "stay",
         "walk",
     )
 
-    def __init__(self, arc: int, need: int, stay: Collection[str]) -> None:
-        self.arc = arc
+    def __init__(self, partition: int, need: int, stay: Collection[str]) -> None:
+        self.partition = partition
         self.need = need
         self.stay = stay  # the remaining replicas, which must receive this node's rows
         self.owed: dict[str, dict[bytes, dvv.Context]] = {}  # peer -> unconfirmed pushed rows
@@ -71,29 +71,29 @@ class Copies:
         self._asked: dict[int, tuple[str, list[Copy], int]] = {}
         self._parked: dict[int, Walk] = {}  # partition -> walk waiting for the rate limit
 
-    def allow(self, arc: int, peer: str, need: int, stay: Collection[str]) -> None:
+    def allow(self, partition: int, peer: str, need: int, stay: Collection[str]) -> None:
         """Approve `peer` as a source. If `need` is 0, no source is required."""
-        copy = self.of.get(arc)
+        copy = self.of.get(partition)
         if copy is None:
-            copy = self.of[arc] = Copy(arc, need, stay)
+            copy = self.of[partition] = Copy(partition, need, stay)
         copy.need = need
         if peer and peer not in copy.allowed:
             copy.allowed[peer] = None
             copy.ask[peer] = None
 
-    def again(self, arc: int) -> None:
+    def again(self, partition: int) -> None:
         """Restart a partition's transfer after local rows were lost."""
-        copy = self.of.get(arc)
+        copy = self.of.get(partition)
         if copy is not None:
-            self.drop(arc)
+            self.drop(partition)
             for peer in copy.allowed or ("",):
-                self.allow(arc, peer, copy.need, copy.stay)
+                self.allow(partition, peer, copy.need, copy.stay)
 
-    def drop(self, arc: int) -> None:
+    def drop(self, partition: int) -> None:
         """Cancel a transfer whose ownership record is obsolete."""
-        self.of.pop(arc, None)
-        self._parked.pop(arc, None)
-        self.done.pop(arc, None)
+        self.of.pop(partition, None)
+        self._parked.pop(partition, None)
+        self.done.pop(partition, None)
 
     def per_second(self, now_ms: int) -> int:
         """The bytes received by partition transfers in the last second."""
@@ -103,8 +103,8 @@ class Copies:
         """Complete the transfers that have synced with enough replicas."""
         found = [copy for copy in self.of.values() if len(copy.met) >= copy.need]
         for copy in found:
-            self.drop(copy.arc)
-            self.done[copy.arc] = copy
+            self.drop(copy.partition)
+            self.done[copy.partition] = copy
         return found
 
     # --- scheduling
@@ -123,7 +123,7 @@ class Copies:
                     del copy.retry[peer]
                     copy.ask[peer] = None
             for peer in copy.ask:
-                if not known(copy.arc):
+                if not known(copy.partition):
                     copy.retry[peer] = now_ms + RETRY_MS
                 elif peer not in copy.met:
                     found.setdefault(peer, []).append(copy)
@@ -139,7 +139,7 @@ class Copies:
         if peer != sender:
             return []
         del self._asked[req]
-        return [copy for copy in copies if self.of.get(copy.arc) is copy]
+        return [copy for copy in copies if self.of.get(copy.partition) is copy]
 
     def found(self, copy: Copy, peer: str, equal: bool, evidence: bool, now_ms: int) -> None:
         """Record the result of comparing roots with a peer."""
@@ -160,25 +160,25 @@ class Copies:
             if copy.walk is None and copy.differ:
                 peer = next(iter(copy.differ))
                 del copy.differ[peer]
-                copy.walk = Walk(peer, copy.arc, copying=True)
+                copy.walk = Walk(peer, copy.partition, copying=True)
                 copy.walk.stays = peer in copy.stay
                 found.append(copy.walk)
         return [walk for walk in found if self.alive(walk)]
 
     def alive(self, walk: Walk) -> bool:
         """Return whether a walk still belongs to an active transfer."""
-        copy = self.of.get(walk.arc)
+        copy = self.of.get(walk.partition)
         return copy is not None and copy.walk is walk
 
     def answered_by(self, walk: Walk, now_ms: int) -> None:
         """Schedule a walk's next page or, after its last, recheck the other replicas."""
-        copy = self.of[walk.arc]
+        copy = self.of[walk.partition]
         copy.rows += walk.rows
         copy.bytes += walk.bytes
         self._bucket.take(walk.bytes, now_ms)
         walk.rows = walk.bytes = 0
         if not walk.whole:
-            self._parked[walk.arc] = walk
+            self._parked[walk.partition] = walk
             return
         copy.walk = None
         wait_ms = 0 if walk.counts and not walk.moved else RETRY_MS
@@ -208,9 +208,9 @@ class Copies:
 
     def lost(self, walk: Walk, reachable: bool) -> None:
         """Retry a lost page, with another replica if this one is down."""
-        copy = self.of[walk.arc]
+        copy = self.of[walk.partition]
         if reachable:
-            self._parked[walk.arc] = walk
+            self._parked[walk.partition] = walk
         else:
             copy.walk = None
             copy.ask[walk.peer] = None

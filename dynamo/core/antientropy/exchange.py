@@ -2,7 +2,7 @@
 
     a -> b  STATE     one hash over the roots of all shared partitions
     b -> a  STATE_IS  whether it matches; if so, the round is complete
-    a -> b  ROOTS     [[arc, root], ...]
+    a -> b  ROOTS     [[partition, root], ...]
     b -> a  ROOTS_ARE the partitions that differ
     ...               for each: parents, leaves, rows (see `merkle_diff`)
 
@@ -113,27 +113,27 @@ class Exchange:
         self._due_ms = 0
         self.ready = True
         self._followed = [UNKNOWN] * config.partitions
-        for arc, register in enumerate(table.registers):
+        for partition, register in enumerate(table.registers):
             # A transfer that completed before a restart is still complete.
-            whole = gaining(register) == me and replica.identity.synced(arc)
-            self.follow(arc, now_ms)
+            whole = gaining(register) == me and replica.identity.synced(partition)
+            self.follow(partition, now_ms)
             if whole:
-                replica.identity.set_synced(arc, True)
+                replica.identity.set_synced(partition, True)
         self.ready = not self.sync_status.open
 
     # --- shared partitions
 
-    def follow(self, arc: int, now_ms: int) -> None:
+    def follow(self, partition: int, now_ms: int) -> None:
         """Apply any change to a partition's ownership record."""
-        before, register = self._followed[arc], self._table.registers[arc]
+        before, register = self._followed[partition], self._table.registers[partition]
         if register is before:
             return
-        self._followed[arc] = register
+        self._followed[partition] = register
         self.stir()
-        self.peer_progress.follow(arc, before, register, now_ms)
+        self.peer_progress.follow(partition, before, register, now_ms)
         if register.ver != before.ver or register.phase != COPYING:
-            self.copies.drop(arc)
-        self.sync_status.follow(arc, before, register)
+            self.copies.drop(partition)
+        self.sync_status.follow(partition, before, register)
         self._look_ready()
 
     def _look_ready(self) -> None:
@@ -141,14 +141,14 @@ class Exchange:
         if self.sync_status.open:
             self.ready = False
 
-    def watch(self, arc: int) -> None:
+    def watch(self, partition: int) -> None:
         """Start tracking a partition that has become unsynced."""
-        self.copies.again(arc)
-        if self._me not in self._table.owners(arc):
+        self.copies.again(partition)
+        if self._me not in self._table.owners(partition):
             return
-        self.sync_status.doubt(arc)
-        self.schedule.doubt(arc)
-        self.asked.forget(arc)
+        self.sync_status.doubt(partition)
+        self.schedule.doubt(partition)
+        self.asked.forget(partition)
         self._look_ready()
         self.stir()
 
@@ -198,18 +198,18 @@ class Exchange:
                 peer.whole_ms = min(peer.whole_ms, soon_ms)
                 self.stir()
 
-    def compare(self, arcs: list[int], now_ms: int) -> None:
+    def compare(self, partition_ids: list[int], now_ms: int) -> None:
         """Sync these partitions with all their replicas immediately."""
         for name, peer in self._peers.items():
-            asked = [arc for arc in arcs if arc in peer.arcs]
+            asked = [partition for partition in partition_ids if partition in peer.partition_ids]
             if asked:
                 self._send_roots(name, asked, True)
 
-    def allow(self, arc: int, peer: str, needed: int) -> None:
+    def allow(self, partition: int, peer: str, needed: int) -> None:
         """Approve a source for a transfer that requires `needed` syncs started from now on."""
-        register = self._table.registers[arc]
+        register = self._table.registers[partition]
         stay = () if gaining(register) else register.next
-        self.copies.allow(arc, peer, needed, stay)
+        self.copies.allow(partition, peer, needed, stay)
         self.stir()
 
     def run(self, now_ms: int) -> None:
@@ -239,7 +239,11 @@ class Exchange:
             return
         hurried = peer.due_ms == 0
         wait_ms = self._config.exchange_ms
-        lacking = [arc for arc in self.sync_status.open if self.sync_status.lacks(arc, name)]
+        lacking = [
+            partition
+            for partition in self.sync_status.open
+            if self.sync_status.lacks(partition, name)
+        ]
         peer.due_ms = now_ms + (min(wait_ms, UNSYNCED_RETRY_MS) if lacking else wait_ms)
         if lacking and not hurried and now_ms < peer.whole_ms:
             # Comparing all partitions twice a second would block clients for 5 ms each time.
@@ -247,39 +251,39 @@ class Exchange:
             return
         peer.whole_ms = now_ms + wait_ms
         if lacking or hurried or peer.doubtful:
-            self._send_roots(name, list(peer.arcs), hurried)
+            self._send_roots(name, list(peer.partition_ids), hurried)
         else:
-            arcs, state = self.peer_progress.state(peer)
-            req = self._note_sent(name, arcs, False)
+            partition_ids, state = self.peer_progress.state(peer)
+            req = self._note_sent(name, partition_ids, False)
             wait_ms = self._config.background_timeout_ms
             self._outbox.append((name, m.State(req, wait_ms, state)))
 
-    def missed(self, arcs: Iterable[int]) -> dict[str, int]:
+    def missed(self, partition_ids: Iterable[int]) -> dict[str, int]:
         """For each down node, the number of unsynced partitions that are waiting for it."""
-        awaited = self.sync_status.awaited(arcs)
+        awaited = self.sync_status.awaited(partition_ids)
         return {x: awaited[x] for x in sorted(awaited) if self._detector.state(x) == DOWN}
 
-    def _note_sent(self, name: str, arcs: list[int], sure: bool) -> int:
+    def _note_sent(self, name: str, partition_ids: list[int], sure: bool) -> int:
         req = next(self._reqs)
-        self.asked.note(name, req, arcs, sure)
+        self.asked.note(name, req, partition_ids, sure)
         return req
 
-    def _send_roots(self, name: str, arcs: list[int], sure: bool) -> None:
+    def _send_roots(self, name: str, partition_ids: list[int], sure: bool) -> None:
         """Send the roots of the partitions with known trees, and expect results only for those.
 
         Otherwise an omitted partition whose tree became known before the response would be treated
         as equal, and this replica as synced, without any rows being compared.
         """
-        known = [arc for arc in arcs if self._replica.trees.known(arc)]
+        known = [partition for partition in partition_ids if self._replica.trees.known(partition)]
         self._put_roots(self._note_sent(name, known, sure), name, known, False)
 
-    def _put_roots(self, req: int, name: str, arcs: list[int], new: bool) -> None:
+    def _put_roots(self, req: int, name: str, partition_ids: list[int], new: bool) -> None:
         trees, evidence = self._replica.trees, self.sync_status
         asked = [
-            [arc, trees.root(arc), int(new or evidence.unheard(arc, name))]
-            if new or arc in evidence.open
-            else [arc, trees.root(arc)]
-            for arc in arcs
+            [partition, trees.root(partition), int(new or evidence.unheard(partition, name))]
+            if new or partition in evidence.open
+            else [partition, trees.root(partition)]
+            for partition in partition_ids
         ]
         self._outbox.append((name, m.Roots(req, self._config.background_timeout_ms, asked)))
         self.stats["compare_bytes"] += DIGEST_BYTES * len(asked)
@@ -288,13 +292,13 @@ class Exchange:
         for peer, copies in self.copies.questions(now_ms, self._replica.trees.known).items():
             req = next(self._reqs)
             self.copies.asked(req, peer, copies, now_ms + WALK_TIMEOUT_MS)
-            self._put_roots(req, peer, [copy.arc for copy in copies], True)
+            self._put_roots(req, peer, [copy.partition for copy in copies], True)
         for walk in self.copies.walks(now_ms):
             self.schedule.ask(walk, now_ms)
         for copy in self.copies.whole():
             self.stats["copies_whole"] += 1
-            if gaining(self._table.registers[copy.arc]) == self._me:
-                self._replica.identity.set_synced(copy.arc, True)
+            if gaining(self._table.registers[copy.partition]) == self._me:
+                self._replica.identity.set_synced(copy.partition, True)
 
     # --- responses
 
@@ -303,78 +307,86 @@ class Exchange:
         found, peer = self.asked.answered(sender, req), self._peers.get(sender)
         if found is None or peer is None:
             return [], False, None
-        arcs, sure = found
+        partition_ids, sure = found
         self.stir()
-        return [arc for arc in arcs if arc in peer.arcs], sure, peer
+        return (
+            [partition for partition in partition_ids if partition in peer.partition_ids],
+            sure,
+            peer,
+        )
 
     def on_state_is(self, sender: str, message: m.StateIs, born_ms: int) -> None:
-        arcs, _, peer = self._answered(message.req, sender)
+        partition_ids, _, peer = self._answered(message.req, sender)
         if peer is None:
             return
         peer.unsynced = {
-            arc: None for arc in message.unsynced if type(arc) is int and arc in peer.arcs
+            partition: None
+            for partition in message.unsynced
+            if type(partition) is int and partition in peer.partition_ids
         }
         if not message.same:
-            self._send_roots(sender, list(peer.arcs), False)
+            self._send_roots(sender, list(peer.partition_ids), False)
             return
-        for arc in arcs:
+        for partition in partition_ids:
             # `sync_status` is not updated: an unsynced replica also needs the put ids and ballots,
             # which only ROOTS_ARE carries.
-            peer.arcs[arc] = born_ms
-            peer.moving.pop(arc, None)
-            peer.keys.pop(arc, None)
+            peer.partition_ids[partition] = born_ms
+            peer.moving.pop(partition, None)
+            peer.keys.pop(partition, None)
 
     def on_roots_are(self, sender: str, message: m.RootsAre, born_ms: int) -> None:
-        differ = {arc: None for arc in message.differing if type(arc) is int}
-        doubted = {arc: None for arc in message.unsynced if type(arc) is int}
-        missing = {arc: None for arc in message.unknown if type(arc) is int}
+        differ = {partition: None for partition in message.differing if type(partition) is int}
+        doubted = {partition: None for partition in message.unsynced if type(partition) is int}
+        missing = {partition: None for partition in message.unknown if type(partition) is int}
         self.sync_status.hear(sender, message.dead, self.copies.of)
         for copy in self.copies.answered(message.req, sender):
-            known = copy.arc not in missing and self._replica.trees.known(copy.arc)
-            equal, evidence = copy.arc not in differ, copy.arc not in doubted
+            known = copy.partition not in missing and self._replica.trees.known(copy.partition)
+            equal, evidence = copy.partition not in differ, copy.partition not in doubted
             self.copies.found(copy, sender, equal, evidence and known, born_ms)  # M3: retried
             if equal and evidence and known:
-                self.sync_status.remember(copy.arc, sender)
+                self.sync_status.remember(copy.partition, sender)
             self.stir()
-        arcs, sure, peer = self._answered(message.req, sender)
+        partition_ids, sure, peer = self._answered(message.req, sender)
         if peer is None:
             return
         other = self._learn(sender, message.ballots)
-        for arc in arcs:
-            if arc in missing or not self._replica.trees.known(arc):
+        for partition in partition_ids:
+            if partition in missing or not self._replica.trees.known(partition):
                 continue  # M3
-            peer.unsynced.pop(arc, None)
-            if arc in doubted:
-                peer.unsynced[arc] = None
-            if arc in other:
+            peer.unsynced.pop(partition, None)
+            if partition in doubted:
+                peer.unsynced[partition] = None
+            if partition in other:
                 continue
-            if arc in differ:
-                self._differs(sender, peer, arc, sure, born_ms)
+            if partition in differ:
+                self._differs(sender, peer, partition, sure, born_ms)
             else:
-                peer.found_equal(arc, born_ms)
-                self.sync_status.compared(arc, sender, arc not in peer.unsynced)
+                peer.found_equal(partition, born_ms)
+                self.sync_status.compared(partition, sender, partition not in peer.unsynced)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
         other = self.sync_status.learn(sender, ballots)
-        for arc in list(other)[:TAUGHT_MAX]:
-            register = self._table.registers[arc]
+        for partition in list(other)[:TAUGHT_MAX]:
+            register = self._table.registers[partition]
             cur, coming = list(register.cur), list(register.next)
-            lesson = m.Register(next(self._reqs), arc, *register[:3], cur, coming)
+            lesson = m.Register(next(self._reqs), partition, *register[:3], cur, coming)
             self._outbox.append((sender, lesson))
         return other
 
-    def _differs(self, name: str, peer: Peer, arc: int, sure: bool, now_ms: int) -> None:
+    def _differs(self, name: str, peer: Peer, partition: int, sure: bool, now_ms: int) -> None:
         """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
-        lacks = self.sync_status.lacks(arc, name)
-        first = (self._me < name) == (arc % 2 == 0)
-        if lacks or first or arc in peer.doubtful:
-            peer.doubtful.pop(arc, None)
-            often = peer.moving.get(arc, 0) >= ROUNDS_MAX
-            peer.differing[arc] = peer.differing.get(arc, False) or sure or lacks or often
+        lacks = self.sync_status.lacks(partition, name)
+        first = (self._me < name) == (partition % 2 == 0)
+        if lacks or first or partition in peer.doubtful:
+            peer.doubtful.pop(partition, None)
+            often = peer.moving.get(partition, 0) >= ROUNDS_MAX
+            peer.differing[partition] = (
+                peer.differing.get(partition, False) or sure or lacks or often
+            )
         else:
-            peer.doubtful[arc] = None
+            peer.doubtful[partition] = None
             peer.late_ms = min(peer.late_ms, now_ms + LATE_MS)
 
     # --- timers

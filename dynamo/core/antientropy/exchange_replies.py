@@ -69,8 +69,10 @@ class ExchangeReplies:
         """Report whether the roots of all shared partitions match the sender's."""
         peer = self._peer_progress.peers.get(sender)
         same = peer is not None and self._peer_progress.state(peer)[1] == message.hash
-        arcs = peer.arcs if peer is not None else {}
-        unsynced = [arc for arc in arcs if not self._sync_status.counts(arc)]
+        partition_ids = peer.partition_ids if peer is not None else {}
+        unsynced = [
+            partition for partition in partition_ids if not self._sync_status.counts(partition)
+        ]
         self._outbox.append((sender, m.StateIs(message.req, int(same), unsynced)))
 
     def on_roots(self, sender: str, message: m.Roots, born_ms: int) -> None:
@@ -85,27 +87,27 @@ class ExchangeReplies:
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
         except (TypeError, ValueError, LookupError):
             raise Malformed("ROOTS is a list of [arc, root]") from None
-        dead = [[arc, told] for arc, told in self._replica.ids.ids_of(new).items()]
+        dead = [[partition, told] for partition, told in self._replica.ids.ids_of(new).items()]
         answer = m.RootsAre(message.req, differing, unsynced, ballots, dead, unknown)
         self._outbox.append((sender, answer))
 
     def on_parents(self, sender: str, message: m.Parents, born_ms: int) -> None:
         """Respond with the leaves under every parent that differs."""
-        arc = message.arc
-        if not 0 <= arc < self._config.partitions or len(message.parents) != GROUP_BYTES:
+        partition = message.arc
+        if not 0 <= partition < self._config.partitions or len(message.parents) != GROUP_BYTES:
             raise Malformed("PARENTS must have 64 hashes for a valid partition")
-        known = self._replica.trees.known(arc)
+        known = self._replica.trees.known(partition)
         groups: list[list[Any]] = []
         if known:
-            tree = self._replica.trees.tree(arc)
+            tree = self._replica.trees.tree(partition)
             groups = [[at, tree.leaves(at)] for at in unequal(tree.parents(), message.parents)]
-        counts = int(self._sync_status.counts(arc))
+        counts = int(self._sync_status.counts(partition))
         self._outbox.append((sender, m.Leaves(message.req, int(known), counts, groups)))
 
     def on_keys(self, sender: str, message: m.Keys, born_ms: int) -> None:
         """Compare a page and return the wanted keys, the objects the sender lacks and a cursor."""
         low, high = (
-            ring.arc_range(message.arc)
+            ring.partition_range(message.arc)
             if 0 <= message.arc < self._config.partitions
             else (b"", b"")
         )

@@ -43,7 +43,7 @@ from dynamo.core.base.spaces import (
     QUARANTINE,
     TREES,
 )
-from dynamo.core.base.storage_keys import arcs_between
+from dynamo.core.base.storage_keys import partitions_between
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
@@ -96,7 +96,7 @@ class Gaps:
         "_starting",
         "_store",
         "_unowed",
-        "arcs",
+        "partition_ids",
     )
 
     def __init__(
@@ -118,7 +118,7 @@ class Gaps:
         self._heard: list[Loss] = []
         # Lost ranges of hints that have not been applied to the hint index yet.
         self._unowed: list[tuple[bytes, bytes | None]] = []
-        self.arcs: dict[int, Gap] = _decode(store.get(META, KEY) or b"\x80")
+        self.partition_ids: dict[int, Gap] = _decode(store.get(META, KEY) or b"\x80")
         # Partition being recounted -> number of keys lost earlier, or UNCOUNTED.
         self._counting: dict[int, int] = {}
         replica.mend = self.settle
@@ -137,18 +137,18 @@ class Gaps:
         if space in (OBJECTS, HINTS, IDS):
             replica.ids.miss_ids()
         if space == OBJECTS or (self._starting and space in (QUARANTINE, TREES)):
-            for arc in arcs_between(start, end, self._partitions):
+            for partition in partitions_between(start, end, self._partitions):
                 if space == OBJECTS and (replica.trees.loaded or not self._starting):
-                    replica.trees.forget(arc)
+                    replica.trees.forget(partition)
                 elif space != QUARANTINE:
-                    replica.trees.begin(arc)
-                if space != TREES and not self._is_alone(arc):
-                    replica.identity.doubt(arc)
+                    replica.trees.begin(partition)
+                if space != TREES and not self._is_alone(partition):
+                    replica.identity.doubt(partition)
 
-    def _is_alone(self, arc: int) -> bool:
+    def _is_alone(self, partition: int) -> bool:
         """Return whether this node is the partition's only remaining replica."""
         cluster = self._cluster
-        owners = cluster.table.owners(arc)
+        owners = cluster.table.owners(partition)
         return owners == (cluster.name,) or (
             cluster.name in owners and all(x == cluster.name or cluster.forced(x) for x in owners)
         )
@@ -173,45 +173,45 @@ class Gaps:
             if space in settled:
                 settled[space](start, end)
             replica.stats["ranges_lost"] += 1
-            arcs = (
-                arcs_between(start, end, self._partitions)
+            partition_ids = (
+                partitions_between(start, end, self._partitions)
                 if space not in (IDS, ERASED)
                 else range(0)
             )
-            replica.events.append(("rows lost", NAMES[space] + _listed(arcs, " in")))
+            replica.events.append(("rows lost", NAMES[space] + _listed(partition_ids, " in")))
 
     def _lose_rows(self, start: bytes, end: bytes | None) -> None:
-        replica, arcs = self._replica, arcs_between(start, end, self._partitions)
-        for arc in arcs:
-            if not self._is_alone(arc):
-                replica.identity.set_synced(arc, False)
-            self._open(arc)
+        replica, partition_ids = self._replica, partitions_between(start, end, self._partitions)
+        for partition in partition_ids:
+            if not self._is_alone(partition):
+                replica.identity.set_synced(partition, False)
+            self._open(partition)
         if len(replica.identity.lapsed) > LAPSED_MAX:
             replica.identity.lapsed.clear()  # only needed while their puts are in flight
-        replica.identity.lapsed.update(dict.fromkeys(map(replica.identity.prefix, arcs)))
-        if len(arcs) > RETIRED_MAX:
+        replica.identity.lapsed.update(dict.fromkeys(map(replica.identity.prefix, partition_ids)))
+        if len(partition_ids) > RETIRED_MAX:
             replica.identity.rename()
         else:
-            for arc in arcs:
-                replica.identity.retire(arc, "rows lost")
-        replica.ids.doubt_ids_between(start, end, arcs)
+            for partition in partition_ids:
+                replica.identity.retire(partition, "rows lost")
+        replica.ids.doubt_ids_between(start, end, partition_ids)
         for skey, _ in list(self._store.scan(FADING, start, end)):
             if self._store.get(OBJECTS, skey) is None:
                 replica.expiry_index.drop(skey)
         self._keep()
 
-    def _open(self, arc: int) -> None:
-        known = self.arcs.get(arc, Gap(0, False))
-        exact = self._replica.trees.unknown.get(arc) is not None
-        self._counting.setdefault(arc, known.keys if exact else UNCOUNTED)
-        self.arcs[arc] = known._replace(keys=UNCOUNTED)
+    def _open(self, partition: int) -> None:
+        known = self.partition_ids.get(partition, Gap(0, False))
+        exact = self._replica.trees.unknown.get(partition) is not None
+        self._counting.setdefault(partition, known.keys if exact else UNCOUNTED)
+        self.partition_ids[partition] = known._replace(keys=UNCOUNTED)
 
     def _lose_lines(self, start: bytes, end: bytes | None) -> None:
         fading, trees = self._replica.expiry_index, self._replica.trees
-        arcs = arcs_between(start, end, self._partitions)
-        fading.lose(arcs)
-        for arc in arcs:
-            trees.recount(arc)
+        partition_ids = partitions_between(start, end, self._partitions)
+        fading.lose(partition_ids)
+        for partition in partition_ids:
+            trees.recount(partition)
 
     def _lose_damaged(self, start: bytes, end: bytes | None) -> None:
         for skey in self._replica.missing:
@@ -219,12 +219,12 @@ class Gaps:
             if inside and self._store.get(QUARANTINE, skey) is None:
                 self._store.put(QUARANTINE, skey, b"")
         if self._starting:
-            for arc in arcs_between(start, end, self._partitions):
-                if not self._is_alone(arc):
-                    self._replica.identity.set_synced(arc, False)
+            for partition in partitions_between(start, end, self._partitions):
+                if not self._is_alone(partition):
+                    self._replica.identity.set_synced(partition, False)
 
     def _keep(self) -> None:
-        self._store.put(META, KEY, msgspec.msgpack.encode(self.arcs))
+        self._store.put(META, KEY, msgspec.msgpack.encode(self.partition_ids))
 
     # --- between steps --------------------------------------------------------------------------
 
@@ -243,52 +243,58 @@ class Gaps:
         """Update the loss counts and find the partitions that have been repaired."""
         replica, trees = self._replica, self._replica.trees
         replica.expiry_index.finish(trees.growing)
-        if not self.arcs:
+        if not self.partition_ids:
             trees.short.clear()
             return
-        before = dict(self.arcs)
-        counted = [arc for arc in self._counting if trees.known(arc)]
-        for arc in counted:
-            lost = self._counting.pop(arc)
+        before = dict(self.partition_ids)
+        counted = [partition for partition in self._counting if trees.known(partition)]
+        for partition in counted:
+            lost = self._counting.pop(partition)
             if lost != UNCOUNTED:
-                self.arcs[arc] = self.arcs[arc]._replace(keys=lost + trees.short.pop(arc, 0))
+                self.partition_ids[partition] = self.partition_ids[partition]._replace(
+                    keys=lost + trees.short.pop(partition, 0)
+                )
         back: list[int] = []
-        for arc, gap in before.items():
-            if arc not in self._counting and (arc in counted or not gap.gone):
-                self._judge(arc, back)
+        for partition, gap in before.items():
+            if partition not in self._counting and (partition in counted or not gap.gone):
+                self._judge(partition, back)
         if back:
             replica.events.append(("rows back", _listed(back)))
-        gone = {arc: gap for arc, gap in self.arcs.items() if gap.gone}
-        if any(before[arc] != gap for arc, gap in gone.items()):
+        gone = {partition: gap for partition, gap in self.partition_ids.items() if gap.gone}
+        if any(before[partition] != gap for partition, gap in gone.items()):
             replica.events.append(("rows gone", _count(gone) + _listed(gone, " of")))
-        if self.arcs != before:
+        if self.partition_ids != before:
             self._keep()
 
-    def _judge(self, arc: int, back: list[int]) -> None:
+    def _judge(self, partition: int, back: list[int]) -> None:
         """Classify a recounted partition as repaired, permanently lost or awaiting repair."""
-        keys, gone = self.arcs[arc]
+        keys, gone = self.partition_ids[partition]
         if not keys:
-            del self.arcs[arc]
-        elif gone or self._is_alone(arc):
-            self.arcs[arc] = Gap(keys, True)
-        elif self._cluster.name not in self._cluster.table.owners(arc):
-            del self.arcs[arc]
-        elif self._exchange.sync_status.counts(arc):
-            del self.arcs[arc]
-            back.append(arc)
+            del self.partition_ids[partition]
+        elif gone or self._is_alone(partition):
+            self.partition_ids[partition] = Gap(keys, True)
+        elif self._cluster.name not in self._cluster.table.owners(partition):
+            del self.partition_ids[partition]
+        elif self._exchange.sync_status.counts(partition):
+            del self.partition_ids[partition]
+            back.append(partition)
 
     # --- operator interface
 
     def accept(self) -> None:
         """Stop reporting permanent losses that an operator has acknowledged."""
-        self.arcs = {arc: gap for arc, gap in self.arcs.items() if not gap.gone}
+        self.partition_ids = {
+            partition: gap for partition, gap in self.partition_ids.items() if not gap.gone
+        }
         self._keep()
 
     def view(self) -> reports.Losses:
         """Report the lost keys, both recoverable and permanent."""
         return {
-            "healing": _told({arc: x for arc, x in self.arcs.items() if not x.gone}),
-            "gone": _told({arc: x for arc, x in self.arcs.items() if x.gone}),
+            "healing": _told(
+                {partition: x for partition, x in self.partition_ids.items() if not x.gone}
+            ),
+            "gone": _told({partition: x for partition, x in self.partition_ids.items() if x.gone}),
         }
 
 
@@ -310,12 +316,12 @@ def _count(gaps: dict[int, Gap]) -> str:
     return f"{told['keys']}{'' if told['counted'] else ' or more'} keys"
 
 
-def _listed(arcs: Collection[int], how: str = "") -> str:
+def _listed(partition_ids: Collection[int], how: str = "") -> str:
     """Format a list of partitions, prefixed with `how`. Return "" if there are none."""
-    if not arcs:
+    if not partition_ids:
         return ""
-    shown = ", ".join(map(str, sorted(arcs)[:SHOWN_MAX]))
-    more = f" and {len(arcs) - SHOWN_MAX} more" if len(arcs) > SHOWN_MAX else ""
+    shown = ", ".join(map(str, sorted(partition_ids)[:SHOWN_MAX]))
+    more = f" and {len(partition_ids) - SHOWN_MAX} more" if len(partition_ids) > SHOWN_MAX else ""
     return (
         f"{how} partitions {shown}{more}".strip() if not how else f"{how} partitions {shown}{more}"
     )

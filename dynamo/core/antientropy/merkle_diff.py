@@ -30,7 +30,7 @@ from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.replica import Replica
@@ -49,7 +49,6 @@ class Walk:
     """The progress and timeout of syncing one partition with one peer."""
 
     __slots__ = (
-        "arc",
         "asked_ms",
         "at",
         "bytes",
@@ -59,6 +58,7 @@ class Walk:
         "end",
         "keys",
         "moved",
+        "partition",
         "peer",
         "pushed",
         "rows",
@@ -68,12 +68,12 @@ class Walk:
         "suspects",
     )
 
-    def __init__(self, peer: str, arc: int, sure: bool = True, copying: bool = False) -> None:
+    def __init__(self, peer: str, partition: int, sure: bool = True, copying: bool = False) -> None:
         self.peer = peer
-        self.arc = arc
+        self.partition = partition
         self.sure = sure
         self.copying = copying  # part of a transfer (see `copying`), not of ordinary repair
-        self.at, self.end = ring.arc_range(arc)
+        self.at, self.end = ring.partition_range(partition)
         self.asked_ms = self.due_ms = 0
         self.counts = True  # every response so far said that the peer counts as synced
         self.spans: list[Span] | None = None  # key ranges to compare; None until known
@@ -145,15 +145,15 @@ class MerkleDiff:
         """Send or repeat a walk's request. `late` counts the peer's late pages (see
         `PeerTimeouts`).
         """
-        tree = self._replica.trees.tree(walk.arc)
+        tree = self._replica.trees.tree(walk.partition)
         if walk.spans is None and not tree.rows:
-            walk.spans = [list(ring.arc_range(walk.arc))]
+            walk.spans = [list(ring.partition_range(walk.partition))]
         pages = walk.spans is not None  # only pages have large responses
         walk.asked_ms = now_ms
         walk.due_ms = now_ms + (WALK_TIMEOUT_MS << min(late, LATE_MAX) * pages)
         if walk.spans is None:
             wait_ms = self._config.background_timeout_ms
-            question = m.Parents(req, wait_ms, walk.arc, tree.parents())
+            question = m.Parents(req, wait_ms, walk.partition, tree.parents())
             self._outbox.append((walk.peer, question))
             self.stats["compare_bytes"] += GROUP_BYTES
             return
@@ -168,17 +168,19 @@ class MerkleDiff:
         page = [[skey, record[:CHECK_BYTES]] for skey, record in rows]
         asked = [span for span in spans[:SPANS_MAX] if span[0] < upto]
         wait_ms = self._config.background_timeout_ms
-        self._outbox.append((walk.peer, m.Keys(req, wait_ms, walk.arc, walk.at, upto, page, asked)))
+        self._outbox.append(
+            (walk.peer, m.Keys(req, wait_ms, walk.partition, walk.at, upto, page, asked))
+        )
         self.stats["exchange_pages"] += 1
         self.stats["compare_bytes"] += sum([len(row[0]) + DIGEST_BYTES for row in page])
 
     def on_leaves(self, walk: Walk, message: m.Leaves, now_ms: int) -> None:
         """Find the leaves that differ. A walk that is not `sure` must then `confirm` them."""
         walk.counts = walk.counts and bool(message.counts)
-        if not message.known or not self._replica.trees.known(walk.arc):
+        if not message.known or not self._replica.trees.known(walk.partition):
             walk.moved, walk.spans, walk.at = True, [], walk.end  # M3: nothing was compared
             return
-        tree = self._replica.trees.tree(walk.arc)
+        tree = self._replica.trees.tree(walk.partition)
         differ: dict[int, bytes] = {}
         for pair in message.groups:
             if type(pair) is not list or list(map(type, pair)) != [int, bytes]:
@@ -198,7 +200,7 @@ class MerkleDiff:
 
     def confirm(self, walk: Walk) -> None:
         """Keep the differing leaves that stayed unchanged during the waiting period."""
-        tree = self._replica.trees.tree(walk.arc)
+        tree = self._replica.trees.tree(walk.partition)
         groups = {leaf // FAN: tree.leaves(leaf // FAN) for leaf in walk.suspects}
         still = {
             leaf: value
@@ -211,7 +213,7 @@ class MerkleDiff:
 
     def _begin_rows(self, walk: Walk, leaves: dict[int, bytes]) -> None:
         """Convert leaves to key ranges, merging adjacent ones."""
-        base = walk.arc << 16
+        base = walk.partition << 16
         spans: list[Span] = []
         for leaf in sorted(leaves):
             start, end = (base + leaf).to_bytes(4, "big"), (base + leaf + 1).to_bytes(4, "big")
@@ -252,21 +254,21 @@ class MerkleDiff:
     def _take(self, walk: Walk, skey: bytes, obj: bytes) -> None:
         if skey != ring.storage_key(skey_key(skey), self._config.partitions) or not obj:
             raise Malformed("KEYS_ARE with a misplaced key")
-        if skey_arc(skey) != walk.arc:
+        if partition_of_storage_key(skey) != walk.partition:
             raise Malformed("KEYS_ARE with a key from another partition")
         if not self._replica.has_room(obj):
             walk.moved = True  # retried until there is room
             return
         # Store the row's put ids that the peer reported as superseded with the row. Otherwise their
         # values would reappear once the ids expire from memory.
-        told = self._heard(walk.arc, walk.peer)
+        told = self._heard(walk.partition, walk.peer)
         dead = [x for x in dvv.ids_of(dvv.decode(obj)) if x in told] if told else []
-        self._replica.merge(walk.arc, skey, obj, dead)
+        self._replica.merge(walk.partition, skey, obj, dead)
         self.stats["exchange_pulled"] += 1
 
     def _push(self, walk: Walk, skey: bytes, theirs: bytes) -> None:
         """Send a row that the peer wants, unless the peer's version already contains it."""
-        if skey_arc(skey) != walk.arc:
+        if partition_of_storage_key(skey) != walk.partition:
             raise Malformed("KEYS_ARE wants a key from another partition")
         obj = self._replica.obj(skey)
         if obj and obj != theirs:
@@ -275,7 +277,7 @@ class MerkleDiff:
             if walk.stays:
                 held = dvv.context_of(dvv.decode(theirs))
                 walk.pushed[skey] = dvv.context_of(clock), held
-            register = self._table.registers[walk.arc]
+            register = self._table.registers[walk.partition]
             wait_ms = self._config.background_timeout_ms
             message: Message = m.Replicate(
                 0,

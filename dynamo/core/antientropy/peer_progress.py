@@ -21,7 +21,6 @@ class Peer:
     """The partitions shared with one peer, and their sync state."""
 
     __slots__ = (
-        "arcs",
         "bytes",
         "differing",
         "doubtful",
@@ -29,12 +28,13 @@ class Peer:
         "keys",
         "late_ms",
         "moving",
+        "partition_ids",
         "unsynced",
         "whole_ms",
     )
 
     def __init__(self) -> None:
-        self.arcs: dict[int, int] = {}  # partition -> time last matched, or first shared
+        self.partition_ids: dict[int, int] = {}  # partition -> time last matched, or first shared
         self.due_ms = 0  # time of the next comparison, possibly of unsynced partitions only
         self.whole_ms = 0  # time of the next comparison of all partitions
         self.differing: dict[int, bool] = {}  # partition to walk -> skip confirmation
@@ -50,11 +50,11 @@ class Peer:
         """When the next request to this peer is due."""
         return min(self.due_ms, self.late_ms)
 
-    def found_equal(self, arc: int, now_ms: int) -> None:
+    def found_equal(self, partition: int, now_ms: int) -> None:
         """Record that a partition matches, and clear its pending work."""
-        self.arcs[arc] = now_ms
+        self.partition_ids[partition] = now_ms
         for known in (self.differing, self.doubtful, self.moving, self.keys):
-            known.pop(arc, None)
+            known.pop(partition, None)
 
 
 def partners(register: Ownership) -> tuple[str, ...]:
@@ -82,22 +82,22 @@ class PeerProgress:
         """Signal that there may be new work."""
         self.stirred = self._turn.awake = True
 
-    def follow(self, arc: int, before: Ownership, register: Ownership, now_ms: int) -> None:
+    def follow(self, partition: int, before: Ownership, register: Ownership, now_ms: int) -> None:
         """Apply a change to a partition's replica set."""
         theirs, mine = partners(before), partners(register)
         for name in theirs if self._me in theirs else ():
             if name not in mine or self._me not in mine:
-                self._part(name, arc)
+                self._part(name, partition)
         for name in mine if self._me in mine else ():
             if name != self._me:
-                self.peers.setdefault(name, Peer()).arcs.setdefault(arc, now_ms)
+                self.peers.setdefault(name, Peer()).partition_ids.setdefault(partition, now_ms)
 
-    def _part(self, name: str, arc: int) -> None:
+    def _part(self, name: str, partition: int) -> None:
         peer = self.peers.get(name)
         if peer is None:
             return
         for known in (
-            peer.arcs,
+            peer.partition_ids,
             peer.doubtful,
             peer.differing,
             peer.moving,
@@ -105,36 +105,48 @@ class PeerProgress:
             peer.keys,
             peer.bytes,
         ):
-            known.pop(arc, None)
-        if not peer.arcs:
+            known.pop(partition, None)
+        if not peer.partition_ids:
             del self.peers[name]
 
     def state(self, peer: Peer) -> tuple[list[int], bytes]:
         """The shared partitions with known trees, and one hash over their roots."""
         trees = self._trees
-        arcs = sorted(arc for arc in peer.arcs if trees.known(arc))
-        text = b"".join([b"%x:%x " % (arc, trees.root(arc)) for arc in arcs])
-        return arcs, mmh3.mmh3_x64_128_digest(text)
+        partition_ids = sorted(
+            partition for partition in peer.partition_ids if trees.known(partition)
+        )
+        text = b"".join(
+            [b"%x:%x " % (partition, trees.root(partition)) for partition in partition_ids]
+        )
+        return partition_ids, mmh3.mmh3_x64_128_digest(text)
 
-    def equal_ms(self, arc: int, now_ms: int) -> dict[str, int]:
+    def equal_ms(self, partition: int, now_ms: int) -> dict[str, int]:
         """The time since a partition last matched each peer."""
         return {
-            name: now_ms - peer.arcs[arc] for name, peer in self.peers.items() if arc in peer.arcs
+            name: now_ms - peer.partition_ids[partition]
+            for name, peer in self.peers.items()
+            if partition in peer.partition_ids
         }
 
     def view(self, now_ms: int) -> reports.SyncProgress:
         """Status rows: [partition, peer, ms since last match, differing keys, bytes]."""
         pairs = [
-            (arc, name, now_ms - at_ms, peer.keys.get(arc, 0), peer.bytes.get(arc, 0))
+            (
+                partition,
+                name,
+                now_ms - at_ms,
+                peer.keys.get(partition, 0),
+                peer.bytes.get(partition, 0),
+            )
             for name, peer in sorted(self.peers.items())
-            for arc, at_ms in sorted(peer.arcs.items())
+            for partition, at_ms in sorted(peer.partition_ids.items())
         ]
         return {"pairs": pairs, **self.sums(now_ms)}
 
     def sums(self, now_ms: int) -> reports.SyncTotals:
         """Totals over all peers: the longest time without a match, and pending differences."""
         peers = self.peers.values()
-        oldest = [min(peer.arcs.values()) for peer in peers if peer.arcs]
+        oldest = [min(peer.partition_ids.values()) for peer in peers if peer.partition_ids]
         return {
             "oldest_ms": now_ms - min(oldest, default=now_ms),
             "differed": sum(sum(peer.keys.values()) for peer in peers),
@@ -158,10 +170,10 @@ class Asked:
     def __len__(self) -> int:
         return sum(map(len, self._sent.values()))
 
-    def note(self, name: str, req: int, arcs: list[int], sure: bool) -> None:
+    def note(self, name: str, req: int, partition_ids: list[int], sure: bool) -> None:
         """Record a sent request."""
         sent = self._sent.setdefault(name, {})
-        sent[req] = arcs, sure
+        sent[req] = partition_ids, sure
         if len(sent) > QUESTIONS_KEPT:
             del sent[next(iter(sent))]
 
@@ -169,8 +181,8 @@ class Asked:
         """The subject of a pending request, or None if it is not pending."""
         return self._sent.get(name, {}).pop(req, None)
 
-    def forget(self, arc: int) -> None:
+    def forget(self, partition: int) -> None:
         """Ignore a partition in the responses to pending requests."""
         for sent in self._sent.values():
-            for req, (arcs, sure) in sent.items():
-                sent[req] = [other for other in arcs if other != arc], sure
+            for req, (partition_ids, sure) in sent.items():
+                sent[req] = [other for other in partition_ids if other != partition], sure

@@ -78,10 +78,10 @@ class Schedule:
         """The repair walks, excluding partition transfers."""
         return (w for w in (*self._under_way.values(), *self._resting) if not w.copying)
 
-    def doubt(self, arc: int) -> None:
+    def doubt(self, partition: int) -> None:
         """Invalidate a partition's sync progress, including responses in flight."""
         for walk in self.ordinary():
-            walk.moved = walk.moved or walk.arc == arc
+            walk.moved = walk.moved or walk.partition == partition
 
     # --- scheduling
 
@@ -99,7 +99,7 @@ class Schedule:
         busy = dict.fromkeys(waiting, 0)
         walked: dict[int, None] = {}
         for walk in self.ordinary():
-            walked[walk.arc] = None
+            walked[walk.partition] = None
             busy[walk.peer] = busy.get(walk.peer, 0) + 1
         # Unresponsive peers go last. Otherwise replicas that can reach each other could keep asking
         # the same unreachable peer about a partition and never sync (I5).
@@ -108,12 +108,12 @@ class Schedule:
             free = self._config.exchange_arcs - busy[name]
             if free <= 0 or self._detector.state(name) != "up":
                 continue
-            for arc in self._next_arcs(name, waiting[name], walked)[:free]:
-                if self._free_ms(arc, now_ms) <= now_ms:
-                    walked[arc] = None
-                    self.ask(Walk(name, arc, waiting[name].differing.pop(arc)), now_ms)
+            for partition in self._next_partitions(name, waiting[name], walked)[:free]:
+                if self._free_ms(partition, now_ms) <= now_ms:
+                    walked[partition] = None
+                    self.ask(Walk(name, partition, waiting[name].differing.pop(partition)), now_ms)
 
-    def _next_arcs(self, name: str, peer: Peer, walked: dict[int, None]) -> list[int]:
+    def _next_partitions(self, name: str, peer: Peer, walked: dict[int, None]) -> list[int]:
         """Order the partitions to walk with a peer: unsynced first, then least recently matched.
 
         Otherwise, in a busy ring, a restarted node's readiness would wait behind hundreds of
@@ -121,16 +121,20 @@ class Schedule:
         peers go first: one walk supplies most rows, so the other roots may then already match.
         """
         unsynced, paused = self._sync_status.open, self._pace.paused
-        arcs = [
-            arc
-            for arc in peer.differing
-            if arc not in walked and not (paused and arc not in unsynced)
+        partition_ids = [
+            partition
+            for partition in peer.differing
+            if partition not in walked and not (paused and partition not in unsynced)
         ]
-        arcs.sort(key=peer.arcs.__getitem__)
+        partition_ids.sort(key=peer.partition_ids.__getitem__)
         if unsynced:
             lacks = self._sync_status.lacks
-            arcs.sort(key=lambda arc: len(unsynced[arc]) if lacks(arc, name) else NEVER_MS)
-        return arcs
+            partition_ids.sort(
+                key=lambda partition: (
+                    len(unsynced[partition]) if lacks(partition, name) else NEVER_MS
+                )
+            )
+        return partition_ids
 
     def ask(self, walk: Walk, now_ms: int) -> None:
         """Send a walk's next request."""
@@ -146,19 +150,19 @@ class Schedule:
         for walk in resting:
             if not self._goes_on(walk):
                 continue
-            if now_ms < max(walk.due_ms, self._free_ms(walk.arc, now_ms)):
+            if now_ms < max(walk.due_ms, self._free_ms(walk.partition, now_ms)):
                 self._resting.append(walk)
                 continue
             if walk.suspects:
                 self._walks.confirm(walk)
             self._go_on(walk, now_ms)
 
-    def _free_ms(self, arc: int, now_ms: int) -> int:
+    def _free_ms(self, partition: int, now_ms: int) -> int:
         """Return when the rate limit allows the next request for a partition.
 
         Unsynced partitions are never paused, because this replica does not count until it syncs.
         """
-        return self._pace.free_ms(now_ms, urgent=arc in self._sync_status.open)
+        return self._pace.free_ms(now_ms, urgent=partition in self._sync_status.open)
 
     def _go_on(self, walk: Walk, now_ms: int) -> None:
         """Advance a repair walk: send its next request, make it wait, or finish it."""
@@ -167,7 +171,7 @@ class Schedule:
             self._resting.append(walk)
         elif walk.whole:
             self._end(walk, now_ms)
-        elif self._free_ms(walk.arc, now_ms) > now_ms:
+        elif self._free_ms(walk.partition, now_ms) > now_ms:
             walk.due_ms = now_ms
             self._resting.append(walk)
         else:
@@ -175,23 +179,23 @@ class Schedule:
 
     def _end(self, walk: Walk, now_ms: int) -> None:
         """Finish a walk. Unless it skipped something, this node now has all the peer's rows."""
-        arc, peer = walk.arc, self._peers[walk.peer]
-        peer.bytes[arc] = peer.bytes.get(arc, 0) + walk.bytes
+        partition, peer = walk.partition, self._peers[walk.peer]
+        peer.bytes[partition] = peer.bytes.get(partition, 0) + walk.bytes
         if walk.moved:
-            peer.moving[arc] = peer.moving.get(arc, 0) + 1
+            peer.moving[partition] = peer.moving.get(partition, 0) + 1
             return
         if not walk.counts:
-            peer.unsynced[arc] = None
-        peer.found_equal(arc, now_ms)
-        self._sync_status.compared(arc, walk.peer, arc not in peer.unsynced)
-        peer.keys[arc] = walk.keys
+            peer.unsynced[partition] = None
+        peer.found_equal(partition, now_ms)
+        self._sync_status.compared(partition, walk.peer, partition not in peer.unsynced)
+        peer.keys[partition] = walk.keys
 
     def _goes_on(self, walk: Walk) -> bool:
         """Return whether a walk is still needed. The replica set may have changed."""
         if walk.copying:
             return self._copies.alive(walk)
         peer = self._peers.get(walk.peer)
-        return peer is not None and walk.arc in peer.arcs
+        return peer is not None and walk.partition in peer.partition_ids
 
     def _lose_answers(self, now_ms: int) -> None:
         for req in [req for req, walk in self._under_way.items() if now_ms >= walk.due_ms]:
@@ -204,7 +208,7 @@ class Schedule:
             if walk.copying:
                 self._copies.lost(walk, self._detector.state(walk.peer) == "up")
             else:
-                self._peers[walk.peer].differing[walk.arc] = walk.sure
+                self._peers[walk.peer].differing[walk.partition] = walk.sure
 
     # --- responses
 
@@ -244,7 +248,7 @@ class Schedule:
             return
         self._copies.answered_by(walk, now_ms)
         if walk.whole and walk.counts and not walk.moved:
-            self._sync_status.remember(walk.arc, walk.peer)
+            self._sync_status.remember(walk.partition, walk.peer)
 
     # --- timers
 
@@ -254,7 +258,7 @@ class Schedule:
         for walk in self._under_way.values():
             due = min(due, walk.due_ms)
         for walk in self._resting:
-            due = min(due, max(walk.due_ms, self._free_ms(walk.arc, now_ms)))
+            due = min(due, max(walk.due_ms, self._free_ms(walk.partition, now_ms)))
         for name, peer in self._peers.items():
             if peer.differing and self._detector.state(name) == "up":
                 free_ms = self._pace.free_ms(now_ms, self._urgent(peer))
@@ -263,4 +267,6 @@ class Schedule:
 
     def _urgent(self, peer: Peer) -> bool:
         """Return whether repair is paused but an unsynced partition must be walked anyway."""
-        return self._pace.paused and any(arc in self._sync_status.open for arc in peer.differing)
+        return self._pace.paused and any(
+            partition in self._sync_status.open for partition in peer.differing
+        )

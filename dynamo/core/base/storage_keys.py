@@ -1,6 +1,6 @@
 """Decodes the storage keys that `ring.storage_key` builds.
 
-    partition (arc), 2 bytes | Merkle leaf, 2 bytes | full key
+    partition, 2 bytes | Merkle leaf, 2 bytes | full key
 
 The numbers are big-endian, so each partition and each leaf is one contiguous range of the store.
 """
@@ -8,7 +8,7 @@ The numbers are big-endian, so each partition and each leaf is one contiguous ra
 from __future__ import annotations
 
 
-def skey_arc(skey: bytes) -> int:
+def partition_of_storage_key(skey: bytes) -> int:
     """Return the partition of a storage key. A truncated key from a peer does not raise."""
     return skey[0] << 8 | skey[1] if len(skey) > 1 else int.from_bytes(skey, "big")
 
@@ -28,10 +28,10 @@ def skey_prefix(skey: bytes) -> bytes:
     return skey[:2]
 
 
-def arcs_between(start: bytes, end: bytes | None, partitions: int) -> range:
+def partitions_between(start: bytes, end: bytes | None, partitions: int) -> range:
     """Return the partitions that overlap start <= key < end. The bounds may be partial keys."""
     last = partitions - 1
     if end is not None:
         on_boundary = end[2:].strip(b"\0") == b""
-        last = min(last, skey_arc(end.ljust(2, b"\0")) - on_boundary)
-    return range(skey_arc(start.ljust(2, b"\0")), last + 1)
+        last = min(last, partition_of_storage_key(end.ljust(2, b"\0")) - on_boundary)
+    return range(partition_of_storage_key(start.ljust(2, b"\0")), last + 1)

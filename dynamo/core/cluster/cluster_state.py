@@ -39,7 +39,6 @@ from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.items import (
     BUCKET,
-    BUCKET_ARCS,
     COUNTER_MAX,
     FORCED,
     IN,
@@ -54,6 +53,7 @@ from dynamo.core.cluster.items import (
     OTHER_BUCKETS,
     OTHERS,
     OUT,
+    PARTITIONS_PER_BUCKET,
     REMOVED,
     TASK_BYTES_MAX,
     TASKS_MAX,
@@ -101,7 +101,7 @@ class ClusterState:
         "_named",
         "_owned",
         "_returning",
-        "_unknown_arcs",
+        "_unknown_partitions",
         "_unsettled",
         "applicants",
         "bars",
@@ -193,7 +193,7 @@ class ClusterState:
         self.bars: dict[str, str] = {}
         self.vouched = True  # no peer knows of a later boot of this node (see `rollback`)
         self.table = Table((), config.n, config.partitions, [UNKNOWN] * config.partitions)
-        self._unknown_arcs = config.partitions
+        self._unknown_partitions = config.partitions
         self._owned: Counter[str] = Counter()  # current and future partitions per node
         # Non-members that still own partitions, because an aborted join is not fully undone.
         self._returning: frozenset[str] = frozenset()
@@ -212,7 +212,7 @@ class ClusterState:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
         # Bootstrap only if the store has no ring state at all. Partial state means a ring exists.
-        if founders and not self.wishes and self._unknown_arcs == self._config.partitions:
+        if founders and not self.wishes and self._unknown_partitions == self._config.partitions:
             self._found(founders)
         for founder in founders:
             # Operators may expect that listing a node joins it.
@@ -240,8 +240,8 @@ class ClusterState:
                 self._set("n/" + name, Record(0, host, client_port, peer_port, zone))
             self._set("w/" + name, DesiredStatus(1, IN, weight, 0))
         first = Table(founders, self._config.n, self._config.partitions)
-        for arc, register in enumerate(first.registers):
-            self._set(f"r/{arc}", register)
+        for partition, register in enumerate(first.registers):
+            self._set(f"r/{partition}", register)
         self.news.clear()  # every initial member computes the same items
         if [member.name for member in founders] == [self.name]:
             self._confirm()  # there is no other node to hear from
@@ -250,8 +250,8 @@ class ClusterState:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
         first = Table(founders, self._config.n, self._config.partitions)
         self.take_all([(f"w/{x.name}", DesiredStatus(1, IN, x.weight, 0)) for x in founders])
-        for arc, register in enumerate(first.registers):
-            self.adopt(arc, register)
+        for partition, register in enumerate(first.registers):
+            self.adopt(partition, register)
         if len(founders) == 1:
             self.confirm()
 
@@ -378,7 +378,9 @@ class ClusterState:
         """Update the table's members, and whether this node serves requests, from the items."""
         self._unsettled = False
         self._returning = frozenset(
-            name for name, arcs in self._owned.items() if arcs and self.status(name) == OUT
+            name
+            for name, partition_ids in self._owned.items()
+            if partition_ids and self.status(name) == OUT
         )
         inside = [name for name in sorted({*self.wishes, *self._returning}) if self.belongs(name)]
         self.inside = frozenset(inside)
@@ -413,7 +415,7 @@ class ClusterState:
                 f"{self.name} does not belong to the ring yet: run `dynamo cluster join "
                 f"{self.name}`, then commit the change"
             )
-        if self._unknown_arcs:
+        if self._unknown_partitions:
             return NOT_READY, f"{self.name} is still receiving the partition ownership table"
         if not self.vouched:
             return NOT_READY, (
@@ -468,7 +470,7 @@ class ClusterState:
             self.closed = self._why_closed()
         return True
 
-    def _restore_legacy_order(self, arc: int, received: Ownership) -> bool:
+    def _restore_legacy_order(self, partition: int, received: Ownership) -> bool:
         """Resolve two orders of the first table, and return whether that was necessary.
 
         An initial member that starts with an empty disk computes the first table again, and
@@ -477,14 +479,14 @@ class ClusterState:
         Instead, the older order is reissued in phase DONE, which supersedes both. This needs no
         vote: the replicas are the same, and every proposal has a higher version.
         """
-        first, held = (FIRST_VER, STABLE), self.table.registers[arc]
+        first, held = (FIRST_VER, STABLE), self.table.registers[partition]
         if not self._founders or held == received or not held.epoch == received.epoch == first:
             return False
         if sorted(held.cur) != sorted(received.cur):
             return False
         legacy = legacy_owners(self._founders, self._config.n, self._config.partitions)
         self._founders = ()  # planning is expensive, and once is enough
-        if legacy[arc] not in (held.cur, received.cur):
+        if legacy[partition] not in (held.cur, received.cur):
             return False
         for other, owners in enumerate(legacy):
             register = self.table.registers[other]
@@ -492,11 +494,11 @@ class ClusterState:
                 self._set(f"r/{other}", Ownership(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
         return True
 
-    def adopt(self, arc: int, register: Ownership) -> bool:
+    def adopt(self, partition: int, register: Ownership) -> bool:
         """Adopt a register if it is newer (R3), and return whether it was."""
-        if register[:3] <= self.table.registers[arc][:3]:
+        if register[:3] <= self.table.registers[partition][:3]:
             return False
-        self._set(f"r/{arc}", register)
+        self._set(f"r/{partition}", register)
         if self._unsettled:
             self._settle()
         elif self.closed:
@@ -523,7 +525,7 @@ class ClusterState:
         if type(key) is not str or key[1:2] != "/" or key[0] not in KINDS or len(key) > KEY_MAX:
             raise Malformed("cluster state item has an unknown key")
         kind, rest = KINDS[key[0]], key[2:]
-        if kind.of_arc:
+        if kind.per_partition:
             if not rest.isdecimal() or key != f"{key[0]}/{int(rest)}":
                 raise Malformed("partition item has no partition number")
             if int(rest) >= self._config.partitions:
@@ -594,17 +596,17 @@ class ClusterState:
         bucket = bucket_of(key)
         self._buckets[bucket] = self._buckets.get(bucket, 0) ^ digest
 
-    def _put_register(self, arc: int, register: Ownership) -> None:
-        if not self.table.registers[arc].ver:
-            self._unknown_arcs -= 1
-        before = self.table.writers(arc)
-        self.table.adopt(arc, register)
-        after = self.table.writers(arc)
+    def _put_register(self, partition: int, register: Ownership) -> None:
+        if not self.table.registers[partition].ver:
+            self._unknown_partitions -= 1
+        before = self.table.writers(partition)
+        self.table.adopt(partition, register)
+        after = self.table.writers(partition)
         self._owned.subtract(before)
         self._owned.update(after)
         if any(self.status(name) == OUT for name in (*before, *after)):
             self._unsettled = True
-        self.moved[arc] = None
+        self.moved[partition] = None
         self.turn.awake = True
 
     def _put_task(self, number: int, task: Task) -> None:
@@ -641,15 +643,17 @@ class ClusterState:
 
     def has_bucket(self, bucket: int) -> bool:
         """Return whether a gossip bucket number is valid for this ring."""
-        arcs = -(-self._config.partitions // BUCKET_ARCS)
-        return 0 <= bucket < arcs or OTHERS <= bucket < OTHERS + OTHER_BUCKETS
+        buckets = -(-self._config.partitions // PARTITIONS_PER_BUCKET)
+        return 0 <= bucket < buckets or OTHERS <= bucket < OTHERS + OTHER_BUCKETS
 
     def keys_in(self, bucket: int) -> list[str]:
         """Return the keys of all items in a gossip bucket."""
         if bucket < OTHERS:
-            first = bucket * BUCKET_ARCS
-            arcs = range(first, min(first + BUCKET_ARCS, self._config.partitions))
-            keys = [f"{kind}/{arc}" for arc in arcs for kind in "rgc"]
+            first = bucket * PARTITIONS_PER_BUCKET
+            partition_ids = range(
+                first, min(first + PARTITIONS_PER_BUCKET, self._config.partitions)
+            )
+            keys = [f"{kind}/{partition}" for partition in partition_ids for kind in "rgc"]
             return [key for key in keys if self.item(key) is not None]
         keys = [f"{kind}/{x}" for kind in "nwslkp" for x in sorted(self._named[kind])]
         keys += [f"t/{number}" for number in sorted(self.tasks)]
@@ -659,12 +663,12 @@ class ClusterState:
         """Assert that the hashes and the table are consistent with the items (G1)."""
         self.table.check()
         owned = Counter(
-            n for arc in range(self._config.partitions) for n in self.table.writers(arc)
+            n for partition in range(self._config.partitions) for n in self.table.writers(partition)
         )
         assert +self._owned == owned, "ownership counts must match the registers"
         total, rows = 0, dict(self.store.scan(RING))
         for bucket in [
-            *range(-(-self._config.partitions // BUCKET_ARCS)),
+            *range(-(-self._config.partitions // PARTITIONS_PER_BUCKET)),
             *range(OTHERS, OTHERS + OTHER_BUCKETS),
         ]:
             for key in self.keys_in(bucket):

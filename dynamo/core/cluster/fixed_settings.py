@@ -54,7 +54,7 @@ def _replication_factor(configured: int, rows: Mapping[bytes, bytes]) -> int:
     owners = {key[2:]: item.cur for key, item in items.items() if key[:1] == b"r"}
     goals = {key[2:]: item.owners for key, item in items.items() if key[:1] == b"g"}
     replicas = max(map(len, (*owners.values(), *goals.values())), default=0)
-    stable = all({*names} == {*owners.get(arc, ())} for arc, names in goals.items())
+    stable = all({*names} == {*owners.get(partition, ())} for partition, names in goals.items())
     nodes = {name for names in owners.values() for name in names}
     return replicas if stable and len(nodes) > replicas else max(configured, replicas)
 

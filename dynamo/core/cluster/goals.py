@@ -62,10 +62,10 @@ class Decision(NamedTuple):
     goals: dict[int, Owners]  # only for partitions whose goal changes
 
     @property
-    def arcs(self) -> list[int]:
+    def partition_ids(self) -> list[int]:
         """The partitions that this change moves or gives another primary."""
         pairs = enumerate(zip(self.before, self.owners, strict=True))
-        return [arc for arc, (now, then) in pairs if not _matches(now, then)]
+        return [partition for partition, (now, then) in pairs if not _matches(now, then)]
 
     @property
     def moves(self) -> int:
@@ -134,11 +134,11 @@ def _decide(
     if reorders:
         owners = primaries.assign(owners, members)
     goals: dict[int, Owners] = {}
-    for arc, names in enumerate(owners):
-        if not reorders and {*old[arc]} == {*names}:
-            owners[arc] = old[arc]
-        elif names != old[arc]:
-            goals[arc] = names
+    for partition, names in enumerate(owners):
+        if not reorders and {*old[partition]} == {*names}:
+            owners[partition] = old[partition]
+        elif names != old[partition]:
+            goals[partition] = names
     # The progress of running moves is excluded. It changes constantly, so including it would make
     # every commit fail during rebalancing.
     basis = [
@@ -221,7 +221,7 @@ def siblings(cluster: ClusterState) -> list[int]:
 class Standing(NamedTuple):
     """A task's progress: its partitions, the unfinished ones, and its state."""
 
-    arcs: list[int]
+    partition_ids: list[int]
     open: list[int]
     state: str  # running, done, aborted, superseded
     heir: int  # the task that superseded this one, or 0
@@ -229,14 +229,14 @@ class Standing(NamedTuple):
 
 def standings(cluster: ClusterState) -> dict[int, Standing]:
     """Return the progress of every retained task, oldest first."""
-    arcs: dict[int, list[int]] = {number: [] for number in sorted(cluster.tasks)}
-    for arc, goal in enumerate(cluster.goals):
-        if goal.ver in arcs:
-            arcs[goal.ver].append(arc)
+    partition_ids: dict[int, list[int]] = {number: [] for number in sorted(cluster.tasks)}
+    for partition, goal in enumerate(cluster.goals):
+        if goal.ver in partition_ids:
+            partition_ids[goal.ver].append(partition)
     heirs = _heirs(cluster)
     found: dict[int, Standing] = {}
-    for number, mine in arcs.items():
-        left = [arc for arc in mine if not arrived(cluster, arc)]
+    for number, mine in partition_ids.items():
+        left = [partition for partition in mine if not arrived(cluster, partition)]
         heir = heirs.get(number, 0)
         if cluster.tasks[number].state == ABORTED:
             state = "aborted"
@@ -248,9 +248,9 @@ def standings(cluster: ClusterState) -> dict[int, Standing]:
     return found
 
 
-def arrived(cluster: ClusterState, arc: int) -> bool:
+def arrived(cluster: ClusterState, partition: int) -> bool:
     """Return whether a partition is stable on its target owners."""
-    register, goal = cluster.table.registers[arc], cluster.goals[arc]
+    register, goal = cluster.table.registers[partition], cluster.goals[partition]
     return not register.next and (not goal.ver or _matches(register.cur, goal.owners))
 
 
@@ -283,5 +283,5 @@ def taken_over(cluster: ClusterState, goals: Mapping[int, Owners]) -> list[int]:
         for number, standing in standings(cluster).items()
         if standing.open
         and standing.state == "running"
-        and all(arc in goals for arc in standing.open)
+        and all(partition in goals for partition in standing.open)
     ]

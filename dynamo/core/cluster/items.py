@@ -46,7 +46,7 @@ TASKS_MAX = 32  # the latest ones are kept
 TASK_BYTES_MAX = 256 << 10  # enough for a change that involves NODES_MAX nodes
 ARGS_MAX = 8
 
-BUCKET_ARCS = 32
+PARTITIONS_PER_BUCKET = 32
 OTHERS = 1 << 16  # gossip buckets from here on hold the items that are not per partition
 OTHER_BUCKETS = 16
 
@@ -177,7 +177,7 @@ Item = tuple[Any, ...]
 def bucket_of(key: str) -> int:
     """Return the gossip bucket of an item."""
     if key[0] in "rgc":
-        return int(key[2:]) // BUCKET_ARCS
+        return int(key[2:]) // PARTITIONS_PER_BUCKET
     return OTHERS + mmh3.hash(key, signed=False) % OTHER_BUCKETS
 
 
@@ -188,7 +188,7 @@ class Kind(NamedTuple):
     read: Callable[[Item], Any]
     order: Callable[[Any], Any]
     counter: Callable[[Any], int]
-    of_arc: bool = False
+    per_partition: bool = False
 
     def parse(self, item: Iterable[Any]) -> Any:
         """Parse an item, ignoring trailing fields added by newer versions.
@@ -332,10 +332,10 @@ KINDS: dict[str, Kind] = {
     "s": Kind(Staged, _staged, lambda x: x, lambda x: x.ver),
     "l": Kind(Boot, _life, lambda x: x, lambda x: x.number >> EPOCH_BITS),
     "t": Kind(Task, _task, lambda x: x, _nothing),
-    "r": Kind(Ownership, read_register, lambda x: x[:3], lambda x: x.round, of_arc=True),
+    "r": Kind(Ownership, read_register, lambda x: x[:3], lambda x: x.round, per_partition=True),
     # If both sides of a network partition change a key, a revocation wins.
     "k": Kind(Key, _key, lambda x: (x.ver, not x.publics, x), lambda x: x.ver),
     "p": Kind(Properties, _properties, lambda x: x, lambda x: x.ver),
-    "g": Kind(Goal, _goal, lambda x: x, lambda x: x.ver >> ring.BALLOT_BITS, of_arc=True),
-    "c": Kind(Mark, _mark, lambda x: x, lambda x: x.number, of_arc=True),
+    "g": Kind(Goal, _goal, lambda x: x, lambda x: x.ver >> ring.BALLOT_BITS, per_partition=True),
+    "c": Kind(Mark, _mark, lambda x: x, lambda x: x.number, per_partition=True),
 }

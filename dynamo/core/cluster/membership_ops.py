@@ -212,7 +212,7 @@ def reuse_name(name: str, cluster: ClusterState) -> None:
         return
     if why := Releases(cluster).lack(NAME_REUSE, "reusing a node name"):
         raise Refusal(why)
-    if cluster.table.arcs_of(name) or any(name in goal.owners for goal in cluster.goals):
+    if cluster.table.partitions_of(name) or any(name in goal.owners for goal in cluster.goals):
         raise Refusal(
             f"the partitions of the previous {name} are still moving to other nodes",
             "dynamo tasks --wait",

@@ -60,12 +60,12 @@ def plan(table: Table, members: Members, n: int) -> list[Owners]:
     """
     quota = Quota(members, n, len(table))
     order = sorted(range(len(table)), key=_scatter)
-    layout = _Layout([tuple(table[arc]) for arc in order], quota)
+    layout = _Layout([tuple(table[partition]) for partition in order], quota)
     _Filler(layout).fill()
     _level(quota, layout.load, layout.can_shift, layout.shift)
     planned: list[Owners] = [()] * len(table)
-    for arc, owners in zip(order, _ordered(layout), strict=True):
-        planned[arc] = owners
+    for partition, owners in zip(order, _ordered(layout), strict=True):
+        planned[partition] = owners
     return planned
 
 
@@ -98,7 +98,7 @@ class Quota:
 
     __slots__ = ("high", "length", "low", "names", "scale", "share", "zone", "zone_cap")
 
-    def __init__(self, members: Members, n: int, arcs: int) -> None:
+    def __init__(self, members: Members, n: int, partitions: int) -> None:
         _check(members, n)
         self.names = sorted(members)
         self.zone = {name: members[name][0] for name in self.names}
@@ -111,13 +111,13 @@ class Quota:
         while sum(min(self.zone_cap, size) for size in sizes) < self.length:
             self.zone_cap += 1
         totals = split_by_weight(
-            Fraction(self.length * arcs),
+            Fraction(self.length * partitions),
             {zone: sum(nodes.values()) for zone, nodes in zones.items()},
-            {zone: min(self.zone_cap, len(nodes)) * arcs for zone, nodes in zones.items()},
+            {zone: min(self.zone_cap, len(nodes)) * partitions for zone, nodes in zones.items()},
         )
         exact: dict[str, Fraction] = {}
         for zone, nodes in zones.items():
-            exact |= split_by_weight(totals[zone], nodes, dict.fromkeys(nodes, arcs))
+            exact |= split_by_weight(totals[zone], nodes, dict.fromkeys(nodes, partitions))
         self.scale = math.lcm(*(share.denominator for share in exact.values()))
         self.share = {name: int(share * self.scale) for name, share in exact.items()}
         self.low = {name: math.floor(share) for name, share in exact.items()}
@@ -170,9 +170,9 @@ def split_by_weight(
     return shares
 
 
-def _scatter(arc: int) -> int:
+def _scatter(partition: int) -> int:
     """A fixed shuffle of the partitions, so that work spreads over the ring."""
-    return arc * 0x9E3779B1 % (1 << 32)
+    return partition * 0x9E3779B1 % (1 << 32)
 
 
 class _Layout:
@@ -186,10 +186,10 @@ class _Layout:
         self.owners = [self._kept(owners) for owners in old]
         self.moved = [0] * len(old)  # new owners per partition, each of which needs a transfer
         self.held: dict[str, list[int]] = {name: [] for name in quota.names}  # sorted partitions
-        for arc, owners in enumerate(self.owners):
+        for partition, owners in enumerate(self.owners):
             for name in owners:
-                self.held[name].append(arc)
-        self.load = {name: len(arcs) for name, arcs in self.held.items()}
+                self.held[name].append(partition)
+        self.load = {name: len(partition_ids) for name, partition_ids in self.held.items()}
 
     def _kept(self, owners: Owners) -> list[str]:
         kept: list[str] = []
@@ -203,37 +203,37 @@ class _Layout:
         zone = self.quota.zone
         return sum(zone[owner] == zone[name] for owner in owners) < self.quota.zone_cap
 
-    def give(self, arc: int, name: str) -> None:
-        self.owners[arc].append(name)
-        self.moved[arc] += name not in self.old[arc]
-        insort(self.held[name], arc)
+    def give(self, partition: int, name: str) -> None:
+        self.owners[partition].append(name)
+        self.moved[partition] += name not in self.old[partition]
+        insort(self.held[name], partition)
         self.load[name] += 1
 
-    def _take(self, arc: int, name: str) -> None:
-        self.owners[arc].remove(name)
-        self.moved[arc] -= name not in self.old[arc]
+    def _take(self, partition: int, name: str) -> None:
+        self.owners[partition].remove(name)
+        self.moved[partition] -= name not in self.old[partition]
         held = self.held[name]
-        del held[bisect_left(held, arc)]
+        del held[bisect_left(held, partition)]
         self.load[name] -= 1
 
-    def _legal(self, arc: int, src: str, dst: str) -> bool:
-        owners, zone = self.owners[arc], self.quota.zone
+    def _legal(self, partition: int, src: str, dst: str) -> bool:
+        owners, zone = self.owners[partition], self.quota.zone
         if dst in owners:
             return False
         return zone[src] == zone[dst] or self.room(owners, dst)
 
     def can_shift(self, src: str, dst: str) -> bool:
         """Return whether any partition of `src` can move to `dst`."""
-        return any(self._legal(arc, src, dst) for arc in self.held[src])
+        return any(self._legal(partition, src, dst) for partition in self.held[src])
 
     def shift(self, src: str, dst: str) -> None:
         """Move a partition from `src` to `dst`: one that needs no transfer, or the least moved."""
         best, best_moved = -1, self.quota.length + 1
-        for arc in self.held[src]:
-            old, moved = self.old[arc], self.moved[arc]
+        for partition in self.held[src]:
+            old, moved = self.old[partition], self.moved[partition]
             free = (moved > 0 and src not in old) or dst in old
-            if (free or moved < best_moved) and self._legal(arc, src, dst):
-                best, best_moved = arc, moved
+            if (free or moved < best_moved) and self._legal(partition, src, dst):
+                best, best_moved = partition, moved
                 if free:
                     break
         assert best >= 0, "a shortest path stays legal while it is applied"
@@ -273,16 +273,16 @@ class _Filler:
             for i, name in enumerate(owners):
                 self._meet(name, owners[:i])
         for count in range(self.quota.length):
-            for arc, owners in enumerate(self.layout.owners):
+            for partition, owners in enumerate(self.layout.owners):
                 if len(owners) == count:
-                    self._fill_one(arc, owners)
+                    self._fill_one(partition, owners)
 
     def _meet(self, name: str, owners: list[str]) -> None:
         for owner in owners:
             for a, b in ((name, owner), (owner, name)):
                 self.met[a][b] = self.met[a].get(b, 0) + 1
 
-    def _fill_one(self, arc: int, owners: list[str]) -> None:
+    def _fill_one(self, partition: int, owners: list[str]) -> None:
         popped = self._neediest(owners)
         free = [entry for entry in popped if entry.name not in owners]
         # Below `length` owners, some zone is below both its cap and its size.
@@ -290,7 +290,7 @@ class _Filler:
         best = min(free, key=lambda entry: (self._meetings(entry.name, owners), entry))
         name = best.name
         self._meet(name, owners)
-        self.layout.give(arc, name)
+        self.layout.give(partition, name)
         for entry in popped:
             back = entry if entry is not best else self.quota.key(name, self.layout.load[name])
             heappush(self.heaps[self.quota.zone[back.name]], back)
@@ -412,13 +412,13 @@ def _ordered(layout: _Layout) -> list[Owners]:
     length = layout.quota.length
     seats: list[list[str]] = []
     late: list[list[str]] = []
-    for arc, (old, owners) in enumerate(zip(layout.old, layout.owners, strict=True)):
+    for partition, (old, owners) in enumerate(zip(layout.old, layout.owners, strict=True)):
         row = [name if name in owners else "" for name in dict.fromkeys(old)][:length]
         row += [""] * (length - len(row))
         seats.append(row)
         news = [name for name in owners if name not in row]
         late.append(
-            [name for _, name in sorted((mmh3.hash(f"{name} {arc}"), name) for name in news)]
+            [name for _, name in sorted((mmh3.hash(f"{name} {partition}"), name) for name in news)]
         )
     _Firsts(seats, late, layout.quota).level()
     planned: list[Owners] = []
@@ -445,26 +445,32 @@ class _Firsts:
         for row, news in zip(seats, late, strict=True):
             if row[0] or len(news) == 1:
                 self.load[row[0] or news[0]] += 1
-        self.open = [arc for arc, row in enumerate(seats) if not row[0] and len(late[arc]) > 1]
+        self.open = [
+            partition
+            for partition, row in enumerate(seats)
+            if not row[0] and len(late[partition]) > 1
+        ]
 
     def level(self) -> None:
-        for arc in self.open:
-            first = min(self.late[arc], key=lambda name: self.quota.key(name, self.load[name]))
-            self._put_first(arc, first)
+        for partition in self.open:
+            first = min(
+                self.late[partition], key=lambda name: self.quota.key(name, self.load[name])
+            )
+            self._put_first(partition, first)
         if self.open:
             _level(self.quota, self.load, self._can_shift, self._shift)
 
-    def _put_first(self, arc: int, name: str) -> None:
-        self.late[arc].remove(name)
-        self.late[arc].insert(0, name)
-        self.held[name].append(arc)
+    def _put_first(self, partition: int, name: str) -> None:
+        self.late[partition].remove(name)
+        self.late[partition].insert(0, name)
+        self.held[name].append(partition)
         self.load[name] += 1
 
     def _can_shift(self, src: str, dst: str) -> bool:
-        return any(dst in self.late[arc] for arc in self.held[src])
+        return any(dst in self.late[partition] for partition in self.held[src])
 
     def _shift(self, src: str, dst: str) -> None:
-        arc = next(arc for arc in self.held[src] if dst in self.late[arc])
-        self.held[src].remove(arc)
+        partition = next(partition for partition in self.held[src] if dst in self.late[partition])
+        self.held[src].remove(partition)
         self.load[src] -= 1
-        self._put_first(arc, dst)
+        self._put_first(partition, dst)

@@ -82,17 +82,17 @@ class _Shift(NamedTuple):
 class _Assignment:
     """How many partitions of each replica set each node coordinates."""
 
-    __slots__ = ("_arcs", "_led", "_load", "_shares", "_table")
+    __slots__ = ("_led", "_load", "_partition_ids", "_shares", "_table")
 
     def __init__(self, table: Sequence[Owners], shares: _Shares) -> None:
         self._table = table
         self._shares = shares
-        self._arcs: dict[Owners, list[int]] = {}  # by sorted replica set
-        for arc, owners in enumerate(table):
-            self._arcs.setdefault(tuple(sorted(owners)), []).append(arc)
+        self._partition_ids: dict[Owners, list[int]] = {}  # by sorted replica set
+        for partition, owners in enumerate(table):
+            self._partition_ids.setdefault(tuple(sorted(owners)), []).append(partition)
         self._load = dict.fromkeys(shares.exact, 0)
         self._led: dict[str, dict[Owners, int]] = {name: {} for name in shares.exact}
-        for replicas in self._arcs:
+        for replicas in self._partition_ids:
             for name in replicas:
                 self._led[name][replicas] = 0
 
@@ -113,15 +113,19 @@ class _Assignment:
 
     def _keep_and_fill(self) -> None:
         unassigned = []
-        for replicas, arcs in sorted(self._arcs.items(), key=lambda item: -len(item[1])):
-            usual, _ = Counter(self._table[arc][0] for arc in arcs).most_common(1)[0]
-            if self._load[usual] + len(arcs) <= self._shares.high[usual]:
-                self._add(usual, replicas, len(arcs))
+        for replicas, partition_ids in sorted(
+            self._partition_ids.items(), key=lambda item: -len(item[1])
+        ):
+            usual, _ = Counter(
+                self._table[partition][0] for partition in partition_ids
+            ).most_common(1)[0]
+            if self._load[usual] + len(partition_ids) <= self._shares.high[usual]:
+                self._add(usual, replicas, len(partition_ids))
             else:
                 unassigned.append(replicas)
         for replicas in unassigned:
             name = min(replicas, key=lambda name: self._load[name] - self._shares.exact[name])
-            self._add(name, replicas, len(self._arcs[replicas]))
+            self._add(name, replicas, len(self._partition_ids[replicas]))
 
     def _chain(self, start: str, whole: bool) -> list[_Shift]:
         """A shortest chain of shifts that lowers the total error, starting at a node with one."""
@@ -155,14 +159,14 @@ class _Assignment:
     def _reordered(self) -> list[Owners]:
         """Apply the counts to the table, changing as few partitions as possible."""
         table = list(self._table)
-        for replicas, arcs in self._arcs.items():
+        for replicas, partition_ids in self._partition_ids.items():
             room = Counter({name: self._led[name][replicas] for name in replicas})
             changed = []
-            for arc in arcs:
-                if room[table[arc][0]]:
-                    room[table[arc][0]] -= 1
+            for partition in partition_ids:
+                if room[table[partition][0]]:
+                    room[table[partition][0]] -= 1
                 else:
-                    changed.append(arc)
-            for arc, name in zip(changed, room.elements(), strict=True):
-                table[arc] = _led_by(name, table[arc])
+                    changed.append(partition)
+            for partition, name in zip(changed, room.elements(), strict=True):
+                table[partition] = _led_by(name, table[partition])
         return table

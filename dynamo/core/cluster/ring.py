@@ -1,7 +1,7 @@
-"""Consistent hashing: maps keys to partitions (`arc` in the code) and partitions to replicas.
+"""Consistent hashing: maps keys to partitions and partitions to replicas.
 
     hash128(full key)   bits 0..15 of the digest | 12 bits | rest
-                        top log2(Q) name the arc | leaf    |
+                        top log2(Q): partition   | leaf    |
 
 The ring has Q equal partitions (Dynamo §6.2, strategy 3). Each has an ownership register `(ver,
 phase, tie, cur, next)` with its current and next owners. Registers merge per partition by the
@@ -19,7 +19,7 @@ Different proposals in a round thus have different versions, and equal proposals
 Every request between nodes carries `(ver, phase)` and is served only if both nodes agree on it.
 Otherwise, the outdated node first receives the newer register.
 
-A storage key is `arc u16 | leaf u16 | full key`, so each partition and each Merkle leaf is a
+A storage key is `partition u16 | leaf u16 | full key`, so each partition and each Merkle leaf is a
 contiguous range of the store. The leaf bits are below the partition bits for every Q. For a key in
 a group, only the group prefix is hashed (see `groups`).
 
@@ -134,7 +134,7 @@ def split_key(full: bytes) -> tuple[bytes, bytes]:
     return full[1:end], full[end:]
 
 
-def arc_of(full: bytes, partitions: int) -> int:
+def partition_of(full: bytes, partitions: int) -> int:
     """Return the partition, 0..partitions-1, that holds this full key."""
     digest = _digest(groups.prefix_of(full) if full and not full[0] else full)
     return ((digest[0] << 8) | digest[1]) * partitions >> 16
@@ -143,14 +143,16 @@ def arc_of(full: bytes, partitions: int) -> int:
 def storage_key(full: bytes, partitions: int) -> bytes:
     """Return the key under which a row is stored: partition, leaf, full key."""
     high, low = _halves(_digest(groups.prefix_of(full) if full and not full[0] else full))
-    return _position(high * partitions >> 16, low >> 4) + full  # the same partition as `arc_of`
+    return (
+        _position(high * partitions >> 16, low >> 4) + full
+    )  # the same partition as `partition_of`
 
 
-def arc_range(arc: int) -> tuple[bytes, bytes]:
+def partition_range(partition: int) -> tuple[bytes, bytes]:
     """Return the first storage key of a partition, and the first one after it."""
     # A leaf has 12 bits, so a storage key's third byte is below 16: b"\xff" ends the last range.
-    end = (arc + 1).to_bytes(2, "big") if arc < 0xFFFF else b"\xff\xff\xff"
-    return arc.to_bytes(2, "big"), end
+    end = (partition + 1).to_bytes(2, "big") if partition < 0xFFFF else b"\xff\xff\xff"
+    return partition.to_bytes(2, "big"), end
 
 
 @lru_cache(maxsize=8)
@@ -228,74 +230,74 @@ class Table:
         self._walks.clear()
         self.changes += 1
 
-    def owners(self, arc: int) -> tuple[str, ...]:
+    def owners(self, partition: int) -> tuple[str, ...]:
         """Return the partition's preference list for reads, regardless of liveness."""
-        return self._readers[arc]
+        return self._readers[partition]
 
-    def writers(self, arc: int) -> tuple[str, ...]:
+    def writers(self, partition: int) -> tuple[str, ...]:
         """Return the targets of a write: the current owners and, during a move, the next ones."""
-        return self._writers[arc]
+        return self._writers[partition]
 
-    def write_sets(self, arc: int) -> tuple[tuple[str, ...], ...]:
+    def write_sets(self, partition: int) -> tuple[tuple[str, ...], ...]:
         """The owner lists in each of which a write needs W acknowledgements."""
-        return self.registers[arc].write_sets
+        return self.registers[partition].write_sets
 
-    def others(self, arc: int, me: str) -> list[str]:
+    def others(self, partition: int, me: str) -> list[str]:
         """Return the other owners in cyclic name order after `me`. Do not modify the result.
 
         With this order, a node uses the same neighbour for most partitions, which batches requests
         into fewer frames while still spreading the load over all nodes.
         """
-        register = self.registers[arc]
-        known = self._others.get(arc)
+        register = self.registers[partition]
+        known = self._others.get(partition)
         if known is not None and known[0] is register:
             return known[1]
         names = [name for name in register.readers if name != me]
         names.sort(key=lambda name: (name < me, name))
-        self._others[arc] = (register, names)
+        self._others[partition] = (register, names)
         return names
 
-    def adopt(self, arc: int, register: Ownership) -> bool:
+    def adopt(self, partition: int, register: Ownership) -> bool:
         """Adopt a register if it is newer (R3), and return whether it was.
 
         Only `ClusterState` calls this, because it also persists the register.
         """
-        held = self.registers[arc]
+        held = self.registers[partition]
         if register[:3] <= held[:3]:
             return False
-        self.registers[arc] = register
-        self._readers[arc] = register.readers
-        self._writers[arc] = _union(register)
+        self.registers[partition] = register
+        self._readers[partition] = register.readers
+        self._writers[partition] = _union(register)
         self._walks.clear()
         self.changes += 1
         self.version += _steps(register) - _steps(held)
         return True
 
-    def fallbacks(self, arc: int, usable: Callable[[str], bool]) -> list[str]:
+    def fallbacks(self, partition: int, usable: Callable[[str], bool]) -> list[str]:
         """Return the non-owners that `usable` accepts, nearest clockwise first.
 
         Every node computes the same order, so a partition's hints collect on few fallback nodes
         (Dynamo §4.6). Cost: O(partitions) at worst, once per partition.
         """
-        known = self._walks.get(arc)
+        known = self._walks.get(partition)
         if known is None:
-            known = self._walks[arc] = self._walk(arc)
+            known = self._walks[partition] = self._walk(partition)
         return [name for name in known if usable(name)]
 
-    def _walk(self, arc: int) -> list[str]:
-        own = self._writers[arc]
+    def _walk(self, partition: int) -> list[str]:
+        own = self._writers[partition]
         seen = dict.fromkeys(own)
         for step in range(1, self.partitions):
-            seen.update(dict.fromkeys(self._readers[(arc + step) % self.partitions]))
+            seen.update(dict.fromkeys(self._readers[(partition + step) % self.partitions]))
             if len(seen) >= len(self.members) and all(name in seen for name in self.members):
                 break
         # Members that own no partitions come last.
         seen.update(dict.fromkeys(self.names))
         return [name for name in list(seen)[len(own) :] if name in self.members]
 
-    def arcs_of(self, name: str) -> list[int]:
+    def partitions_of(self, name: str) -> list[int]:
         """Return the partitions that a node owns or is about to own."""
-        return [arc for arc, writers in enumerate(self._writers) if name in writers]
+        return [partition for partition, writers in enumerate(self._writers) if name in writers]
 
     def packed_owners(self) -> tuple[list[str], bytes]:
         """Encode the owner lists for clients: names, and a count byte and u16 indices per list."""
@@ -307,12 +309,12 @@ class Table:
         )
 
     def check(self) -> None:
-        for arc, register in enumerate(self.registers):
+        for partition, register in enumerate(self.registers):
             assert len(set(register.cur)) == len(register.cur), "R2"
             assert len(set(register.next)) == len(register.next), "R2"
             assert 1 <= len(register.cur) <= self.replicas or not register.ver, "R2"
             assert bool(register.next) == (register.phase in (COPYING, SWITCHED)), "phases"
-            assert self._readers[arc] == register.readers, "R3"
+            assert self._readers[partition] == register.readers, "R3"
 
 
 def _union(register: Ownership) -> tuple[str, ...]:

@@ -86,8 +86,8 @@ class Dispatch:
         asked: m.Put | m.Get = unpack(message.request, FORWARDED)
         # A node that has left the ring reports that, whatever its ownership record says.
         if self._cluster.closed is None:
-            arc = ring.arc_of(asked.key, self._table.partitions)
-            if self._routing.stale(sender, req, arc, message.ver, message.phase):
+            partition = ring.partition_of(asked.key, self._table.partitions)
+            if self._routing.stale(sender, req, partition, message.ver, message.phase):
                 return
         self._begin((sender, req), asked, born_ms, forwarded=True)
 
@@ -181,5 +181,5 @@ class Dispatch:
         why = mismatch(held, asked)
         if why:
             raise Refused(WRONG_TYPE, why)
-        arc = ring.arc_of(asked.key, self._table.partitions)
-        return completed(held, asked, len(self._table.registers[arc].cur))
+        partition = ring.partition_of(asked.key, self._table.partitions)
+        return completed(held, asked, len(self._table.registers[partition].cur))

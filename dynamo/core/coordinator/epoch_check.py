@@ -52,16 +52,18 @@ class EpochCheck:
 
     def on_refused(self, sender: str, message: m.Refused, born_ms: int) -> None:
         """Adopt the peer's ownership record or send it ours, then retry."""
-        arc = message.arc
+        partition = message.arc
         # A node that does not know the partition yet rejects with an empty record.
-        theirs = self.learn(arc, message.register) if message.ver else self._unknown(arc)
-        held = self._table.registers[arc]
+        theirs = (
+            self.learn(partition, message.register) if message.ver else self._unknown(partition)
+        )
+        held = self._table.registers[partition]
         if theirs[:3] < held[:3]:
             self.stats["registers_taught"] += 1
             # Sent before the commit, like the retry below, which would otherwise overtake it.
-            self._replies.ahead.append((sender, m.Register(0, arc, *held.fields)))
+            self._replies.ahead.append((sender, m.Register(0, partition, *held.fields)))
         op = self._operations.pending.get(message.req)
-        if op is None or op.arc != arc or sender not in op.waiting:
+        if op is None or op.partition != partition or sender not in op.waiting:
             return
         op.refusals += 1
         if op.refusals <= REFUSALS_MAX:
@@ -69,25 +71,25 @@ class EpochCheck:
         else:
             self.stats["refusals_ignored"] += 1  # F3
 
-    def _unknown(self, arc: int) -> Ownership:
-        if not 0 <= arc < self._table.partitions:
+    def _unknown(self, partition: int) -> Ownership:
+        if not 0 <= partition < self._table.partitions:
             raise Malformed("REFUSED names an unknown partition")
         return UNKNOWN
 
-    def learn(self, arc: int, fields: Iterable[Any]) -> Ownership:
+    def learn(self, partition: int, fields: Iterable[Any]) -> Ownership:
         """Parse and return a peer's ownership record, adopting it if it is newer.
 
         Raises `Malformed` if it is invalid or its round is too far ahead (G3).
         """
-        if not 0 <= arc < self._table.partitions:
+        if not 0 <= partition < self._table.partitions:
             raise Malformed("ownership record for an unknown partition")
         try:
             register = read_register(fields)
         except (TypeError, ValueError):
             raise Malformed("invalid replicas or phase in ownership record") from None
-        if register.round - self._table.registers[arc].round > JUMP_MAX:
+        if register.round - self._table.registers[partition].round > JUMP_MAX:
             raise Malformed("the ownership record's round is too far ahead")
-        if self._cluster.adopt(arc, register):
+        if self._cluster.adopt(partition, register):
             self.stats["registers_learnt"] += 1
             # Otherwise a power failure could lose the record, and the old epoch would be served.
             self._turn.sync = True

@@ -190,7 +190,9 @@ class Fanout:
         `spare` means that W does not need them, so a fallback node may reject them.
         """
         used = op.used
-        nodes = [n for n in self._routing.stand_ins(op.arc) if n not in used and n not in op.owners]
+        nodes = [
+            n for n in self._routing.stand_ins(op.partition) if n not in used and n not in op.owners
+        ]
         for home in self.by_need(op, homes):
             if nodes:
                 self.send(op, nodes.pop(0), home, spare)
@@ -228,7 +230,7 @@ class Fanout:
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.is_owner and self._me not in op.homes:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
-            self._replica.merge(op.arc, op.skey, op.obj, op.gone)
+            self._replica.merge(op.partition, op.skey, op.obj, op.gone)
             op.step = self._turn.step
             op.count(self._me, "")
         self.spread(op)
@@ -248,7 +250,7 @@ class Fanout:
 
     def again(self, op: Put, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
-        if op.register is not self._table.registers[op.arc]:
+        if op.register is not self._table.registers[op.partition]:
             self.retarget(op)
         else:
             self.send(op, peer, op.waiting[peer])
@@ -302,10 +304,10 @@ class Fanout:
         if not op.is_owner:
             return False
         record = replica.record(op.skey)
-        if op.actor.startswith(replica.identity.prefix(op.arc)):
+        if op.actor.startswith(replica.identity.prefix(op.partition)):
             if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECK_BYTES:])):
                 return False
-            replica.identity.retire(op.arc, "a peer has a higher counter")
+            replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
         elif op.once and op.actor[:PREFIX_BYTES] in replica.identity.lapsed:
             # Rows have since been lost here, and the receiver's state may include this update.
@@ -319,7 +321,14 @@ class Fanout:
         clock = dvv.merge(dvv.decode(returned), dvv.decode(record[CHECK_BYTES:]))
         try:
             op.clock, op.obj, op.actor, op.n, op.gone = replica.put(
-                op.arc, op.skey, record, clock, op.context, op.value, op.update, op.mode != BLIND
+                op.partition,
+                op.skey,
+                record,
+                clock,
+                op.context,
+                op.value,
+                op.update,
+                op.mode != BLIND,
             )
         except Refused:  # the key's type has changed on other replicas
             op.expired()

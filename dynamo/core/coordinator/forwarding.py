@@ -97,7 +97,7 @@ class Forward(Operation):
         register = self.register
         self.owners = register.readers
         if self.is_put and register.next:
-            writers = self._table.writers(self.arc)
+            writers = self._table.writers(self.partition)
             self.owners += tuple(name for name in writers if name not in self.owners)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
@@ -151,7 +151,7 @@ class Forward(Operation):
     def again(self, peer: str) -> None:
         """Retry with the current replicas, starting with `peer` if it is one."""
         self.heard(peer)
-        register = self._table.registers[self.arc]
+        register = self._table.registers[self.partition]
         if register is not self.register:
             self.register = register
             self._stats["forwards_retargeted"] += 1

@@ -36,12 +36,12 @@ class LocalCopy:
         """The object held, b"" for none."""
         return self._replica.obj(skey) if is_owner else self.hints.peek(skey)
 
-    def for_reader(self, arc: int, skey: bytes) -> Held:
+    def for_reader(self, partition: int, skey: bytes) -> Held:
         """The record to return for another node's read."""
-        if self._me in self._table.owners(arc):
+        if self._me in self._table.owners(partition):
             record = self._replica.record(skey)
-            return Held(record, self._replica.tells(arc, skey, record))
-        if self._me in self._table.writers(arc):
+            return Held(record, self._replica.tells(partition, skey, record))
+        if self._me in self._table.writers(partition):
             return Held(self._replica.record(skey), False)
         obj = self.hints.peek(skey)
         return Held(seal_record(skey, obj) if obj else b"", bool(obj))
@@ -55,7 +55,7 @@ class LocalCopy:
     def take_in(self, op: Put, obj: bytes) -> None:
         """Merge what another node knows of the key."""
         if op.is_owner:
-            self._replica.merge(op.arc, op.skey, obj)
+            self._replica.merge(op.partition, op.skey, obj)
         else:
             self.hints.take(op.skey, op.owners[0], obj, True, self._turn.wall_ms)
 
@@ -64,7 +64,7 @@ class LocalCopy:
         apart = op.mode != BLIND
         if op.is_owner:
             minted = self._replica.put(
-                op.arc, op.skey, record, clock, op.context, op.value, op.update, apart
+                op.partition, op.skey, record, clock, op.context, op.value, op.update, apart
             )
         else:
             minted = self.hints.mint(

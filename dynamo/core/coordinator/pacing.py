@@ -99,20 +99,22 @@ class Pacer:
         self.advance()
         key, size, now_ms = asked.key, len(asked.value), self._turn.now_ms
         skey = ring.storage_key(key, self._table.partitions)
-        arc = ring.arc_of(key, self._table.partitions)
+        partition = ring.partition_of(key, self._table.partitions)
         if skey not in self._sizes:
-            self._sizes[skey] = len(self._copy.obj(skey, self._me in self._table.writers(arc)))
+            self._sizes[skey] = len(
+                self._copy.obj(skey, self._me in self._table.writers(partition))
+            )
         cost = self._sizes[skey] + REQUEST_WEIGHT * size
         if cost < PACED_BYTES_MIN:
             start()
-        elif self._sizes[skey] >= HEAVY_BYTES and self._is_redundant(client, asked, arc):
+        elif self._sizes[skey] >= HEAVY_BYTES and self._is_redundant(client, asked, partition):
             self._fail(client, asked.req, "leaves this update of a large CRDT to the first replica")
         elif self._is_open():
             self._run(start, cost)
         else:
             # Give up early enough for the write to finish, or for the rejection to arrive.
             until_ms = deadline_ms - (deadline_ms - now_ms) // 4
-            register = self._table.registers[arc]
+            register = self._table.registers[partition]
             fields = (client, asked.req, key, skey, register, (), until_ms, 0, size)
             self._enqueue(Queued(self, start, cost, *fields))
 
@@ -150,10 +152,10 @@ class Pacer:
     def _is_open(self) -> bool:
         return self._used < WINDOW_BYTES and self._turn.now_ms >= self._closed_until_ms
 
-    def _is_redundant(self, client: Client, asked: m.Put, arc: int) -> bool:
+    def _is_redundant(self, client: Client, asked: m.Put, partition: int) -> bool:
         if not asked.attempt or isinstance(client, tuple):  # a first try, or forwarded by a node
             return False
-        owners = self._table.owners(arc)
+        owners = self._table.owners(partition)
         if self._me not in owners:
             return False
         return any(self._detector.state(name) is UP for name in owners[: owners.index(self._me)])

@@ -109,8 +109,8 @@ class Put(Operation):
 
     def aim(self, routing: Routing, default_w: int) -> None:
         """Target the partition's current replicas and cap W and PW at their number."""
-        register = self.register = routing.table.registers[self.arc]
-        self.owners = routing.table.writers(self.arc)
+        register = self.register = routing.table.registers[self.partition]
+        self.owners = routing.table.writers(self.partition)
         self.is_owner = routing.me in self.owners
         w, pw = self.levels
         self.quorum = of_write(default_w, register.write_sets, w, pw)

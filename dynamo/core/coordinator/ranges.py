@@ -15,7 +15,7 @@ from __future__ import annotations
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -89,7 +89,7 @@ class Ranges:
     def on_range(self, client: bytes, asked: m.Range, born_ms: int) -> None:
         """Start a listing, or reject it."""
         head = ring.storage_key(asked.key, self._table.partitions)
-        register = self._table.registers[skey_arc(head)]
+        register = self._table.registers[partition_of_storage_key(head)]
         deadline_ms = born_ms + min(asked.timeout_ms, self._config.timeout_ms_max)
         size = len(asked.span.low) + len(asked.span.high)
         op = Listing(client, asked.req, asked.key, head, register, (), deadline_ms, 0, size)
@@ -113,13 +113,13 @@ class Ranges:
     def _start(self, op: Listing) -> None:
         """Ask the current replicas, under a new request number so that earlier pages are void."""
         self._operations.close(op)
-        op.register = self._table.registers[op.arc]
+        op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
         wanted = op.asked.r or properties_of(self._cluster.properties, op.key).r
         op.r = level(wanted, self._config.r, len(op.owners))
         op.acked, op.pages, op.waiting, op.expected_ms = [], [], {}, {}
         reachable = [self._me] if self._me in op.owners else []
-        reachable += self._routing.detector.in_order(self._table.others(op.arc, self._me))
+        reachable += self._routing.detector.in_order(self._table.others(op.partition, self._me))
         if len(reachable) < op.r:
             self.fail(op, unavailable(f"r={op.r}", op.r, len(reachable), reachable))
             return
@@ -131,7 +131,7 @@ class Ranges:
 
     def retry(self, op: Listing, names: list[str]) -> None:
         """Ask these replicas again, or start over if the partition's ownership has changed."""
-        if op.register is not self._table.registers[op.arc]:
+        if op.register is not self._table.registers[op.partition]:
             self._start(op)
             return
         op.left = [name for name in op.left if name not in names]
@@ -152,11 +152,13 @@ class Ranges:
 
     def _page(self, head: bytes, span: m.Span) -> Page | None:
         """Return this node's page, or None if its omissions do not count toward R (R4)."""
-        arc = skey_arc(head)
+        partition = partition_of_storage_key(head)
         page = self._pages.read(head, span)
         if self._replica.torn:  # the store dropped unreadable rows during that read
             self._replica.mend()
-        counts = self._me in self._table.owners(arc) and self._replica.identity.counts(arc)
+        counts = self._me in self._table.owners(partition) and self._replica.identity.counts(
+            partition
+        )
         return page if counts else None
 
     def on_list(self, sender: str, asked: m.ListRange, born_ms: int) -> None:
@@ -164,7 +166,9 @@ class Ranges:
         if not _is_valid(asked):
             raise m.Malformed("LIST_RANGE needs a group and a limit of 1 or more")
         head = ring.storage_key(asked.key, self._table.partitions)
-        if not self._routing.stale(sender, asked.req, skey_arc(head), asked.ver, asked.phase):
+        if not self._routing.stale(
+            sender, asked.req, partition_of_storage_key(head), asked.ver, asked.phase
+        ):
             page = self._page(head, asked.span)
             keys, upto, largest = page or Page([], b"")
             listed = m.RangeListed(asked.req, keys, upto, page is not None, largest)

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import BRIEF, DIRECT, EXPLAIN, REPAIR_FIRST, SAME, SLOPPY, TIMED_OUT
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator import explanations
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -193,8 +193,8 @@ class Reads:
         """Coordinate a GET or forward it to a replica."""
         key, r, pr, flags = asked.key, asked.r, asked.pr, asked.flags
         skey = ring.storage_key(key, self._table.partitions)
-        arc = skey_arc(skey)
-        register = self._table.registers[arc]
+        partition = partition_of_storage_key(skey)
+        register = self._table.registers[partition]
         if not register.ver:
             raise self._routing.unheard()
         if flags & DIRECT:
@@ -202,7 +202,7 @@ class Reads:
                 return
             flags &= ~(DIRECT | BRIEF)
             asked = replace(asked, flags=flags)
-        owners = self._table.owners(arc)
+        owners = self._table.owners(partition)
         op = Get(client, asked.req, key, skey, register, owners, deadline_ms, flags, 0)
         op.reads = self
         op.newest = self._visibility.keeps_newest(key)
@@ -221,7 +221,7 @@ class Reads:
 
     def _aim(self, op: Get) -> None:
         """Target the partition's current replicas and cap R and PR at their number."""
-        op.register = self._table.registers[op.arc]
+        op.register = self._table.registers[op.partition]
         op.owners = op.register.readers
         (r, pr), own, count = op.levels, self._config.r, len(op.owners)
         op.r = level(r, own, count)
@@ -232,11 +232,11 @@ class Reads:
             record = self._replica.record(op.skey)
             op.local, op.check = record[CHECK_BYTES:], record[:CHECK_BYTES]
             op.answers[self._me] = op.local
-            if self._replica.tells(op.arc, op.skey, op.local):
+            if self._replica.tells(op.partition, op.skey, op.local):
                 op.acked.append(self._me)
         else:
             self._look_at_hints(op)
-        op.left = self._detector.in_order(self._table.others(op.arc, self._me))[:]
+        op.left = self._detector.in_order(self._table.others(op.partition, self._me))[:]
         if self._behind:
             self._put_off(op.left)
         self._reach(op)
@@ -266,8 +266,8 @@ class Reads:
                 return
             self._look_at_hints(op)
             # Replicas come last: they failed to coordinate, but may still return their rows.
-            op.left = self._routing.stand_ins(op.arc) if op.flags & SLOPPY else []
-            op.left += self._detector.in_order(self._table.others(op.arc, self._me))
+            op.left = self._routing.stand_ins(op.partition) if op.flags & SLOPPY else []
+            op.left += self._detector.in_order(self._table.others(op.partition, self._me))
             self._reach(op)
         except Refused as refusal:  # `start` has returned, so no caller handles it
             self._refuse(op, refusal)
@@ -281,11 +281,11 @@ class Reads:
 
     def again(self, op: Get, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
-        moved = op.register is not self._table.registers[op.arc]
+        moved = op.register is not self._table.registers[op.partition]
         if op.repairing:
             # The read quorum remains valid. A former replica needs no repair.
-            op.register = self._table.registers[op.arc]
-            if peer not in self._table.writers(op.arc) or not self._repair(op, [peer]):
+            op.register = self._table.registers[op.partition]
+            if peer not in self._table.writers(op.partition) or not self._repair(op, [peer]):
                 self._repaired(op, peer)
         elif op.done:
             del op.waiting[peer]
@@ -314,7 +314,9 @@ class Reads:
         """Ask enough nodes for R, using fallbacks for missing replicas, or reject the read."""
         op.step = self._turn.step
         if op.flags & SLOPPY and len(op.acked) + len(op.left) < op.r:
-            op.left += [name for name in self._routing.stand_ins(op.arc) if name not in op.left]
+            op.left += [
+                name for name in self._routing.stand_ins(op.partition) if name not in op.left
+            ]
         # An unsynced replica, including this node, will be synced soon.
         own = [self._me] if op.owner else op.acked
         if len(own) + len(op.left) < op.r:
@@ -408,10 +410,10 @@ class Reads:
     def _look_again(self, op: Get) -> bool:
         """Count the local row if it has become synced, and return whether the read is complete."""
         me, replica, table = self._me, self._replica, self._table
-        if me in op.acked or not op.owner or op.register is not table.registers[op.arc]:
+        if me in op.acked or not op.owner or op.register is not table.registers[op.partition]:
             return False
         held = replica.obj(op.skey)
-        if not replica.tells(op.arc, op.skey, held):
+        if not replica.tells(op.partition, op.skey, held):
             return False
         op.answers[me] = held  # `local` is kept, because SAME responses refer to it
         op.acked.append(me)
@@ -427,7 +429,9 @@ class Reads:
             if name != self._me:
                 self.ask(op, name)
         if op.flags & SLOPPY and all(name in op.owners for name in op.waiting):
-            op.left = [name for name in self._routing.stand_ins(op.arc) if name not in op.answers]
+            op.left = [
+                name for name in self._routing.stand_ins(op.partition) if name not in op.answers
+            ]
             if op.left:
                 self.ask(op, op.left.pop(0))
 
@@ -474,7 +478,9 @@ class Reads:
         a network partition.
         """
         if not op.left and op.flags & SLOPPY:
-            op.left = [name for name in self._routing.stand_ins(op.arc) if name not in op.answers]
+            op.left = [
+                name for name in self._routing.stand_ins(op.partition) if name not in op.answers
+            ]
         if op.left:
             self.ask(op, op.left.pop(0))
             return
@@ -514,7 +520,7 @@ class Reads:
         for name in differing:
             clock = dvv.merge(clock, dvv.decode(op.answers[name]))
         if op.owner:
-            op.local = self._replica.merge(op.arc, op.skey, dvv.encode(clock))
+            op.local = self._replica.merge(op.partition, op.skey, dvv.encode(clock))
             op.answers[self._me] = op.local
             clock = dvv.decode(op.local)
             self._stats["read_repairs_own"] += 1

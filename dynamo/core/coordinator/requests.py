@@ -25,7 +25,7 @@ from dynamo.core.base.messages import (
     INVALID,
     UNAVAILABLE,
 )
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
@@ -52,7 +52,6 @@ class Operation:
 
     __slots__ = (
         "acked",
-        "arc",
         "client",
         "creq",
         "deadline_ms",
@@ -63,6 +62,7 @@ class Operation:
         "newest",
         "open",
         "owners",
+        "partition",
         "refusals",
         "register",
         "req",
@@ -88,7 +88,7 @@ class Operation:
         self.creq = creq
         self.key = key
         self.skey = skey
-        self.arc = skey_arc(skey)
+        self.partition = partition_of_storage_key(skey)
         self.register = register  # the ownership record of all its requests (F1)
         self.owners = owners
         self.refusals = 0

@@ -37,16 +37,16 @@ class Routing:
         """The error for a partition whose ownership this node does not know yet."""
         return Refused(NOT_READY, f"{self.me} does not yet know this key's replicas")
 
-    def stand_ins(self, arc: int) -> list[str]:
+    def stand_ins(self, partition: int) -> list[str]:
         """The reachable fallback nodes, best first, excluding this node."""
-        found = self.table.fallbacks(arc, self.detector.usable)
+        found = self.table.fallbacks(partition, self.detector.usable)
         return self.detector.in_order([name for name in found if name != self.me])
 
-    def stale(self, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
+    def stale(self, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         """Whether a request's epoch differs. If so, send its sender the local ownership record."""
-        register = self.table.registers[arc]
+        register = self.table.registers[partition]
         if register.ver == ver and register.phase == phase:
             return False
         self._stats["stale_register"] += 1
-        self._outbox.append((sender, m.Refused(req, arc, *register.fields)))
+        self._outbox.append((sender, m.Refused(req, partition, *register.fields)))
         return True

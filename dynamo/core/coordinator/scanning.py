@@ -1,7 +1,7 @@
 """Lists this node's keys in a partition, one page at a time.
 
-    client -> node   SCAN arc match start limit     list the keys after `start`
-    node -> client   SCAN_IS keys upto synced       keys in storage order, and a cursor
+    client -> node   SCAN partition match start limit   list the keys after `start`
+    node -> client   SCAN_IS keys upto synced           keys in storage order, and a cursor
 
 A page merges object rows and hint rows and lists the keys with a live value. It reflects only this
 node: an omitted key may exist elsewhere, and a listed key may have been deleted. The client
@@ -112,13 +112,13 @@ class Scanning:
             wait_ms = min(message.timeout_ms, self._config.timeout_ms_max)
             self._queue.append((client, message, born_ms + wait_ms))
 
-    def _refusal(self, arc: int, start: bytes, limit: int) -> str:
+    def _refusal(self, partition: int, start: bytes, limit: int) -> str:
         partitions = self._table.partitions
-        if not 0 <= arc < partitions:
-            return f"partition {arc} does not exist: the range is 0 to {partitions - 1}"
-        low, high = ring.arc_range(arc)
+        if not 0 <= partition < partitions:
+            return f"partition {partition} does not exist: the range is 0 to {partitions - 1}"
+        low, high = ring.partition_range(partition)
         if start and not low <= start < high:
-            return f"scan cursor {start[:8].hex()} is outside partition {arc}"
+            return f"scan cursor {start[:8].hex()} is outside partition {partition}"
         if limit < 1:
             return f"the scan page size must be 1 or more, not {limit}"
         return ""
@@ -153,8 +153,8 @@ class Scanning:
 
     def _page(self, asked: m.Scan) -> tuple[int, int, m.ScanIs]:
         """Return the response, and the number of rows and bytes examined."""
-        arc, start = asked.arc, asked.start
-        low, high = ring.arc_range(arc)
+        partition, start = asked.arc, asked.start
+        low, high = ring.partition_range(partition)
         if groups.is_prefix(head := groups.prefix_of(asked.match)):
             first = ring.storage_key(head, self._table.partitions)
             low, high = max(low, first), min(high, first + sort_keys.END)
@@ -181,7 +181,7 @@ class Scanning:
             if limit <= 0 or size >= PAGE_BYTES or answer >= ANSWER_BYTES:
                 upto = skey
                 break
-        return examined, size, m.ScanIs(asked.req, keys, upto, self._stamp(arc), asked.node)
+        return examined, size, m.ScanIs(asked.req, keys, upto, self._stamp(partition), asked.node)
 
     def _rows(self, start: bytes, end: bytes, limit: int) -> Iterator[Row]:
         """Lazily yield object rows and hint rows in key order."""
@@ -202,14 +202,14 @@ class Scanning:
             obj = self._replica.obj(skey)  # quarantines the record
         return bool(obj) and bool(self._visibility.shown(dvv.decode(obj)))
 
-    def _stamp(self, arc: int) -> int:
+    def _stamp(self, partition: int) -> int:
         """Encode the epoch and replica count of a page, or return 0 if it does not count.
 
         Pages from different epochs must not be combined: a replica that has not heard of a move may
         lack writes that the others have acknowledged since (F1).
         """
-        register = self._table.registers[arc]
-        if self._me not in register.readers or not self._replica.identity.counts(arc):
+        register = self._table.registers[partition]
+        if self._me not in register.readers or not self._replica.identity.counts(partition):
             return 0
         return (register.ver << 2 | register.phase) << 8 | len(register.readers)
 

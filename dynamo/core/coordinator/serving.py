@@ -29,7 +29,7 @@ from dynamo.core.base.messages import (
     SYNCED_IF_KEPT,
     Malformed,
 )
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -90,10 +90,10 @@ class Serving:
         """Store an object from another node, as a replica or as a hint."""
         req, home, dead, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
-        arc = skey_arc(skey)
+        partition = partition_of_storage_key(skey)
         # F1. Hint deliveries and anti-entropy pushes (no request number) only merge.
         counts = req and (message.durable != SYNCED_IF_KEPT or home)
-        if counts and self._routing.stale(sender, req, arc, message.ver, message.phase):
+        if counts and self._routing.stale(sender, req, partition, message.ver, message.phase):
             return
         for put_id in dead:
             if type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES:
@@ -112,17 +112,19 @@ class Serving:
                 skey, home, obj, bool(message.needed), self._turn.wall_ms, dead
             ):
                 for put_id in dead:
-                    self._replica.ids.remember(put_id, arc)
+                    self._replica.ids.remember(put_id, partition)
             else:
                 status = HINT_REFUSED
-        elif self._me not in self._table.writers(arc):
+        elif self._me not in self._table.writers(partition):
             # The sender or this node has an outdated ownership record.
-            if counts or not self._routing.stale(sender, req, arc, message.ver, message.phase):
+            if counts or not self._routing.stale(
+                sender, req, partition, message.ver, message.phase
+            ):
                 self._stats["not_an_owner"] += 1
             return
         else:
             replica = self._replica
-            result, seen = replica.accept(arc, skey, obj, dead, message.actor)
+            result, seen = replica.accept(partition, skey, obj, dead, message.actor)
         if message.durable and status == STORED:
             self._turn.sync = True
         if req:
@@ -132,10 +134,10 @@ class Serving:
     def on_fetch(self, sender: str, message: m.Fetch, born_ms: int) -> None:
         """Return the local object and whether it counts toward R."""
         skey = ring.storage_key(message.key, self._table.partitions)
-        arc = skey_arc(skey)
-        if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
+        partition = partition_of_storage_key(skey)
+        if self._routing.stale(sender, message.req, partition, message.ver, message.phase):
             return
-        record, counts = self.copy.for_reader(arc, skey)
+        record, counts = self.copy.for_reader(partition, skey)
         if record[:CHECK_BYTES] == message.check:
             answer = m.Fetched(message.req, SAME, int(counts), b"")
         else:
@@ -145,10 +147,10 @@ class Serving:
     def on_ask_id(self, sender: str, message: m.AskId, born_ms: int) -> None:
         """Report whether a put id was applied here, and return the row."""
         skey = ring.storage_key(message.key, self._table.partitions)
-        arc = skey_arc(skey)
-        if self._routing.stale(sender, message.req, arc, message.ver, message.phase):
+        partition = partition_of_storage_key(skey)
+        if self._routing.stale(sender, message.req, partition, message.ver, message.phase):
             return
-        obj = self.copy.obj(skey, self._me in self._table.writers(arc))
+        obj = self.copy.obj(skey, self._me in self._table.writers(partition))
         known = message.put_id in self._replica.dead or message.put_id in dvv.ids_of(
             dvv.decode(obj)
         )
@@ -160,13 +162,13 @@ class Serving:
         The client queries the other replicas itself. No merge is needed if their checksums and
         epochs match.
         """
-        arc = skey_arc(skey)
-        register, replica = self._table.registers[arc], self._replica
+        partition = partition_of_storage_key(skey)
+        register, replica = self._table.registers[partition], self._replica
         readers = register.readers
         if self._me not in readers or asked.pr:
             return False
         record = replica.record(skey)
-        if not replica.tells(arc, skey, record):
+        if not replica.tells(partition, skey, record):
             return False
         needed = level(asked.r, self._config.r, len(readers))
         part = (register.ver << 2 | register.phase) << 8 | needed

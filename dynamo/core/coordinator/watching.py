@@ -66,7 +66,9 @@ class Watching:
         self._replica.watched = bool(waiters.topics)
 
     def _replicates(self, key: bytes) -> bool:
-        return self._cluster.name in self._table.writers(ring.arc_of(key, self._table.partitions))
+        return self._cluster.name in self._table.writers(
+            ring.partition_of(key, self._table.partitions)
+        )
 
     def _send(self, client: bytes, response: m.WaitOk) -> None:
         stamped = replace(response, wall_ms=self._turn.wall_ms, version=self._table.version)

@@ -57,7 +57,7 @@ from dynamo.core.base.messages import (
     UPDATE,
     Malformed,
 )
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
@@ -157,7 +157,7 @@ class Writes:
         """Coordinate a PUT, forward it to a replica or reject it."""
         key = asked.key
         skey = ring.storage_key(key, self._table.partitions)
-        register = self._table.registers[skey_arc(skey)]
+        register = self._table.registers[partition_of_storage_key(skey)]
         if not register.ver:
             raise self._routing.unheard()
         checked = self._doubt_if_late(asked, deadline_ms)
@@ -177,7 +177,7 @@ class Writes:
             if op.once:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
-                self._replica.ids.lose_ids(op.arc)
+                self._replica.ids.lose_ids(op.partition)
             stand_in = partial(self._stand_in, op)
             self._forwarding.pass_on(client, checked, skey, deadline_ms, register, stand_in)
 
@@ -209,7 +209,7 @@ class Writes:
             return False
         if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
             return True  # it was the fallback for the first attempt, and is now a replica
-        return not replica.ids.knows_ids(op.arc, begun_ms)
+        return not replica.ids.knows_ids(op.partition, begun_ms)
 
     def _operation(
         self,
@@ -281,7 +281,7 @@ class Writes:
         # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
         missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
-        spare = self._routing.stand_ins(op.arc) if op.flags & SLOPPY else []
+        spare = self._routing.stand_ins(op.partition) if op.flags & SLOPPY else []
         kept = dict(zip(missing, spare, strict=False))
         for names, w, pw in op.quorum.lists:
             up = [name for name in names if usable(name)]
@@ -322,7 +322,7 @@ class Writes:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.register.next and self._me not in op.register.readers:
             return False
-        return self._replica.identity.counts(op.arc)
+        return self._replica.identity.counts(op.partition)
 
     def _ask_all(self, op: Put, nodes: list[str], self_counts: bool) -> bool:
         """Ask enough nodes for the put id. Return False if there are none to ask."""
@@ -354,7 +354,7 @@ class Writes:
         if message.known and not self._copy.holds(op):
             # The put was applied and superseded, even if the returned row does not show it. A new
             # dot would make it reappear next to the value that replaced it.
-            self._replica.ids.remember(op.value[dvv.PUT_ID], op.arc)
+            self._replica.ids.remember(op.value[dvv.PUT_ID], op.partition)
         if message.known:
             self._stats["ids_found"] += 1
             op.purged = []
@@ -379,7 +379,7 @@ class Writes:
 
         Nothing is replicated yet, because an acknowledgement now would count for a later object.
         """
-        if op.register is self._table.registers[op.arc]:
+        if op.register is self._table.registers[op.partition]:
             self._stats["asked_again"] += 1
             self._ask(op, peer)
             return
@@ -392,7 +392,7 @@ class Writes:
         others = [name for name in op.register.readers if name != self._me]
         nodes = self._detector.in_order(others)
         if not op.is_owner:
-            nodes += self._routing.stand_ins(op.arc)
+            nodes += self._routing.stand_ins(op.partition)
         if not self._ask_all(op, nodes, op.is_owner and self._knows(op)):
             self._mint(op)
 
@@ -403,7 +403,7 @@ class Writes:
 
     def _mint(self, op: Put) -> None:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
-        if op.register is not self._table.registers[op.arc]:
+        if op.register is not self._table.registers[op.partition]:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.aim(self._routing, self._config.w)
             op.purged = []
@@ -453,7 +453,7 @@ class Writes:
             is_stable = not op.register.next and self._knows(op)
             if not is_stable or not all(map(self._detector.usable, others)):
                 return True
-            op.purged = self._replica.unresumable(op.arc, clock, op.context)
+            op.purged = self._replica.unresumable(op.partition, clock, op.context)
             if op.purged and others:
                 op.asking = len(others)
                 for name in others:
@@ -462,7 +462,7 @@ class Writes:
         purged = set(op.purged)
         if len(op.context) > len(clock) + PURGED_ACTORS_MAX:
             identity = self._replica.identity
-            prefix, final = identity.prefix(op.arc), identity.retired_actors.final
+            prefix, final = identity.prefix(op.partition), identity.retired_actors.final
             for actor, n in op.context.items():
                 if not actor.startswith(prefix) and n <= (final(actor) or 0):
                     purged.add(actor)
@@ -546,7 +546,7 @@ class Writes:
                 self._check_reachable(op)
                 self._ask_or_mint(op, attempt)
                 return
-            others = self._routing.stand_ins(op.arc)
+            others = self._routing.stand_ins(op.partition)
             self._check_stand_ins(op, [self._me, *others])
         except Refused as refusal:
             self._refuse(op, refusal)

@@ -37,7 +37,7 @@ from typing import Any, NamedTuple
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT, Message
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -115,46 +115,46 @@ class HintDelivery:
         if seen != self._seen:
             self._seen = seen
             hints.astray = {
-                arc: b""
-                for home, arcs in hints.arcs.items()
-                for arc in arcs
-                if hints.is_wrong(home, arc)
+                partition: b""
+                for home, partition_ids in hints.partition_counts.items()
+                for partition in partition_ids
+                if hints.is_wrong(home, partition)
             }
 
     def _reroute(self) -> None:
         """Reassign a bounded batch of hints to their partitions' current replicas."""
         hints = self._hints
         rows_left, bytes_left = REROUTE_ROWS, REROUTE_BYTES
-        for arc, at in list(hints.astray.items()):
-            low, high = ring.arc_range(arc)
-            if self._targets(arc) is None:
-                del hints.astray[arc]  # no target exists until the ring changes
+        for partition, at in list(hints.astray.items()):
+            low, high = ring.partition_range(partition)
+            if self._targets(partition) is None:
+                del hints.astray[partition]  # no target exists until the ring changes
                 continue
             for skey, record in hints.page(at or low, high, rows_left, bytes_left):
                 rows_left -= 1
                 bytes_left -= len(record)
-                hints.astray[arc] = skey + b"\0"
+                hints.astray[partition] = skey + b"\0"
                 row = hints.read(skey, record)
                 if row is not None:
-                    self._pass_on(arc, skey, row)
+                    self._pass_on(partition, skey, row)
             if rows_left <= 0 or bytes_left <= 0:
                 return
-            del hints.astray[arc]
+            del hints.astray[partition]
 
-    def _targets(self, arc: int) -> list[str] | None:
+    def _targets(self, partition: int) -> list[str] | None:
         """Return the partition's other replicas that are members, or None if it has no replica."""
-        found = [name for name in self._table.writers(arc) if not self._cluster.gone(name)]
+        found = [name for name in self._table.writers(partition) if not self._cluster.gone(name)]
         return [name for name in found if name != self._cluster.name] if found else None
 
-    def _pass_on(self, arc: int, skey: bytes, row: HintRow) -> None:
-        wrong = [home for home in row.homes if self._hints.is_wrong(home, arc)]
+    def _pass_on(self, partition: int, skey: bytes, row: HintRow) -> None:
+        wrong = [home for home in row.homes if self._hints.is_wrong(home, partition)]
         if not wrong:
             return
         homes = [home for home in row.homes if home not in wrong]
-        for home in self._targets(arc) or ():
+        for home in self._targets(partition) or ():
             homes = with_home(homes, home)
-        if row.obj and self._cluster.name in self._table.writers(arc):
-            self._replica.merge(arc, skey, row.obj, row.gone)
+        if row.obj and self._cluster.name in self._table.writers(partition):
+            self._replica.merge(partition, skey, row.obj, row.gone)
         self._hints.owe(skey, row, homes)
         self.stats["hints_rerouted"] += len(wrong)
 
@@ -166,7 +166,7 @@ class HintDelivery:
             if row is None:
                 continue
             if row.obj:
-                self._replica.merge(skey_arc(skey), skey, row.obj, row.gone)
+                self._replica.merge(partition_of_storage_key(skey), skey, row.obj, row.gone)
             hints.owe(skey, row, [])
             self.stats["hints_rerouted"] += len(row.homes)
 
@@ -199,7 +199,7 @@ class HintDelivery:
         if size >= self._config.hint_batch_bytes:
             return  # resumes after a response or a timeout
         for skey in list(islice(owed, self._config.hint_batch * 2)) if room > 0 else ():
-            if skey in flying or self._hints.is_wrong(home, skey_arc(skey)):
+            if skey in flying or self._hints.is_wrong(home, partition_of_storage_key(skey)):
                 continue
             sent = self._deliver(home, skey, now_ms)
             if not sent:
@@ -229,7 +229,7 @@ class HintDelivery:
         req = self._seq
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
-        register = self._table.registers[skey_arc(skey)]
+        register = self._table.registers[partition_of_storage_key(skey)]
         self._sent[req] = Sent(home, skey, obj, now_ms + wait_ms)
         self._hints.unchanged.add((home, skey))
         self._outbox.append(

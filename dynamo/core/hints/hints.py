@@ -26,12 +26,12 @@ import msgspec
 from dynamo.core.base import groups
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, QUARANTINE
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import Table
 from dynamo.core.rows.kept import keep
-from dynamo.core.rows.replica import HINT_ARC, Minted, Replica
+from dynamo.core.rows.replica import HINT_PARTITION, Minted, Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, HintRow, decode_hint, intact, seal_record
 
@@ -54,11 +54,11 @@ class Hints:
         "_replica",
         "_store",
         "_table",
-        "arcs",
         "astray",
         "events",
         "needs_repair",
         "owed",
+        "partition_counts",
         "stats",
         "stirred",
         "unchanged",
@@ -73,7 +73,9 @@ class Hints:
         self.stats = replica.stats
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.owed: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
-        self.arcs: dict[str, dict[int, int]] = {}  # target -> partition -> number of hints
+        self.partition_counts: dict[
+            str, dict[int, int]
+        ] = {}  # target -> partition -> number of hints
         # The (target, storage key) of hints in flight that have not been written since they were
         # sent. Comparing hints would not do, because `keep_own` can write an identical one.
         self.unchanged: set[tuple[str, bytes]] = set()
@@ -116,7 +118,7 @@ class Hints:
         mine, theirs = dvv.decode(held), dvv.decode(obj)
         merged = dvv.merge(mine, theirs)
         lost: list[bytes] = []
-        if not self._replica.notice_amnesia(HINT_ARC, mine, theirs):
+        if not self._replica.notice_amnesia(HINT_PARTITION, mine, theirs):
             lost = self._replica.lose(skey, mine, merged)
         gone = _latest(gone, [*dead, *lost])
         self.write(skey, HintRow(with_home(homes, home), since, dvv.encode(merged), gone))
@@ -150,7 +152,7 @@ class Hints:
         """Store a client's write as a hint for all replicas, using a hint-space actor (D3)."""
         homes, since, held, before = self._standing_for(skey, wall_ms)
         clock = dvv.decode(held)
-        new, actor, n = self._replica.mint(HINT_ARC, clock, context, value, update, apart)
+        new, actor, n = self._replica.mint(HINT_PARTITION, clock, context, value, update, apart)
         gone = self._replica.lose(skey, clock, new)
         for home in owners:
             homes = with_home(homes, home)
@@ -234,11 +236,11 @@ class Hints:
         size = len(row.obj) + ROW_OVERHEAD_BYTES
         if skey not in owed:
             self.stats["hints_created"] += 1
-            arc = skey_arc(skey)
-            arcs = self.arcs.setdefault(home, {})
-            arcs[arc] = arcs.get(arc, 0) + 1
-            if self.is_wrong(home, arc):
-                self.astray[arc] = b""
+            partition = partition_of_storage_key(skey)
+            partition_ids = self.partition_counts.setdefault(home, {})
+            partition_ids[partition] = partition_ids.get(partition, 0) + 1
+            if self.is_wrong(home, partition):
+                self.astray[partition] = b""
         self._bytes[home] = self._bytes.get(home, 0) + size - owed.get(skey, 0)
         owed[skey] = size
         self.stirred = self._replica.turn.awake = True
@@ -256,20 +258,20 @@ class Hints:
 
     def drop(self, home: str, skey: bytes) -> None:
         self._bytes[home] -= self.owed[home].pop(skey)
-        arcs, arc = self.arcs[home], skey_arc(skey)
-        arcs[arc] -= 1
-        if not arcs[arc]:
-            del arcs[arc]
+        partition_ids, partition = self.partition_counts[home], partition_of_storage_key(skey)
+        partition_ids[partition] -= 1
+        if not partition_ids[partition]:
+            del partition_ids[partition]
         if not self.owed[home]:
-            del self.owed[home], self._bytes[home], self._oldest[home], self.arcs[home]
+            del self.owed[home], self._bytes[home], self._oldest[home], self.partition_counts[home]
 
-    def is_wrong(self, home: str, arc: int) -> bool:
+    def is_wrong(self, home: str, partition: int) -> bool:
         """Return whether a hint's target has stopped owning the partition (H5).
 
         A removed node remains the target while the ownership record lists it. Its hints count
         toward W and wait for its replacement.
         """
-        return home not in self._table.writers(arc)
+        return home not in self._table.writers(partition)
 
     def page(self, start: bytes, end: bytes, rows: int, size: int) -> list[tuple[bytes, bytes]]:
         """One page of hint records from `start`, limited by count and size."""
@@ -291,13 +293,13 @@ class Hints:
             if home not in homes:
                 self.drop(home, skey)
 
-    def owes(self, arc: int) -> bool:
+    def owes(self, partition: int) -> bool:
         """Return whether any hints are pending for a partition."""
-        return any(arc in arcs for arcs in self.arcs.values())
+        return any(partition in partition_ids for partition_ids in self.partition_counts.values())
 
-    def set_aside(self, arc: int) -> int:
+    def set_aside(self, partition: int) -> int:
         """Move a partition's hints aside for operator review and return their number."""
-        found = list(self._store.scan(HINTS, *ring.arc_range(arc)))
+        found = list(self._store.scan(HINTS, *ring.partition_range(partition)))
         for skey, record in found:
             row = self.read(skey, record)
             if row is None:
@@ -314,7 +316,7 @@ class Hints:
         """Delete all hints."""
         self._store.delete_range(HINTS, b"", None)
         self.stats["hints_discarded"] += sum(map(len, self.owed.values()))
-        for kept in (self.owed, self.arcs, self._bytes, self._oldest, self.astray):
+        for kept in (self.owed, self.partition_counts, self._bytes, self._oldest, self.astray):
             kept.clear()
 
     def counts(self) -> dict[str, int]:
@@ -339,8 +341,8 @@ class Hints:
         indexed = {home: sorted(owed) for home, owed in self.owed.items() if owed}
         assert indexed == {home: sorted(keys) for home, keys in stored.items()}, "H4"
         for home, owed in self.owed.items():
-            arcs = Counter(skey_arc(skey) for skey in owed)
-            assert arcs == self.arcs[home], "H5: partitions with pending hints"
+            partition_ids = Counter(partition_of_storage_key(skey) for skey in owed)
+            assert partition_ids == self.partition_counts[home], "H5: partitions with pending hints"
 
 
 def _latest(gone: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:

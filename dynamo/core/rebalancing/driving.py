@@ -67,7 +67,6 @@ class Move:
     """The progress of one partition move driven by this node."""
 
     __slots__ = (
-        "arc",
         "attempt",
         "began_ms",
         "bytes",
@@ -75,6 +74,7 @@ class Move:
         "due_ms",
         "gap_ms",
         "heard",
+        "partition",
         "progress_ms",
         "refusals",
         "req",
@@ -87,8 +87,8 @@ class Move:
         "tries",
     )
 
-    def __init__(self, arc: int, task: Task, now_ms: int) -> None:
-        self.arc = arc
+    def __init__(self, partition: int, task: Task, now_ms: int) -> None:
+        self.partition = partition
         self.task = task
         self.stage = WAIT
         self.tries = 0
@@ -168,29 +168,29 @@ class Driver:
         self.active: dict[int, Move] = {}
         self.waiting: dict[int, Move] = {}
 
-    def queue(self, arc: int, task: Task, before: Move | None) -> None:
+    def queue(self, partition: int, task: Task, before: Move | None) -> None:
         """Queue a task. `before` is this node's previous work on the partition.
 
         A task just undone by another node backs off. Otherwise nodes with different goals would
         undo each other's work continuously.
         """
-        move = self.waiting[arc] = Move(arc, task, self.now_ms)
+        move = self.waiting[partition] = Move(partition, task, self.now_ms)
         if before is not None:
             move.round = before.round
-        again = self._begun_before(arc, task.wanted) if task.what == "propose" else 0
+        again = self._begun_before(partition, task.wanted) if task.what == "propose" else 0
         if again:
             move.tries = again
             move.due_ms = self.now_ms + self._pause_ms(again - 1)
 
-    def _begun_before(self, arc: int, wanted: tuple[str, ...]) -> int:
+    def _begun_before(self, partition: int, wanted: tuple[str, ...]) -> int:
         """Return how many consecutive times this node has recently proposed these replicas."""
-        before, count, at_ms = self._begun.get(arc, ((), 0, 0))
+        before, count, at_ms = self._begun.get(partition, ((), 0, 0))
         return count if wanted and before == wanted and self.now_ms - at_ms < AGAIN_MS else 0
 
     def start(self, move: Move) -> None:
         """Start or restart a task."""
-        del self.waiting[move.arc]
-        self.active[move.arc] = move
+        del self.waiting[move.partition]
+        self.active[move.partition] = move
         move.progress_ms = self.now_ms
         if move.task.what == "propose":
             self._propose(move)
@@ -214,24 +214,24 @@ class Driver:
             self._confirmed(move, "", 0)
 
     def _is_copying(self, move: Move) -> bool:
-        copy = self._exchange.copies.of.get(move.arc)
+        copy = self._exchange.copies.of.get(move.partition)
         return copy is not None and copy.walk is not None
 
     def copied(self, copy: Copy) -> None:
         """Continue after `exchange` has completed the data transfer."""
-        move = self.active.get(copy.arc)
+        move = self.active.get(copy.partition)
         if move is not None and move.stage == COPY:
             move.rows, move.bytes = copy.rows, copy.bytes
             self._agree(move)
 
     def _fail(self, move: Move) -> None:
         """Retry with growing backoff, so that a competing proposer can finish."""
-        if self.active.pop(move.arc, None) is None:
+        if self.active.pop(move.partition, None) is None:
             return
         move.enter(WAIT)
         move.due_ms = self.now_ms + self._pause_ms(move.tries)
         move.tries += 1
-        self.waiting[move.arc] = move
+        self.waiting[move.partition] = move
         self.stirred = self._cluster.turn.awake = True
         self.stats["moves_tried_again"] += 1
 
@@ -254,7 +254,7 @@ class Driver:
         move.due_ms = due_ms
         self.stirred = self._cluster.turn.awake = True
 
-    def _teach(self, name: str, arc: int, register: Ownership, req: int = 0) -> None:
+    def _teach(self, name: str, partition: int, register: Ownership, req: int = 0) -> None:
         """Send an ownership record, preceded by its goal.
 
         Otherwise a replica that does not know the goal yet would consider the move obsolete and
@@ -262,10 +262,10 @@ class Driver:
         """
         if name == self._me:
             return
-        goal = self._cluster.goals[arc]
+        goal = self._cluster.goals[partition]
         if goal.ver and register.phase != SWITCHED:
-            self._outbox.append((name, m.Goal(arc, goal.ver, goal.tie, list(goal.owners))))
-        self._outbox.append((name, m.Register(req, arc, *register.fields)))
+            self._outbox.append((name, m.Goal(partition, goal.ver, goal.tie, list(goal.owners))))
+        self._outbox.append((name, m.Register(req, partition, *register.fields)))
 
     def on_goal(self, sender: str, message: m.Goal, born_ms: int) -> None:
         """Learn a goal from the node driving the move, without waiting for gossip."""
@@ -285,21 +285,21 @@ class Driver:
 
     def _create(self, move: Move, register: Ownership) -> None:
         """Persist a newly decided ownership record and send it to the nodes involved."""
-        arc = move.arc
+        partition = move.partition
         move.clear(0, self.now_ms)
         move.enter(OVER)
-        before = self._table.registers[arc]
-        if not self._cluster.adopt(arc, register):
+        before = self._table.registers[partition]
+        if not self._cluster.adopt(partition, register):
             return
         self._cluster.turn.sync = True
         if register.phase in (COPYING, SWITCHED) and rules.gaining(register) == self._me:
             return  # the confirm stage sends it later in this step
         names = dict.fromkeys((*before.cur, *before.next, *register.cur, *register.next))
-        goal = self._cluster.goals[arc]
+        goal = self._cluster.goals[partition]
         if goal.ver and register.phase == DONE:  # also notify the next step's proposer
             names.update(dict.fromkeys(rules.step(register.cur, goal.owners, self._cluster.gone)))
         for name in names:
-            self._teach(name, arc, register)
+            self._teach(name, partition, register)
 
     # --- propose ------------------------------------------------------------------------------
 
@@ -308,7 +308,7 @@ class Driver:
         base = move.task.register
         coming = move.task.wanted if wanted is None else wanted
         seen = max(
-            base.round, move.round, self._ballots.held(move.arc).promised >> ring.BALLOT_BITS
+            base.round, move.round, self._ballots.held(move.partition).promised >> ring.BALLOT_BITS
         )
         if sorted(coming) == sorted(base.cur):  # only the order changes, so quorums stay the same
             target = ring.proposal(seen + 1, STABLE, coming, ())
@@ -318,14 +318,14 @@ class Driver:
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(base, target)
         self.stats["moves_proposed"] += 1
-        question = m.Promise(move.req, move.arc, target.ver, *base.epoch)
+        question = m.Promise(move.req, move.partition, target.ver, *base.epoch)
         self._ask_electors(move, base, question)
         self._decide(move)
 
     def _decide(self, move: Move) -> None:
         """Advance an attempt as far as its responses allow."""
         attempt = move.attempt
-        if attempt is None or self.active.get(move.arc) is not move:
+        if attempt is None or self.active.get(move.partition) is not move:
             return
         base, count = attempt.base, self._fence(attempt.base)
         if not attempt.enough(count):
@@ -339,8 +339,8 @@ class Driver:
             self._begin_votes(move, attempt)
         else:
             self.stats["moves_rolled_on" if not attempt.kill else "moves_begun"] += 1
-            count = self._begun_before(move.arc, attempt.target.next)
-            self._begun[move.arc] = attempt.target.next, count + 1, self.now_ms
+            count = self._begun_before(move.partition, attempt.target.next)
+            self._begun[move.partition] = attempt.target.next, count + 1, self.now_ms
             self._create(move, attempt.result())
 
     def _begin_votes(self, move: Move, attempt: Attempt) -> None:
@@ -349,7 +349,7 @@ class Driver:
         move.taken_ms = taken_ms
         move.attempt = attempt
         base, ballot = attempt.base, attempt.target.ver
-        question = m.Vote(move.req, move.arc, base.ver, ballot, attempt.kill)
+        question = m.Vote(move.req, move.partition, base.ver, ballot, attempt.kill)
         self._ask_electors(move, base, question)
         self._decide(move)
 
@@ -358,7 +358,7 @@ class Driver:
         move.round = max(move.round, min(ballot >> ring.BALLOT_BITS, move.round + JUMP_MAX))
         if code == BEHIND and name not in move.taught:
             move.taught[name] = None
-            self._teach(name, move.arc, move.task.register)
+            self._teach(name, move.partition, move.task.register)
             self._outbox.append((name, again))
         else:
             move.refusals[name] = code
@@ -388,10 +388,10 @@ class Driver:
         """Send the ownership record to the replicas until a quorum has stored it."""
         self._begin(move, CONFIRM, self.now_ms + RESEND_MS)
         register = move.task.register
-        for name in self._table.writers(move.arc):
-            self._teach(name, move.arc, register, move.req)
+        for name in self._table.writers(move.partition):
+            self._teach(name, move.partition, register, move.req)
         if self._me in self._electors(register):
-            self._confirmed(move, self._me, self._ballots.confirmed_under(move.arc))
+            self._confirmed(move, self._me, self._ballots.confirmed_under(move.partition))
         if move.stage == CONFIRM:
             self._confirmed(move, "", 0)
 
@@ -410,7 +410,7 @@ class Driver:
             move.confirmed[name] = None
             move.progress_ms = self.now_ms
         if move.stage == COPY:
-            self._exchange.allow(move.arc, "" if barred else name, self._need(register))
+            self._exchange.allow(move.partition, "" if barred else name, self._need(register))
             return
         if len(move.confirmed) >= self._fence(register):
             self._known(move)
@@ -429,7 +429,7 @@ class Driver:
             self.stats["moves_done"] += 1
             self._create(move, ring.advanced(register))
             return
-        synced = self._replica.identity.synced(move.arc)
+        synced = self._replica.identity.synced(move.partition)
         if rules.gaining(register) == self._me:
             if synced:  # the transfer completed before a restart
                 self._agree(move)
@@ -438,10 +438,10 @@ class Driver:
             self._fail(move)
             return
         move.enter(COPY)
-        self._exchange.allow(move.arc, "", self._need(register))
+        self._exchange.allow(move.partition, "", self._need(register))
         for name in move.confirmed:
             if name != self._me:
-                self._exchange.allow(move.arc, name, self._need(register))
+                self._exchange.allow(move.partition, name, self._need(register))
 
     def _agree(self, move: Move) -> None:
         """Sync the completed transfer to disk and ask the replicas to vote for the switch."""
@@ -450,20 +450,22 @@ class Driver:
         self._begin(move, AGREE, self.now_ms + ATTEMPT_MS)
         move.attempt = Attempt(register, register)
         move.attempt.voting, move.attempt.kill = True, 0
-        question = m.Vote(move.req, move.arc, register.ver, register.ver, 0)
+        question = m.Vote(move.req, move.partition, register.ver, register.ver, 0)
         self._ask_electors(move, register, question)
         self._count(move)
 
     def _count(self, move: Move) -> None:
         """Count the votes for this node's version, and switch if there is a quorum."""
         attempt, register = move.attempt, move.task.register
-        if attempt is None or self.active.get(move.arc) is not move or move.stage != AGREE:
+        if attempt is None or self.active.get(move.partition) is not move or move.stage != AGREE:
             return
         if attempt.enough(self._fence(register)):
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
-            if rules.gaining(register) == self._me and not self._replica.identity.synced(move.arc):
+            if rules.gaining(register) == self._me and not self._replica.identity.synced(
+                move.partition
+            ):
                 self._fail(move)  # corrupt rows were found in the meantime
                 return
             self.stats["moves_switched"] += 1
@@ -502,15 +504,15 @@ class Driver:
         """Resend the ownership record to replicas that have not confirmed it, with backoff."""
         move.gap_ms = min(2 * move.gap_ms, RESEND_MS_MAX)
         move.due_ms = self.now_ms + round(move.gap_ms * (0.5 + self._rng.random()))
-        for name in self._table.writers(move.arc):
+        for name in self._table.writers(move.partition):
             if name not in move.confirmed:
-                self._teach(name, move.arc, move.task.register, move.req)
+                self._teach(name, move.partition, move.task.register, move.req)
 
     def on_registered(self, sender: str, message: m.Registered, born_ms: int) -> None:
         register = rules.told(self._cluster, message)
-        req, arc = message.req, message.arc
-        self._cluster.adopt(arc, register)
-        move = self.active.get(arc)
+        req, partition = message.req, message.arc
+        self._cluster.adopt(partition, register)
+        move = self.active.get(partition)
         if move is None or move.req != req or move.stage not in ("confirm", "copy"):
             return
         move.heard[sender] = None

@@ -108,13 +108,13 @@ class Moves:
     def _leader(self, names: tuple[str, ...]) -> str:
         return next((name for name in names if self._usable(name)), "")
 
-    def _task(self, arc: int) -> Task | None:
+    def _task(self, partition: int) -> Task | None:
         """Return this node's current task for a partition, if any."""
-        register, goal = self._table.registers[arc], self._cluster.goals[arc]
+        register, goal = self._table.registers[partition], self._cluster.goals[partition]
         if not register.ver or not self._cluster.belongs(self._me) or not self._cluster.confirmed:
             return None
         if register.phase == SWITCHED:
-            return Task("switch", register, ()) if self._finishes(arc, register) else None
+            return Task("switch", register, ()) if self._finishes(partition, register) else None
         wanted: tuple[str, ...] = ()
         if goal.ver:
             wanted = rules.step(register.cur, goal.owners, self._cluster.gone)
@@ -130,37 +130,37 @@ class Moves:
             return None
         return Task("propose", register, wanted)
 
-    def _finishes(self, arc: int, register: Ownership) -> bool:
+    def _finishes(self, partition: int, register: Ownership) -> bool:
         """Return whether this node finishes phase 2, as the driver or after the driver stalls."""
         driver = rules.gaining(register) or self._leader(register.next)
         if driver == self._me or self._me not in register.next:
             return driver == self._me
-        known, since_ms = self._watched.get(arc, (register, self.now_ms))
+        known, since_ms = self._watched.get(partition, (register, self.now_ms))
         if known.epoch != register.epoch or self.now_ms - since_ms < self._config.suspicion_ms:
             return False
         others = tuple(name for name in register.next if name != driver)
         return self._leader(others) == self._me
 
-    def _review(self, arc: int) -> None:
-        task = self._task(arc)
-        move = self.driver.active.get(arc) or self.driver.waiting.get(arc)
+    def _review(self, partition: int) -> None:
+        task = self._task(partition)
+        move = self.driver.active.get(partition) or self.driver.waiting.get(partition)
         if move is not None and move.task == task:
             return
-        self.driver.active.pop(arc, None)
-        self.driver.waiting.pop(arc, None)
+        self.driver.active.pop(partition, None)
+        self.driver.waiting.pop(partition, None)
         self._due_ms = 0
         if task is None:
-            self._watch(arc)
+            self._watch(partition)
             return
-        self._watched.pop(arc, None)
-        self.driver.queue(arc, task, move)
+        self._watched.pop(partition, None)
+        self.driver.queue(partition, task, move)
 
-    def _watch(self, arc: int) -> None:
-        register = self._table.registers[arc]
-        if arrived(self._cluster, arc) or self._me not in self._table.writers(arc):
-            self._watched.pop(arc, None)
-        elif self._watched.get(arc, ((),))[0] != register:
-            self._watched[arc] = (register, self.now_ms)
+    def _watch(self, partition: int) -> None:
+        register = self._table.registers[partition]
+        if arrived(self._cluster, partition) or self._me not in self._table.writers(partition):
+            self._watched.pop(partition, None)
+        elif self._watched.get(partition, ((),))[0] != register:
+            self._watched[partition] = (register, self.now_ms)
 
     # --- scheduling
 
@@ -178,18 +178,18 @@ class Moves:
         if self._people != self._cluster.people:
             self._follow_people()
         while self._cluster.moved:
-            for arc in list(self._cluster.moved):
-                del self._cluster.moved[arc]
-                self._exchange.follow(arc, now_ms)
-                self._review(arc)
+            for partition in list(self._cluster.moved):
+                del self._cluster.moved[partition]
+                self._exchange.follow(partition, now_ms)
+                self._review(partition)
         done = self._exchange.copies.done
         if now_ms < self._due_ms and not done and not self.driver.stirred:
             return
         self.driver.stirred = False
         if now_ms >= self._watch_ms:
             self._watch_ms = now_ms + WATCH_MS
-            for arc in list(self._watched):
-                self._review(arc)
+            for partition in list(self._watched):
+                self._review(partition)
         for copy in list(done.values()):
             self.driver.copied(copy)
         done.clear()
@@ -265,11 +265,11 @@ class Moves:
     def _line(self, move: Move, others: int) -> reports.Transfer:
         register = move.task.register
         wanted = move.task.wanted if move.task.what == "propose" else register.next
-        copy = self._exchange.copies.of.get(move.arc)
+        copy = self._exchange.copies.of.get(move.partition)
         gainer = next((name for name in wanted if name not in register.cur), "")
         return {
             "what": move.task.what,
-            "arc": move.arc,
+            "arc": move.partition,
             "from": [name for name in register.cur if name not in wanted],
             "to": gainer,
             "phase": register.phase,

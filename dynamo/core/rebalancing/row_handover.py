@@ -42,7 +42,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -86,12 +86,14 @@ class _Walk:
         "why",
     )
 
-    def __init__(self, arc: int) -> None:
-        self.begin(arc)
+    def __init__(self, partition: int) -> None:
+        self.begin(partition)
         self.why = ""
 
-    def begin(self, arc: int) -> None:
-        self.at = ring.arc_range(arc)[0]  # cursor; earlier pages are confirmed except for `todo`
+    def begin(self, partition: int) -> None:
+        self.at = ring.partition_range(partition)[
+            0
+        ]  # cursor; earlier pages are confirmed except for `todo`
         # In flight: a page as (end, keys), and the first `objs` objects of `todo`.
         self.page: tuple[bytes, dict[bytes, None]] | None = None
         self.objs = 0
@@ -108,14 +110,14 @@ class _Walk:
 class _Orphan:
     """A partition to hand over, with its ownership record and its Merkle root at the start."""
 
-    __slots__ = ("arc", "register", "root", "since_ms", "walks", "why")
+    __slots__ = ("partition", "register", "root", "since_ms", "walks", "why")
 
-    def __init__(self, arc: int, register: Ownership, root: int, now_ms: int) -> None:
-        self.arc = arc
+    def __init__(self, partition: int, register: Ownership, root: int, now_ms: int) -> None:
+        self.partition = partition
         self.register = register
         self.root = root
         self.since_ms = now_ms
-        self.walks = {name: _Walk(arc) for name in register.cur}
+        self.walks = {name: _Walk(partition) for name in register.cur}
         self.why = ""
 
 
@@ -123,7 +125,6 @@ class RowHandover:
     """Offers leftover rows to their replicas and accepts offers from other nodes."""
 
     __slots__ = (
-        "_arcs",
         "_cluster",
         "_config",
         "_detector",
@@ -136,6 +137,7 @@ class RowHandover:
         "_now_ms",
         "_operations",
         "_outbox",
+        "_partitions",
         "_replica",
         "_seen",
         "_sent",
@@ -171,7 +173,7 @@ class RowHandover:
         self._seq = life | 1 << 38
         self.stats = replica.stats
         self._now_ms = 0
-        self._arcs: dict[int, _Orphan] = {}
+        self._partitions: dict[int, _Orphan] = {}
         self._sent: dict[int, tuple[int, str]] = {}  # request -> (partition, replica)
         self._dropped = [0, 0]  # dropped partitions and rows, not yet logged
         self._free_ms = 0  # the rate limit delays objects until this time
@@ -189,8 +191,10 @@ class RowHandover:
         if now_ms < self._due_ms and seen == self._seen:
             return
         if now_ms >= self._look_due_ms and self._dropped[0]:
-            arcs, rows = self._dropped
-            self._cluster.events.append(("dropped", f"{arcs:,} partitions with {rows:,} rows"))
+            partitions, rows = self._dropped
+            self._cluster.events.append(
+                ("dropped", f"{partitions:,} partitions with {rows:,} rows")
+            )
             self._dropped = [0, 0]
         if seen != self._seen or now_ms >= self._look_due_ms:
             self._seen = seen
@@ -198,7 +202,7 @@ class RowHandover:
             self._look(now_ms)
         busy = 0
         self._due_ms = self._look_due_ms
-        for orphan in list(self._arcs.values()):
+        for orphan in list(self._partitions.values()):
             if self._work(orphan, now_ms, busy < self._config.transfer_arcs):
                 busy += 1
 
@@ -208,17 +212,23 @@ class RowHandover:
         if wish is not None and wish.status == REMOVED and wish.flags & DISCARD:
             self._discard()
         # A partition whose tree is being rebuilt keeps its handover progress.
-        found = {arc: known for arc, known in self._arcs.items() if arc in self._trees.unknown}
-        for arc, root in self._trees.roots().items():
-            register = cluster.table.registers[arc]
-            if cluster.name in cluster.table.writers(arc) or not register.cur:
+        found = {
+            partition: known
+            for partition, known in self._partitions.items()
+            if partition in self._trees.unknown
+        }
+        for partition, root in self._trees.roots().items():
+            register = cluster.table.registers[partition]
+            if cluster.name in cluster.table.writers(partition) or not register.cur:
                 continue
-            known = self._arcs.get(arc)
+            known = self._partitions.get(partition)
             if known is None or known.register != register:
-                known = _Orphan(arc, register, root, now_ms)
-            found[arc] = known
-        self._arcs = found
-        for req in [req for req, (arc, name) in self._sent.items() if self._walk(req) is None]:
+                known = _Orphan(partition, register, root, now_ms)
+            found[partition] = known
+        self._partitions = found
+        for req in [
+            req for req, (partition, name) in self._sent.items() if self._walk(req) is None
+        ]:
             del self._sent[req]
 
     def _discard(self) -> None:
@@ -231,8 +241,8 @@ class RowHandover:
 
     def _walk(self, req: int) -> _Walk | None:
         """Return the walk that a request belongs to, or None if the walk has restarted since."""
-        arc, name = self._sent.get(req, (-1, ""))
-        orphan = self._arcs.get(arc)
+        partition, name = self._sent.get(req, (-1, ""))
+        orphan = self._partitions.get(partition)
         walk = orphan.walks.get(name) if orphan is not None else None
         return walk if walk is not None and walk.req == req else None
 
@@ -240,15 +250,15 @@ class RowHandover:
 
     def _work(self, orphan: _Orphan, now_ms: int, may_send: bool) -> bool:
         """Advance a partition's handover, and return whether it has a request in flight."""
-        arc = orphan.arc
-        if not self._trees.known(arc):
+        partition = orphan.partition
+        if not self._trees.known(partition):
             orphan.why = "its Merkle tree is being rebuilt"
             return False
-        if arc in self._marks.missed:
+        if partition in self._marks.missed:
             orphan.why = "checking which keys were deleted since the removal"
             self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
             return False
-        if self._trees.root(arc) != orphan.root:  # O2
+        if self._trees.root(partition) != orphan.root:  # O2
             self._begin_anew(orphan)
         register = orphan.register
         if register.next:
@@ -281,17 +291,17 @@ class RowHandover:
 
     def _begin_anew(self, orphan: _Orphan) -> None:
         self.stats["orphans_changed"] += 1
-        orphan.root = self._trees.root(orphan.arc)
+        orphan.root = self._trees.root(orphan.partition)
         for walk in orphan.walks.values():
             self._sent.pop(walk.req, None)
-            walk.begin(orphan.arc)
+            walk.begin(orphan.partition)
 
     def _finish(self, orphan: _Orphan, now_ms: int) -> None:
         """Drop a partition that all replicas have confirmed, unless it is still in use."""
-        arc = orphan.arc
-        if any(op.arc == arc for op in self._operations.pending.values()):  # O3
+        partition = orphan.partition
+        if any(op.partition == partition for op in self._operations.pending.values()):  # O3
             orphan.why = "an operation on the partition is in flight"
-        elif self._hints.owes(arc):
+        elif self._hints.owes(partition):
             orphan.why = "the partition's hints must be delivered first"
         else:
             self._drop(orphan, now_ms)
@@ -306,15 +316,15 @@ class RowHandover:
         if not stale:
             # The root did not change while the pages were read, so this count is exact.
             rows = walks[0].rows
-            self._replica.drop(orphan.arc)
+            self._replica.drop(orphan.partition)
             self.stats["arcs_dropped"] += 1
             self._dropped = [self._dropped[0] + 1, self._dropped[1] + rows]
-            del self._arcs[orphan.arc]
+            del self._partitions[orphan.partition]
 
     def _send(self, orphan: _Orphan, name: str, walk: _Walk, now_ms: int) -> None:
         objs, size = [], 0
-        last = walk.at >= ring.arc_range(orphan.arc)[1] and not walk.todo
-        dead = self._dead(orphan.arc) if last else []
+        last = walk.at >= ring.partition_range(orphan.partition)[1] and not walk.todo
+        dead = self._dead(orphan.partition) if last else []
         walk.told = last
         if walk.todo and now_ms < self._free_ms:
             walk.due_ms = self._free_ms
@@ -329,8 +339,8 @@ class RowHandover:
         page: list[list[bytes]] = []
         walk.page = None
         if len(objs) == len(walk.todo):
-            page = self._page(orphan.arc, walk)
-        if self._trees.root(orphan.arc) != orphan.root:
+            page = self._page(orphan.partition, walk)
+        if self._trees.root(orphan.partition) != orphan.root:
             return  # a corrupt row was just found and quarantined
         self._seq += 1
         walk.req = self._seq
@@ -340,19 +350,19 @@ class RowHandover:
         walk.bytes += size
         rate = self._config.transfer_bytes_per_s
         self._free_ms = max(self._free_ms, now_ms) + size * 1_000 // rate
-        self._sent[walk.req] = (orphan.arc, name)
+        self._sent[walk.req] = (orphan.partition, name)
         self.stats["offers"] += 1
         ver, phase = orphan.register.epoch
-        evidence = (self._marks.took_part(orphan.arc), walk.store, dead)
-        offer = m.Offer(walk.req, wait_ms, orphan.arc, ver, phase, page, objs, *evidence)
+        evidence = (self._marks.took_part(orphan.partition), walk.store, dead)
+        offer = m.Offer(walk.req, wait_ms, orphan.partition, ver, phase, page, objs, *evidence)
         self._outbox.append((name, offer))
 
-    def _dead(self, arc: int) -> list[bytes]:
-        return self._replica.ids.ids_of([arc]).get(arc, [])
+    def _dead(self, partition: int) -> list[bytes]:
+        return self._replica.ids.ids_of([partition]).get(partition, [])
 
-    def _page(self, arc: int, walk: _Walk) -> list[list[bytes]]:
+    def _page(self, partition: int, walk: _Walk) -> list[list[bytes]]:
         """Return the next page of checksums, limited by row count and bytes read."""
-        end = ring.arc_range(arc)[1]
+        end = ring.partition_range(partition)[1]
         page: list[list[bytes]] = []
         size, upto = 0, end
         for skey, record in self._store.scan(OBJECTS, walk.at, end):
@@ -375,7 +385,7 @@ class RowHandover:
         walk = self._walk(req)
         if walk is None or self._sent[req][1] != sender:
             return
-        orphan = self._arcs[self._sent[req][0]]
+        orphan = self._partitions[self._sent[req][0]]
         keys = walk.page[1] if walk.page is not None else {}
         if not all(type(skey) is bytes and skey in keys for skey in message.want):
             raise Malformed("OFFERED requests a key that was not offered")
@@ -391,7 +401,7 @@ class RowHandover:
             return
         if walk.store not in (0, message.store):  # O4
             self.stats["offers_forgotten"] += 1
-            walk.begin(orphan.arc)
+            walk.begin(orphan.partition)
             return
         walk.store = message.store
         self._confirm(orphan, walk, message.want)
@@ -405,20 +415,20 @@ class RowHandover:
             walk.rows += len(keys)
             walk.todo.extend(want)
             walk.page = None
-        whole = walk.at >= ring.arc_range(orphan.arc)[1] and not walk.todo
-        if whole and (walk.told or not self._dead(orphan.arc)):
+        whole = walk.at >= ring.partition_range(orphan.partition)[1] and not walk.todo
+        if whole and (walk.told or not self._dead(orphan.partition)):
             walk.done_ms = self._now_ms
 
     # --- offers from other nodes
 
     def on_offer(self, sender: str, message: m.Offer, born_ms: int) -> None:
         """Store the offered objects and respond with the keys still wanted."""
-        req, arc, objs = message.req, message.arc, message.objs
+        req, partition, objs = message.req, message.arc, message.objs
         cluster, table = self._cluster, self._cluster.table
-        if not 0 <= arc < table.partitions:
+        if not 0 <= partition < table.partitions:
             raise Malformed("OFFER names an unknown partition")
-        self._check_pairs(arc, message.rows)
-        self._check_pairs(arc, objs)
+        self._check_pairs(partition, message.rows)
+        self._check_pairs(partition, objs)
         if any(type(put_id) is not bytes or len(put_id) != PUT_ID_BYTES for put_id in message.dead):
             raise Malformed("put ids must be 16 bytes long")
         wish = cluster.wishes.get(sender)
@@ -426,23 +436,23 @@ class RowHandover:
         if wish is None or (wish.status == REMOVED and wish.flags & DISCARD) or not known:
             self.stats["offers_refused"] += 1  # O5
             return
-        latest = collected(cluster, arc)
+        latest = collected(cluster, partition)
         if cluster.gone(sender) and message.mark < latest:  # Y5
             self.stats["offers_refused"] += 1
-            self._outbox.append((sender, m.DeletedAre(req, arc, 0, latest, [])))
+            self._outbox.append((sender, m.DeletedAre(req, partition, 0, latest, [])))
             return
-        register = table.registers[arc]
+        register = table.registers[partition]
         if (message.ver, message.phase) != register.epoch:
-            self._outbox.append((sender, m.Refused(req, arc, *register.fields)))
+            self._outbox.append((sender, m.Refused(req, partition, *register.fields)))
             return
-        if cluster.name not in table.writers(arc):
+        if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
             return
         if objs and not self._store.free_ok():
             self._outbox.append((sender, m.Offered(req, 0, [])))
             return
         for skey, obj in objs:
-            self._replica.merge(arc, skey, obj)
+            self._replica.merge(partition, skey, obj)
         want = [
             skey
             for skey, check in message.rows
@@ -452,17 +462,17 @@ class RowHandover:
         self._cluster.turn.sync = True
         store = int.from_bytes(self._replica.identity.incarnation[:6], "big") | 1
         for put_id in message.dead[:TOLD_MAX] if message.store == store else ():  # O6
-            self._replica.ids.remember(put_id, arc)
+            self._replica.ids.remember(put_id, partition)
         self._outbox.append((sender, m.Offered(req, store, want)))
 
-    def _check_pairs(self, arc: int, pairs: list[Any]) -> None:
+    def _check_pairs(self, partition: int, pairs: list[Any]) -> None:
         for pair in pairs:
             if not isinstance(pair, list) or list(map(type, pair)) != [bytes, bytes] or not pair[1]:
                 raise Malformed("OFFER holds pairs of a storage key and a check or an object")
             skey = pair[0]
             if (
                 len(skey) < 5
-                or skey_arc(skey) != arc
+                or partition_of_storage_key(skey) != partition
                 or skey != ring.storage_key(skey_key(skey), self._config.partitions)
             ):
                 raise Malformed("OFFER with a misplaced key")
@@ -479,12 +489,12 @@ class RowHandover:
         "to" names that replica only if it is receiving rows. Most already have them.
         """
         found: list[reports.Transfer] = []
-        for orphan in list(self._arcs.values())[:SHOWN_MAX]:
+        for orphan in list(self._partitions.values())[:SHOWN_MAX]:
             name, walk = min(orphan.walks.items(), key=lambda it: (it[1].done_ms >= 0, it[1].rows))
             found.append(
                 {
                     "what": "drop",
-                    "arc": orphan.arc,
+                    "arc": orphan.partition,
                     "from": [self._cluster.name],
                     "to": name if walk.bytes else "",
                     "phase": orphan.register.phase,

@@ -19,7 +19,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from dynamo.core.base.spaces import FADING, META
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
@@ -39,7 +39,7 @@ class Line(NamedTuple):
     since_wall_ms: int
 
 
-class Arc:
+class PartitionIndex:
     """A partition's entry count and lower bounds on its earliest expiry and oldest entry.
 
     Removed entries affect the bounds until the next full pass.
@@ -71,13 +71,13 @@ class Arc:
 class ExpiryIndex:
     """The index of a store's deleted and expiring rows."""
 
-    __slots__ = ("_began_ms", "_boot", "_store", "arcs", "blank")
+    __slots__ = ("_began_ms", "_boot", "_store", "blank", "partitions")
 
     def __init__(self, store: Store, boot: int) -> None:
         self._store = store
         self._boot = boot
         self._began_ms = 0
-        self.arcs: dict[int, Arc] = {}
+        self.partitions: dict[int, PartitionIndex] = {}
         self.blank: dict[int, None] = {}  # partitions that may lack entries until rescanned
         for skey, line in store.scan(FADING):
             self._count(skey, self._read(line))
@@ -91,9 +91,9 @@ class ExpiryIndex:
         return Line(*rest) if boot == self._boot else Line(self._began_ms, *rest[1:])
 
     def _count(self, skey: bytes, line: Line) -> None:
-        arc = self.arcs.setdefault(skey_arc(skey), Arc())
-        arc.rows += 1
-        arc.see(line)
+        partition = self.partitions.setdefault(partition_of_storage_key(skey), PartitionIndex())
+        partition.rows += 1
+        partition.see(line)
 
     # --- updates on each row change
 
@@ -101,48 +101,48 @@ class ExpiryIndex:
         """Update the index for a row that now holds `clock`."""
         found = dvv.fading(clock, dead)
         if found is None:
-            if self.arcs:
+            if self.partitions:
                 self.drop(skey)
             return
-        known = self.arcs and self._store.get(FADING, skey)
+        known = self.partitions and self._store.get(FADING, skey)
         # A client may request any TTL, so cap the times to fit into `_LINE`.
         line = Line(now_ms, *[min(at_ms, NEVER_MS) for at_ms in found])
         self._store.put(FADING, skey, _LINE.pack(self._boot, *line))
         if known:
-            self.arcs[skey_arc(skey)].see(line)
+            self.partitions[partition_of_storage_key(skey)].see(line)
         else:
             self._count(skey, line)
 
     def drop(self, skey: bytes) -> None:
         """Remove the entry of a row that was purged or has a permanent value again."""
-        number = skey_arc(skey)
-        arc = self.arcs.get(number)
-        if arc is None or self._store.get(FADING, skey) is None:
+        number = partition_of_storage_key(skey)
+        partition = self.partitions.get(number)
+        if partition is None or self._store.get(FADING, skey) is None:
             return
         self._store.delete(FADING, skey)
-        arc.rows -= 1
-        if not arc.rows:
-            del self.arcs[number]
+        partition.rows -= 1
+        if not partition.rows:
+            del self.partitions[number]
 
-    def drop_arc(self, arc: int) -> None:
+    def drop_partition(self, partition: int) -> None:
         """Remove a partition's entries."""
-        if self.arcs.pop(arc, None) is not None:
-            self._store.delete_range(FADING, *ring.arc_range(arc))
+        if self.partitions.pop(partition, None) is not None:
+            self._store.delete_range(FADING, *ring.partition_range(partition))
 
     def clear(self) -> None:
         """Remove all entries."""
         self._store.delete_range(FADING, b"", None)
-        self.arcs.clear()
+        self.partitions.clear()
 
     # --- rebuilding entries lost to corruption
 
-    def lose(self, arcs: Iterable[int]) -> None:
+    def lose(self, partition_ids: Iterable[int]) -> None:
         """Recount partitions that lost entries and mark them for rebuilding."""
-        for arc in arcs:
-            self.arcs.pop(arc, None)
-            for skey, line in self._store.scan(FADING, *ring.arc_range(arc)):
+        for partition in partition_ids:
+            self.partitions.pop(partition, None)
+            for skey, line in self._store.scan(FADING, *ring.partition_range(partition)):
                 self._count(skey, self._read(line))
-            self.blank[arc] = None
+            self.blank[partition] = None
         self._store.delete(META, NOTED)
 
     def renew(self, rows: Iterable[tuple[bytes, bytes]], dead: Any, now_ms: int) -> None:
@@ -154,7 +154,7 @@ class ExpiryIndex:
     def finish(self, unread: Collection[int]) -> None:
         """Finish rebuilding, except for partitions that have not been read yet."""
         if self.blank:
-            self.blank = {arc: None for arc in self.blank if arc in unread}
+            self.blank = {partition: None for partition in self.blank if partition in unread}
             if not self.blank:
                 self._store.put(META, NOTED, b"")
 
@@ -171,16 +171,18 @@ class ExpiryIndex:
         return [(skey, self._read(line)) for skey, line in found]
 
     def rows(self) -> int:
-        return sum(arc.rows for arc in self.arcs.values())
+        return sum(partition.rows for partition in self.partitions.values())
 
     def since_wall_ms(self) -> int:
         """A lower bound on the oldest entry's write time, or 0 if there are none."""
-        return min((arc.since_wall_ms for arc in self.arcs.values()), default=0)
+        return min((partition.since_wall_ms for partition in self.partitions.values()), default=0)
 
     def check(self) -> None:
         """Verify the entry counts. Reads every entry."""
         rows: dict[int, int] = {}
         for skey, _ in self._store.scan(FADING):
-            number = skey_arc(skey)
+            number = partition_of_storage_key(skey)
             rows[number] = rows.get(number, 0) + 1
-        assert rows == {number: arc.rows for number, arc in self.arcs.items()}, "M2: lines"
+        assert rows == {number: partition.rows for number, partition in self.partitions.items()}, (
+            "M2: lines"
+        )

@@ -44,8 +44,8 @@ FORMER_MAX = 8
 Name = tuple[bytes, dict[int, int]]  # an incarnation, and its actor generation per partition
 
 
-def _prefix(incarnation: bytes, arc: int, generation: int) -> bytes:
-    name = b"%d/%d" % (arc, generation)
+def _prefix(incarnation: bytes, partition: int, generation: int) -> bytes:
+    name = b"%d/%d" % (partition, generation)
     return blake2b(name, digest_size=PREFIX_BYTES, key=incarnation).digest()
 
 
@@ -164,71 +164,71 @@ class Identity:
         """16 bytes that change whenever the store may have lost data."""
         return bytes(self._incarnation)
 
-    def prefix(self, arc: int) -> bytes:
+    def prefix(self, partition: int) -> bytes:
         """The 6-byte prefix of this store's current actors for a partition."""
-        known = self._prefixes.get(arc)
+        known = self._prefixes.get(partition)
         if known is None:
-            generation = self._retired.get(arc, 0)
-            known = self._prefixes[arc] = _prefix(self._incarnation, arc, generation)
+            generation = self._retired.get(partition, 0)
+            known = self._prefixes[partition] = _prefix(self._incarnation, partition, generation)
         return known
 
-    def is_own(self, arc: int, actor: bytes) -> bool:
+    def is_own(self, partition: int, actor: bytes) -> bool:
         """Return whether an actor, current or retired, belongs to this store for the partition."""
         return any(
-            actor.startswith(_prefix(incarnation, arc, generation))
+            actor.startswith(_prefix(incarnation, partition, generation))
             for incarnation, retired in [(self._incarnation, self._retired), *self._former]
-            for generation in range(retired.get(arc, 0) + 1)
+            for generation in range(retired.get(partition, 0) + 1)
         )
 
-    def retire(self, arc: int, why: str) -> None:
+    def retire(self, partition: int, why: str) -> None:
         """Permanently retire the partition's current actors and log the reason."""
-        self.begin_generation(arc)
+        self.begin_generation(partition)
         self.stats["actors_retired"] += 1
-        self.events.append(("actor retired", arc, why))
+        self.events.append(("actor retired", partition, why))
 
-    def begin_generation(self, arc: int) -> None:
+    def begin_generation(self, partition: int) -> None:
         """Switch to new actors for a partition without logging an event."""
-        self.retired_actors.forget(self.prefix(arc))
-        self._retired[arc] = self._retired.get(arc, 0) + 1
+        self.retired_actors.forget(self.prefix(partition))
+        self._retired[partition] = self._retired.get(partition, 0) + 1
         self._store.put(META, b"retired", msgspec.msgpack.encode(self._retired))
-        self._prefixes.pop(arc, None)
+        self._prefixes.pop(partition, None)
 
-    def synced(self, arc: int) -> bool:
+    def synced(self, partition: int) -> bool:
         """Return whether the partition has synced since it last could have missed data."""
-        return bool(self._synced[arc >> 3] & 1 << (arc & 7))
+        return bool(self._synced[partition >> 3] & 1 << (partition & 7))
 
-    def counts(self, arc: int) -> bool:
+    def counts(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self.trust.vouched and bool(self._synced[arc >> 3] & 1 << (arc & 7))
+        return self.trust.vouched and bool(self._synced[partition >> 3] & 1 << (partition & 7))
 
-    def doubt(self, arc: int) -> None:
+    def doubt(self, partition: int) -> None:
         """Mark a partition unsynced in memory. `set_synced` persists the flag."""
-        self._synced[arc >> 3] &= ~(1 << (arc & 7))
-        self._doubted[arc] = None
+        self._synced[partition >> 3] &= ~(1 << (partition & 7))
+        self._doubted[partition] = None
         self.stirred = self.turn.awake = True
 
     @property
-    def synced_arcs(self) -> bytes:
+    def synced_partitions(self) -> bytes:
         """The sync flags as a bitmap, with partition 0 in the lowest bit of the first byte."""
         return bytes(self._synced)
 
-    def set_synced(self, arc: int, synced: bool) -> None:
-        if synced and arc not in self._doubted:  # a sync from before `doubt` does not count
-            self._synced[arc >> 3] |= 1 << (arc & 7)
+    def set_synced(self, partition: int, synced: bool) -> None:
+        if synced and partition not in self._doubted:  # a sync from before `doubt` does not count
+            self._synced[partition >> 3] |= 1 << (partition & 7)
         else:
-            self._synced[arc >> 3] &= ~(1 << (arc & 7))
+            self._synced[partition >> 3] &= ~(1 << (partition & 7))
         self._store.put(META, b"synced", bytes(self._synced))
 
-    def resync(self, arc: int) -> None:
+    def resync(self, partition: int) -> None:
         """Mark a partition as unsynced and queue it for anti-entropy."""
-        if self.synced(arc):
-            self.set_synced(arc, False)
-        self._doubted[arc] = None
+        if self.synced(partition):
+            self.set_synced(partition, False)
+        self._doubted[partition] = None
 
-    def forget(self, arc: int) -> None:
+    def forget(self, partition: int) -> None:
         """Clear the sync state of a partition that this node has dropped."""
-        self._doubted.pop(arc, None)
-        self.set_synced(arc, False)
+        self._doubted.pop(partition, None)
+        self.set_synced(partition, False)
 
     def forget_all(self) -> None:
         """Clear the sync state of every partition."""

@@ -12,16 +12,16 @@ from itertools import islice
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
-from dynamo.core.base.storage_keys import skey_arc, skey_prefix
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 
 FORGET_LATE_MS = 250  # delay that lets an idle node expire many ids in one wakeup
-ARC_BITS = 16
-ARC_MASK = (1 << ARC_BITS) - 1
+PARTITION_BITS = 16
+PARTITION_MASK = (1 << PARTITION_BITS) - 1
 LOST = b"ids lost"  # META key, present if ids were lost recently, even before a restart
 GHOST = b"ghost/"  # META key prefix: put id -> key of the row that still holds one of its dots
-ALL_ARCS = -1
+ALL_PARTITIONS = -1
 # The interval between expiry batches, and their minimum size. A batch is just large enough to keep
 # up: the interval's fraction of the retention period, times all ids. Ids that arrive together
 # expire together, and dropping 40,000 in one step blocked clients for 167 ms. Each batch is a
@@ -35,8 +35,8 @@ class PutIds:
     """A store's superseded put ids, which are kept in `dead`."""
 
     __slots__ = (
-        "_by_arc",
-        "_by_arc_ms",
+        "_by_partition",
+        "_by_partition_ms",
         "_config",
         "_ghosts",
         "_hold_ids_ms",
@@ -70,8 +70,8 @@ class PutIds:
         # The same ids grouped by expiry time, oldest first. May include ids already dropped.
         self._terms: deque[tuple[int, list[bytes]]] = deque()
         # Partition -> its ids, oldest first, possibly including dropped ones. Built on demand.
-        self._by_arc: dict[int, list[bytes]] | None = None
-        self._by_arc_ms = 0  # when `_by_arc` was built
+        self._by_partition: dict[int, list[bytes]] | None = None
+        self._by_partition_ms = 0  # when `_by_partition` was built
         self._hold_ids_ms = 0  # no id expires before this time
         self.forget_due_ms = 0  # when `forget_ids` is next due
         # Partition or ALL_ARCS -> when its ids were last lost: with the disk, with a row, to
@@ -87,7 +87,7 @@ class PutIds:
         # The loss happened during startup or in an earlier run, so assume that it is recent. A
         # store that wrongly considers its ids complete could apply an increment twice (T4).
         if self._store.get(META, LOST) is not None:
-            self._lost = {ALL_ARCS: now_ms}
+            self._lost = {ALL_PARTITIONS: now_ms}
         for put_id, value in list(self._store.scan(IDS)):
             if len(value) > 2 and not self._has_row(value[2:]):
                 self._store.delete(IDS, put_id)
@@ -99,15 +99,15 @@ class PutIds:
         ghosts = self._store.scan(META, GHOST, GHOST + b"\xff" * 17)
         self._ghosts = {key[len(GHOST) :]: skey for key, skey in ghosts}
 
-    def _note(self, put_id: bytes, arc: int, due_ms: int) -> None:
-        self.dead[put_id] = due_ms << ARC_BITS | arc
+    def _note(self, put_id: bytes, partition: int, due_ms: int) -> None:
+        self.dead[put_id] = due_ms << PARTITION_BITS | partition
         terms = self._terms
         if terms and terms[-1][0] == due_ms:
             terms[-1][1].append(put_id)
         else:
             terms.append((due_ms, [put_id]))
-        if self._by_arc is not None:
-            self._by_arc.setdefault(arc, []).append(put_id)
+        if self._by_partition is not None:
+            self._by_partition.setdefault(partition, []).append(put_id)
 
     def _has_row(self, skey: bytes) -> bool:
         return any(self._store.get(space, skey) is not None for space in (OBJECTS, HINTS))
@@ -115,30 +115,30 @@ class PutIds:
     def begin_step(self, now_ms: int) -> None:
         self._now = now_ms
 
-    def lose_ids(self, arc: int = ALL_ARCS) -> None:
+    def lose_ids(self, partition: int = ALL_PARTITIONS) -> None:
         """Record that put ids were lost, so an unknown id may still have been applied."""
         if not self._lost:
             self._store.put(META, LOST, b"")
-        self._lost[arc] = self._now
+        self._lost[partition] = self._now
 
     def miss_ids(self) -> None:
         """Like `lose_ids`, but in memory only. Call `keep_missed` once writing is possible."""
-        self._lost[ALL_ARCS] = self._now
+        self._lost[ALL_PARTITIONS] = self._now
 
     def keep_missed(self) -> None:
         """Persist the fact that put ids were lost."""
         self._store.put(META, LOST, b"")
 
-    def knows_ids(self, arc: int, since_ms: int) -> bool:
+    def knows_ids(self, partition: int, since_ms: int) -> bool:
         """Return whether the partition's put id history is complete since `since_ms`."""
         lost = self._lost
-        return not lost or since_ms > max(lost.get(ALL_ARCS, -1), lost.get(arc, -1))
+        return not lost or since_ms > max(lost.get(ALL_PARTITIONS, -1), lost.get(partition, -1))
 
-    def remember(self, put_id: bytes, arc: int) -> None:
+    def remember(self, put_id: bytes, partition: int) -> None:
         """Keep the id of a superseded put, durably, for twice the longest deadline."""
-        self.remember_all((put_id,), arc, b"")
+        self.remember_all((put_id,), partition, b"")
 
-    def remember_all(self, put_ids: Iterable[bytes], arc: int, skey: bytes) -> None:
+    def remember_all(self, put_ids: Iterable[bytes], partition: int, skey: bytes) -> None:
         """Remember the put ids that one row superseded. `skey` identifies it if it is local.
 
         The ids are valid only while that row exists. If it is lost before it replicates, the value
@@ -147,26 +147,32 @@ class PutIds:
         dead = self.dead
         for put_id in put_ids:
             if put_id not in dead:
-                self._note(put_id, arc, self._now + self._memory_ms)
-                self._store.put(IDS, put_id, arc.to_bytes(2, "big") + skey)
+                self._note(put_id, partition, self._now + self._memory_ms)
+                self._store.put(IDS, put_id, partition.to_bytes(2, "big") + skey)
                 if len(dead) > self._config.ids_max:
                     self.forget_due_ms = 0
 
-    def ids_of(self, arcs: Collection[int]) -> dict[int, list[bytes]]:
+    def ids_of(self, partition_ids: Collection[int]) -> dict[int, list[bytes]]:
         """The superseded put ids that a new replica needs, per partition.
 
         A full pass takes 50 ms and a restarted node asks twice a second, so the grouping is cached
         and updated incrementally.
         """
-        dead, most = self.dead, TOLD_MAX // max(1, len(arcs))
-        by_arc = self._by_arc
-        if by_arc is None:
-            by_arc = self._by_arc = {}
-            self._by_arc_ms = self._now
+        dead, most = self.dead, TOLD_MAX // max(1, len(partition_ids))
+        by_partition = self._by_partition
+        if by_partition is None:
+            by_partition = self._by_partition = {}
+            self._by_partition_ms = self._now
             for put_id, due in dead.items():
-                by_arc.setdefault(due & ARC_MASK, []).append(put_id)
-        latest = {arc: islice(reversed(by_arc.get(arc, ())), most) for arc in arcs}
-        return {arc: [put_id for put_id in ids if put_id in dead] for arc, ids in latest.items()}
+                by_partition.setdefault(due & PARTITION_MASK, []).append(put_id)
+        latest = {
+            partition: islice(reversed(by_partition.get(partition, ())), most)
+            for partition in partition_ids
+        }
+        return {
+            partition: [put_id for put_id in ids if put_id in dead]
+            for partition, ids in latest.items()
+        }
 
     def revive(self, put_id: bytes) -> None:
         """Unmark a put that only appeared superseded because a dot was reused."""
@@ -178,19 +184,23 @@ class PutIds:
         """Forget the put ids that a lost row superseded."""
         for put_id in [put_id for put_id, value in self._store.scan(IDS) if value[2:] == skey]:
             self.revive(put_id)
-        self._doubt_loose([skey_arc(skey)])
+        self._doubt_loose([partition_of_storage_key(skey)])
 
-    def doubt_ids_between(self, start: bytes, end: bytes | None, arcs: Collection[int]) -> None:
-        """Forget the put ids superseded by lost rows in a key range within `arcs`."""
+    def doubt_ids_between(
+        self, start: bytes, end: bytes | None, partition_ids: Collection[int]
+    ) -> None:
+        """Forget the put ids superseded by lost rows in a key range within `partition_ids`."""
         for put_id, value in list(self._store.scan(IDS)):
             skey = value[2:]
             inside = start <= skey and (end is None or skey < end)
             if skey and inside and not self._has_row(skey):
                 self.revive(put_id)
-        self._doubt_loose(arcs)
+        self._doubt_loose(partition_ids)
 
-    def _doubt_loose(self, arcs: Collection[int]) -> None:
-        for put_id in [put_id for put_id, arc in self._loose.items() if arc in arcs]:
+    def _doubt_loose(self, partition_ids: Collection[int]) -> None:
+        for put_id in [
+            put_id for put_id, partition in self._loose.items() if partition in partition_ids
+        ]:
             del self._loose[put_id]
             self.revive(put_id)
 
@@ -202,12 +212,12 @@ class PutIds:
             return start <= put_id and (end is None or put_id < end) and put_id not in left
 
         for put_id in filter(is_lost, self.dead):
-            self._loose[put_id] = self.dead[put_id] & ARC_MASK
+            self._loose[put_id] = self.dead[put_id] & PARTITION_MASK
         for put_id, skey in self._ghosts.items():
             if is_lost(put_id) and self._has_row(skey):
                 self._loose.pop(put_id, None)
                 if put_id not in self.dead:
-                    self._note(put_id, skey_arc(skey), self._now + self._memory_ms)
+                    self._note(put_id, partition_of_storage_key(skey), self._now + self._memory_ms)
                 self._store.put(IDS, put_id, skey_prefix(skey) + skey)
 
     def hold_ids(self) -> None:
@@ -223,8 +233,8 @@ class PutIds:
         if self._lost and max(self._lost.values()) <= now - self._memory_ms:
             self._lost.clear()  # any retry from that time has timed out
             self._store.delete(META, LOST)
-        if self._by_arc is not None and now - self._by_arc_ms >= self._memory_ms:
-            self._by_arc = None
+        if self._by_partition is not None and now - self._by_partition_ms >= self._memory_ms:
+            self._by_partition = None
         terms, ghosts, loose, delete = self._terms, self._ghosts, self._loose, self._store.delete
         while terms:
             due_ms, ids = terms[0]
@@ -241,7 +251,7 @@ class PutIds:
                 terms.appendleft((due_ms, ids[share:]))
             for put_id in ids[:share]:
                 due = dead.get(put_id, 0)
-                if due >> ARC_BITS != due_ms:
+                if due >> PARTITION_BITS != due_ms:
                     continue  # revived, and possibly superseded again since
                 left -= 1
                 surplus -= 1
@@ -252,7 +262,7 @@ class PutIds:
                     loose.pop(put_id, None)
                 if put_id in ghosts and self._haunts(put_id):
                     self.stats["ids_kept_for_a_row"] += 1
-                    self._note(put_id, due & ARC_MASK, now + self._memory_ms)
+                    self._note(put_id, due & PARTITION_MASK, now + self._memory_ms)
                 else:
                     delete(IDS, put_id)
         if len(dead) > self._config.ids_max:

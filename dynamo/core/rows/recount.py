@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 from dynamo.core.base.pace import NEVER_MS, USUAL_BYTES_PER_S, Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
@@ -32,7 +32,7 @@ SLICE_ROWS = 350
 SLICE_MS = 10
 BUSY_SLICE_MS = 40
 SLOWEST = 4.0
-ARC_ROWS = 16  # the fixed cost of starting a partition, in rows
+PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
 
 LIFE = b"\xff\xff\xff"  # key of the boot number that saved the trees; sorts after all partitions
 LIFE_BYTES = 8
@@ -65,8 +65,8 @@ class Recount:
         whole = self._load()
         store.delete_range(TREES, b"", None)
         if not whole:
-            for arc in self._populated():
-                self._trees.begin(arc)
+            for partition in self._populated():
+                self._trees.begin(partition)
             self.run(0, lambda: False)
 
     def _load(self) -> bool:
@@ -86,8 +86,8 @@ class Recount:
         """Save the trees under the current boot number. No row may change afterwards."""
         if self._trees.unknown:
             return
-        for arc, packed in self._trees.pack().items():
-            name = arc.to_bytes(2, "big")
+        for partition, packed in self._trees.pack().items():
+            name = partition.to_bytes(2, "big")
             self._store.put(TREES, name, seal_record(name, packed))
         self._store.put(TREES, LIFE, self._replica.identity.boot.to_bytes(LIFE_BYTES, "big"))
 
@@ -96,8 +96,8 @@ class Recount:
         found: list[int] = []
         start = b""
         while row := next(iter(self._store.scan(OBJECTS, start, None, 1)), None):
-            found.append(skey_arc(row[0]))
-            start = ring.arc_range(found[-1])[1]
+            found.append(partition_of_storage_key(row[0]))
+            start = ring.partition_range(found[-1])[1]
         return found
 
     def run(self, now_ms: int, is_missed: Callable[[], bool]) -> None:
@@ -115,18 +115,21 @@ class Recount:
         self._pause_ms = BUSY_SLICE_MS if spare else SLICE_MS
         left = SLICE_ROWS
         while growing and left > 0:
-            arc = next(iter(growing))
-            left -= self._slice(arc, left, now_ms) + ARC_ROWS
+            partition = next(iter(growing))
+            left -= self._slice(partition, left, now_ms) + PARTITION_COST_ROWS
 
-    def _slice(self, arc: int, rows_max: int, now_ms: int) -> int:
-        growth, end = self._trees.growing[arc], ring.arc_range(arc)[1]
+    def _slice(self, partition: int, rows_max: int, now_ms: int) -> int:
+        growth, end = self._trees.growing[partition], ring.partition_range(partition)[1]
         rows = list(self._store.scan(OBJECTS, growth.at, end, rows_max))
-        if self._trees.growing.get(arc) is not growth:
+        if self._trees.growing.get(partition) is not growth:
             return len(rows)  # the scan found lost rows, which restarted the rebuild
-        if arc in self._expiry_index.blank:
+        if partition in self._expiry_index.blank:
             self._expiry_index.renew(rows, self._replica.dead, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
-        if self._trees.grow(arc, ((skey, counted(record)) for skey, record in rows), at) is False:
+        if (
+            self._trees.grow(partition, ((skey, counted(record)) for skey, record in rows), at)
+            is False
+        ):
             self.stats["trees_wrong"] += 1
         return len(rows)
 

@@ -19,14 +19,14 @@ from dynamo.core.base import groups
 from dynamo.core.base.compat import delegate
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import NOTED, ExpiryIndex
 from dynamo.core.rows.identity import Identity
 from dynamo.core.rows.kept import keep
-from dynamo.core.rows.put_ids import ARC_BITS, PutIds
+from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import Trees
 from dynamo.core.values import dvv
@@ -34,7 +34,7 @@ from dynamo.core.values.records import CHECK_BYTES, changed, counted, digest, in
 
 # Objects up to this size, notably tombstones, are accepted even when the disk is nearly full.
 SMALL_BYTES = 512
-HINT_ARC = 1 << ARC_BITS  # a pseudo-partition for the hint space
+HINT_PARTITION = 1 << PARTITION_BITS  # a pseudo-partition for the hint space
 
 # The result of `put`: the new clock, its bytes, the dot (actor, n), and the superseded put ids.
 Minted = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
@@ -111,9 +111,9 @@ class Replica:
         self._now = now_ms
         self.ids.begin_step(now_ms)
 
-    def tells(self, arc: int, skey: bytes, held: bytes) -> bool:
+    def tells(self, partition: int, skey: bytes, held: bytes) -> bool:
         """Whether `held` counts toward R. The absence of a quarantined row does not."""
-        return self.identity.counts(arc) and (held != b"" or skey not in self.missing)
+        return self.identity.counts(partition) and (held != b"" or skey not in self.missing)
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ class Replica:
     def _quarantine(self, skey: bytes, record: bytes) -> None:
         # Corrupt is not absent: treating it as empty would start a new history below what the peers
         # know (riak_kv#679). The partition stops counting toward R until it has synced again.
-        arc = skey_arc(skey)
+        partition = partition_of_storage_key(skey)
         self._store.put(QUARANTINE, skey, record)
         self._store.delete(OBJECTS, skey)
         self.expiry_index.drop(skey)
@@ -163,11 +163,11 @@ class Replica:
         self.missing[skey] = None
         self.ids.lose_ids()
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
-        self.trees.forget(arc, gone=1)
+        self.trees.forget(partition, gone=1)
         self.stats["records_corrupt"] += 1
-        self.identity.doubt(arc)
-        self.identity.set_synced(arc, False)
-        self.identity.retire(arc, "corrupt record")
+        self.identity.doubt(partition)
+        self.identity.set_synced(partition, False)
+        self.identity.retire(partition, "corrupt record")
 
     def has_room(self, obj: bytes) -> bool:
         """Whether there is space for an object. A nearly full disk accepts only small ones."""
@@ -193,7 +193,7 @@ class Replica:
 
     def erase(self, skey: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""
-        prefix = self.identity.prefix(skey_arc(skey))
+        prefix = self.identity.prefix(partition_of_storage_key(skey))
         self.identity.retired_actors.add(skey, dvv.decode(record[CHECK_BYTES:]), prefix)
         self._remove(skey, record)
         self._store.delete(QUARANTINE, skey)
@@ -205,35 +205,37 @@ class Replica:
         self.trees.change(skey, counted(record), -1)
         self.expiry_index.drop(skey)
 
-    def set_aside(self, arc: int) -> int:
+    def set_aside(self, partition: int) -> int:
         """Move a partition's rows aside for review, schedule a resync and return their number."""
         rows = 0
-        for skey, record in self._store.scan(OBJECTS, *ring.arc_range(arc)):
+        for skey, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
             keep(self._store, skey, record)
             self._remove(skey, record)
             rows += 1
-        self.trees.drop(arc)
-        self.ids.lose_ids(arc)
-        self.identity.begin_generation(arc)  # the recorded final counters are as old as the rows
-        self.identity.resync(arc)
+        self.trees.drop(partition)
+        self.ids.lose_ids(partition)
+        self.identity.begin_generation(
+            partition
+        )  # the recorded final counters are as old as the rows
+        self.identity.resync(partition)
         return rows
 
-    def drop(self, arc: int) -> None:
+    def drop(self, partition: int) -> None:
         """Delete a partition that other nodes now hold.
 
         Its actors are retired too. Otherwise their entries would look like data loss if the
         partition returned.
         """
-        self.identity.begin_generation(arc)
-        self.ids.lose_ids(arc)  # the ids that its rows hold
-        start, end = ring.arc_range(arc)
+        self.identity.begin_generation(partition)
+        self.ids.lose_ids(partition)  # the ids that its rows hold
+        start, end = ring.partition_range(partition)
         self._store.delete_range(OBJECTS, start, end)
         self._store.delete_range(QUARANTINE, start, end)
-        self.expiry_index.drop_arc(arc)
+        self.expiry_index.drop_partition(partition)
         for skey in [skey for skey in self.missing if start <= skey < end]:
             del self.missing[skey]
-        self.trees.drop(arc)
-        self.identity.forget(arc)
+        self.trees.drop(partition)
+        self.identity.forget(partition)
 
     def discard(self) -> None:
         """Delete all rows in all partitions."""
@@ -259,7 +261,7 @@ class Replica:
 
     def mint(
         self,
-        arc: int,
+        partition: int,
         clock: dvv.Clock,
         context: dvv.Context,
         value: dvv.Value,
@@ -276,8 +278,8 @@ class Replica:
         if update is not None:
             context = update.over(clock)
         if context:
-            self.notice_foresight(arc, clock, context)
-        prefix, retired = self.identity.prefix(arc), self.identity.retired_actors
+            self.notice_foresight(partition, clock, context)
+        prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
         taken = {a for a, n, values in clock if apart and values and context.get(a, 0) < n}
         for actor in (*dvv.context_of(clock), *context, purged_actor):
             is_free = actor.startswith(prefix) and actor not in taken
@@ -297,7 +299,7 @@ class Replica:
 
     def put(
         self,
-        arc: int,
+        partition: int,
         skey: bytes,
         old: bytes,
         clock: dvv.Clock,
@@ -308,31 +310,31 @@ class Replica:
     ) -> Minted:
         """Store a client's value. `old` is the current record and `clock` is its clock."""
         gone: list[bytes] = []
-        if update is None and clock and (actor := self._follow(arc, clock, context)):
+        if update is None and clock and (actor := self._follow(partition, clock, context)):
             n = context[actor] + 1
             new: dvv.Clock = []
             for known, count, values in clock:
                 new.append((actor, n, [value]) if known == actor else (known, count, []))
                 for lost in values:
                     gone.append(lost[dvv.PUT_ID])
-            self.ids.remember_all(gone, arc, skey)
+            self.ids.remember_all(gone, partition, skey)
         else:
             purged_actor = self.identity.retired_actors.of_key(skey)
-            new, actor, n = self.mint(arc, clock, context, value, update, apart, purged_actor)
+            new, actor, n = self.mint(partition, clock, context, value, update, apart, purged_actor)
             if clock:
                 new, gone = self.settle(skey, clock, new)
-        if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
+        if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
             self.expiry_index.note(skey, new, self.dead, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, gone
 
-    def _follow(self, arc: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
+    def _follow(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
 
         That is true of nearly every overwrite. `mint` gives the same result three times slower.
         """
         if len(context) != len(clock):
             return b""
-        own, prefix = b"", self.identity.prefix(arc)
+        own, prefix = b"", self.identity.prefix(partition)
         for actor, n, _ in clock:
             if context.get(actor) != n:
                 return b""
@@ -340,16 +342,16 @@ class Replica:
                 own = actor
         return b"" if own in self.identity.retired_actors.met else own
 
-    def merge(self, arc: int, skey: bytes, obj: bytes, dead: Iterable[bytes] = ()) -> bytes:
+    def merge(self, partition: int, skey: bytes, obj: bytes, dead: Iterable[bytes] = ()) -> bytes:
         """Merge an object from another node, and return the resulting row.
 
         Idempotent and commutative: late, repeated and reordered objects need no special case.
         `dead` lists put ids that the sender knows to be superseded. Raises `Malformed`.
         """
-        return self.accept(arc, skey, obj, dead, b"")[0]
+        return self.accept(partition, skey, obj, dead, b"")[0]
 
     def accept(
-        self, arc: int, skey: bytes, obj: bytes, dead: Iterable[bytes], actor: bytes
+        self, partition: int, skey: bytes, obj: bytes, dead: Iterable[bytes], actor: bytes
     ) -> tuple[bytes, int]:
         """Merge an object just written by `actor`. Return the row and the result of `seen`.
 
@@ -362,15 +364,19 @@ class Replica:
             return obj, 0
         theirs = dvv.decode(obj)
         mine = dvv.decode(held) if held else []
-        if (at := self._successor(arc, mine, theirs)) >= 0:
+        if (at := self._successor(partition, mine, theirs)) >= 0:
             if dead:
-                self.ids.remember_all(dead, arc, skey)
+                self.ids.remember_all(dead, partition, skey)
             if mine:
                 for lost in mine[at][dvv.VALUES]:
                     if lost[dvv.PUT_ID] not in self.dead:
-                        self.ids.remember_all((lost[dvv.PUT_ID],), arc, skey)
+                        self.ids.remember_all((lost[dvv.PUT_ID],), partition, skey)
             value = theirs[at][dvv.VALUES][0]
-            if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.arcs:
+            if (
+                value[dvv.FLAGS] & ~dvv.PLAIN
+                or value[dvv.EXPIRES_MS]
+                or self.expiry_index.partitions
+            ):
                 self.expiry_index.note(skey, theirs, self.dead, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
         if actor and mine:
@@ -378,16 +384,16 @@ class Replica:
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return held, seen
-        self.ids.remember_all(dead, arc, skey)
+        self.ids.remember_all(dead, partition, skey)
         merged = dvv.merge(mine, theirs)
-        if not self.notice_amnesia(arc, mine, theirs):
+        if not self.notice_amnesia(partition, mine, theirs):
             merged, _ = self.settle(skey, mine, merged)
         if merged == mine:
             return held, 0
         self.expiry_index.note(skey, merged, self.dead, self._now)
         return self._write(skey, old, dvv.encode(merged)), 0
 
-    def _successor(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
+    def _successor(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
         """The index of the entry whose single new value replaces the whole row, or -1.
 
         Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
@@ -407,46 +413,48 @@ class Replica:
         if (
             len(values) != 1
             or values[0][dvv.PUT_ID] in self.dead
-            or actor.startswith(self.identity.prefix(arc))
+            or actor.startswith(self.identity.prefix(partition))
             or (mine and (mine[at][dvv.ACTOR] != actor or mine[at][dvv.COUNTER] >= n))
         ):
             return -1
         return at
 
-    def notice_amnesia(self, arc: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
+    def notice_amnesia(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
         """Retire the partition's actors if `theirs` is ahead for one. Return whether it was.
 
         The merge may then drop a value with a reused dot. Its put must not be recorded as
         superseded, because it will get a new dot.
         """
-        prefix = self.identity.prefix(arc)
+        prefix = self.identity.prefix(partition)
         for actor, n, values in theirs:
             if actor.startswith(prefix) and n > (held := dvv.counter(mine, actor)):
-                if self.identity.retired_actors.meet(actor, n, _seems_purged(arc, held, values)):
+                if self.identity.retired_actors.meet(
+                    actor, n, _seems_purged(partition, held, values)
+                ):
                     continue
-                self.identity.retire(arc, "amnesia")
+                self.identity.retire(partition, "amnesia")
                 self.stats["amnesia"] += 1
                 return True
         return False
 
-    def notice_foresight(self, arc: int, clock: dvv.Clock, context: dvv.Context) -> None:
+    def notice_foresight(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> None:
         """Retire the partition's actors if a client's context is ahead of `clock` for one.
 
         For example, a fallback node writes (s1,1) to (s1,3), delivers the hint and deletes it. A
         context with (s1,1) later brings that actor back, and the next put would reuse (s1,2).
         """
-        prefix = self.identity.prefix(arc)
+        prefix = self.identity.prefix(partition)
         for actor, n in context.items():
             if actor.startswith(prefix) and n > (held := dvv.counter(clock, actor)):
-                if self.identity.retired_actors.meet(actor, n, _seems_purged(arc, held, [])):
+                if self.identity.retired_actors.meet(actor, n, _seems_purged(partition, held, [])):
                     continue
-                self.identity.retire(arc, "a context has a higher counter")
+                self.identity.retire(partition, "a context has a higher counter")
                 self.stats["foresight"] += 1
                 return
 
-    def unresumable(self, arc: int, clock: dvv.Clock, actors: Iterable[bytes]) -> list[bytes]:
+    def unresumable(self, partition: int, clock: dvv.Clock, actors: Iterable[bytes]) -> list[bytes]:
         """The local ones among `actors` that seem purged, but whose final counter is unknown."""
-        prefix, retired = self.identity.prefix(arc), self.identity.retired_actors
+        prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
         unknown = (UNKNOWN, None) if retired.overflowed else (UNKNOWN,)
         counters = dvv.context_of(clock)
         return [
@@ -457,11 +465,13 @@ class Replica:
             and retired.final(actor) in unknown
         ]
 
-    def purged(self, arc: int, clock: dvv.Clock, actors: Sequence[bytes]) -> dvv.Context:
+    def purged(self, partition: int, clock: dvv.Clock, actors: Sequence[bytes]) -> dvv.Context:
         """The counters up to which these actors' writes to the row `clock` have been purged."""
         retired = self.identity.retired_actors
         recorded = {actor: final for actor in actors if (final := retired.final(actor))}
-        unrecorded = self.unresumable(arc, clock, actors) if self.identity.counts(arc) else []
+        unrecorded = (
+            self.unresumable(partition, clock, actors) if self.identity.counts(partition) else []
+        )
         return recorded | dict.fromkeys(unrecorded, dvv.COUNTER_MAX)
 
     def settle(
@@ -485,7 +495,7 @@ class Replica:
         value could leave a read with neither.
         """
         gone = dvv.lost_ids(mine, merged) if mine else []
-        self.ids.remember_all(gone, skey_arc(skey), skey)
+        self.ids.remember_all(gone, partition_of_storage_key(skey), skey)
         return gone
 
     def _shed(self, skey: bytes, clock: dvv.Clock, ids: list[bytes]) -> dvv.Clock:
@@ -530,13 +540,17 @@ class Replica:
             )
             trees.change(skey, counted(record), 1)
         held = self.trees.pack()
-        summed = {arc: tree for arc, tree in trees.pack().items() if self.trees.known(arc)}
-        assert held == summed, "M1: a tree is the sum of the rows of its arc"
+        summed = {
+            partition: tree
+            for partition, tree in trees.pack().items()
+            if self.trees.known(partition)
+        }
+        assert held == summed, "M1: a tree is the sum of the rows of its partition"
 
 
-def _seems_purged(arc: int, held: int, values: list[dvv.Value]) -> bool:
+def _seems_purged(partition: int, held: int, values: list[dvv.Value]) -> bool:
     """Whether a local actor has no entry in the row, and no values in an incoming clock."""
-    return not held and not values and arc != HINT_ARC
+    return not held and not values and partition != HINT_PARTITION
 
 
 # Names that 0.3.0 had on Replica itself.

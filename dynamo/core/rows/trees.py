@@ -1,6 +1,6 @@
 """Merkle trees, which locate the differences between two replicas.
 
-    arc ── root ── 64 parents ── 4096 leaves     a leaf: rows that share 12 bits of their hash
+    partition ── root ── 64 parents ── 4096 leaves (rows that share 12 bits of their hash)
 
 A leaf is the XOR of its rows' 8-byte checksums, a parent of its leaves, and the root of its
 parents. Each non-empty partition has a tree, and equal roots mean equal rows. Parents are computed
@@ -177,115 +177,117 @@ class Trees:
 
     # --- queries
 
-    def known(self, arc: int) -> bool:
+    def known(self, partition: int) -> bool:
         """Return whether a partition's tree is complete and can be compared."""
-        return arc not in self.unknown
+        return partition not in self.unknown
 
-    def root(self, arc: int) -> int:
+    def root(self, partition: int) -> int:
         """The root hash of a known tree, or 0 for an empty partition."""
-        tree = self._trees.get(arc)
+        tree = self._trees.get(partition)
         return 0 if tree is None else tree.root
 
-    def tree(self, arc: int) -> Tree:
+    def tree(self, partition: int) -> Tree:
         """A partition's known tree. Do not modify it."""
-        return self._trees.get(arc, _EMPTY)
+        return self._trees.get(partition, _EMPTY)
 
     def roots(self) -> dict[int, int]:
         """The root hashes of all known, non-empty partitions, in order."""
-        return {arc: self._trees[arc].root for arc in sorted(self._trees)}
+        return {partition: self._trees[partition].root for partition in sorted(self._trees)}
 
     def large_leaves(self) -> list[tuple[int, bytes]]:
         """Return the grouped rows and storage key prefix of leaves that may hold a large group."""
         return [
-            (rows, (arc << 16 | leaf).to_bytes(4, "big"))
-            for arc, tree in self._trees.items()
+            (rows, (partition << 16 | leaf).to_bytes(4, "big"))
+            for partition, tree in self._trees.items()
             for leaf, rows in tree.large.items()
         ]
 
-    def rows_of(self, arc: int) -> int:
+    def rows_of(self, partition: int) -> int:
         """A partition's row count, or 0 if its tree is unknown."""
-        return self.tree(arc).rows
+        return self.tree(partition).rows
 
     @property
     def rows(self) -> int:
         """The total row count, which is an underestimate while trees are unknown."""
-        unknown = (growth.tree for arc, growth in self.growing.items() if arc in self.unknown)
+        unknown = (
+            growth.tree for partition, growth in self.growing.items() if partition in self.unknown
+        )
         return sum(tree.rows for tree in (*self._trees.values(), *unknown))
 
     # --- updates
 
     def change(self, skey: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
-        arc = skey[0] << 8 | skey[1]  # `skey_arc`, likewise inlined
-        if arc not in self.unknown:
-            tree = self._trees.get(arc)
+        partition = skey[0] << 8 | skey[1]  # `skey_arc`, likewise inlined
+        if partition not in self.unknown:
+            tree = self._trees.get(partition)
             if tree is None:
-                tree = self._trees[arc] = Tree()
+                tree = self._trees[partition] = Tree()
             tree.change(skey, delta, rows)
             if not tree.rows:
-                del self._trees[arc]
-        elif (should := self.unknown[arc]) is not None:
-            self.unknown[arc] = should + rows
+                del self._trees[partition]
+        elif (should := self.unknown[partition]) is not None:
+            self.unknown[partition] = should + rows
         if self.growing:
-            growth = self.growing.get(arc)
+            growth = self.growing.get(partition)
             if growth is not None and skey < growth.at:
                 growth.tree.change(skey, delta, rows)
 
-    def drop(self, arc: int) -> None:
+    def drop(self, partition: int) -> None:
         """Remove a partition's tree."""
         for known in (self._trees, self.growing, self.short, self.unknown):
-            known.pop(arc, None)
+            known.pop(partition, None)
 
     def clear(self) -> None:
         """Remove all trees."""
         for known in (self._trees, self.growing, self.short, self.unknown):
             known.clear()
 
-    def forget(self, arc: int, gone: int = 0) -> None:
+    def forget(self, partition: int, gone: int = 0) -> None:
         """Invalidate a tree until it is rebuilt. `gone` rows are known to be missing."""
-        should = self.unknown.get(arc, self.rows_of(arc))
-        self._trees.pop(arc, None)
-        self.unknown[arc] = None if should is None else should - gone
-        self.recount(arc)
+        should = self.unknown.get(partition, self.rows_of(partition))
+        self._trees.pop(partition, None)
+        self.unknown[partition] = None if should is None else should - gone
+        self.recount(partition)
 
-    def begin(self, arc: int) -> None:
+    def begin(self, partition: int) -> None:
         """Start building a tree whose expected row count is unknown."""
-        self._trees.pop(arc, None)
-        self.unknown[arc] = None
-        self.recount(arc)
+        self._trees.pop(partition, None)
+        self.unknown[partition] = None
+        self.recount(partition)
 
-    def recount(self, arc: int) -> None:
+    def recount(self, partition: int) -> None:
         """Rebuild a tree, using the existing one until the rebuild completes."""
-        self.growing[arc] = Growth(arc.to_bytes(2, "big"))
+        self.growing[partition] = Growth(partition.to_bytes(2, "big"))
 
-    def grow(self, arc: int, rows: Iterable[tuple[bytes, int]], at: bytes) -> bool | None:
+    def grow(self, partition: int, rows: Iterable[tuple[bytes, int]], at: bytes) -> bool | None:
         """Add the next (storage key, checksum) pairs, up to the cursor `at`.
 
         An empty `at` completes the rebuild and returns whether the old tree was correct. Returns
         None before that, or if there was no old tree.
         """
-        growth = self.growing[arc]
+        growth = self.growing[partition]
         for skey, delta in rows:
             growth.tree.change(skey, delta, 1)
         growth.at = at
         if at:
             return None
-        del self.growing[arc]
-        known = arc not in self.unknown
-        before = self._trees.pop(arc, _EMPTY)
-        should = self.unknown.pop(arc, None)
+        del self.growing[partition]
+        known = partition not in self.unknown
+        before = self._trees.pop(partition, _EMPTY)
+        should = self.unknown.pop(partition, None)
         if should is not None and should > growth.tree.rows:
-            self.short[arc] = should - growth.tree.rows
+            self.short[partition] = should - growth.tree.rows
         if growth.tree.rows:
-            self._trees[arc] = growth.tree
+            self._trees[partition] = growth.tree
         return before.pack() == growth.tree.pack() if known else None
 
     # --- saving and loading
 
     def pack(self) -> dict[int, bytes]:
         """Serialize all trees for the next startup."""
-        return {arc: tree.pack() for arc, tree in self._trees.items()}
+        return {partition: tree.pack() for partition, tree in self._trees.items()}
 
     def unpack(self, packed: dict[int, bytes]) -> None:
-        self._trees = {arc: Tree.unpack(tree) for arc, tree in packed.items()}
+        self._trees = {partition: Tree.unpack(tree) for partition, tree in packed.items()}
         self.loaded = True

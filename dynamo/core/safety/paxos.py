@@ -237,7 +237,9 @@ class Ballots:
         self._new_ms = self.now_ms = now_ms
         partitions = cluster.table.partitions
         # Partitions for which this store may have lost its promises (V7).
-        self._unsure = bytes(0 if replica.identity.synced(arc) else 1 for arc in range(partitions))
+        self._unsure = bytes(
+            0 if replica.identity.synced(partition) else 1 for partition in range(partitions)
+        )
         self._held: dict[int, Held] = {}
         for key, value in list(store.scan(RING, b"b/", b"b0")):
             self._held[int(key[2:])] = Held(*_decode(value))
@@ -247,57 +249,59 @@ class Ballots:
         self._new_ms = now_ms
         self._unsure = b"\1" * len(self._unsure)
 
-    def held(self, arc: int) -> Held:
-        return self._held.get(arc, NOTHING)
+    def held(self, partition: int) -> Held:
+        return self._held.get(partition, NOTHING)
 
-    def _hold(self, arc: int, held: Held) -> None:
-        if held != self.held(arc):
-            self._held[arc] = held
-            self._store.put(RING, b"b/%d" % arc, _encode(held))
+    def _hold(self, partition: int, held: Held) -> None:
+        if held != self.held(partition):
+            self._held[partition] = held
+            self._store.put(RING, b"b/%d" % partition, _encode(held))
 
     def given_up(self, name: str) -> bool:
         """Return whether an operator has written off a node's replicas."""
         return self._cluster.forced(name)
 
-    def confirmed_under(self, arc: int) -> int:
+    def confirmed_under(self, partition: int) -> int:
         """The promised ballot to send with a confirmation, or -1 if it must not count."""
-        return -1 if self.abstains(arc) else self.held(arc).promised
+        return -1 if self.abstains(partition) else self.held(partition).promised
 
-    def learn(self, arc: int, held: Held) -> None:
+    def learn(self, partition: int, held: Held) -> None:
         """Merge another replica's promise and vote."""
-        self._hold(arc, merged(self.held(arc), held))
+        self._hold(partition, merged(self.held(partition), held))
 
-    def abstains(self, arc: int) -> bool:
+    def abstains(self, partition: int) -> bool:
         """Return whether this node must currently abstain for the partition (V7)."""
         if self._me not in self._cluster.table.registers[
-            arc
-        ].cur or not self._replica.identity.counts(arc):
+            partition
+        ].cur or not self._replica.identity.counts(partition):
             return True
-        return bool(self._unsure[arc]) and self.now_ms < self._new_ms + ABSTAIN_MS
+        return bool(self._unsure[partition]) and self.now_ms < self._new_ms + ABSTAIN_MS
 
-    def promise(self, arc: int, ballot: int, ver: int, phase: int) -> tuple[int, int, int, int]:
+    def promise(
+        self, partition: int, ballot: int, ver: int, phase: int
+    ) -> tuple[int, int, int, int]:
         """Handle PROMISE. Return the status, highest ballot, and last vote's version and ballot.
 
         A vote to abort is reported as version 0.
         """
-        register = self._cluster.table.registers[arc]
+        register = self._cluster.table.registers[partition]
         self._check(register, ballot)
-        before = self.held(arc)
+        before = self.held(partition)
         code, held = on_promise(before, register, ballot, ver, phase)
-        if code in (YES, NO) and self.abstains(arc):
+        if code in (YES, NO) and self.abstains(partition):
             return UNSYNCED, 0, 0, 0
-        self._hold(arc, held)
+        self._hold(partition, held)
         voted = held.ballot if held.about == ver else 0
         return code, max(held.promised, register.ver), 0 if held.kill else held.about, voted
 
-    def vote(self, arc: int, ver: int, ballot: int, kill: int) -> tuple[int, int]:
+    def vote(self, partition: int, ver: int, ballot: int, kill: int) -> tuple[int, int]:
         """Handle VOTE. Return the status and the highest promised ballot."""
-        register = self._cluster.table.registers[arc]
+        register = self._cluster.table.registers[partition]
         self._check(register, ballot)
-        code, held = on_vote(self.held(arc), register, ver, ballot, kill)
-        if code in (YES, NO) and self.abstains(arc) and register.phase == COPYING:
+        code, held = on_vote(self.held(partition), register, ver, ballot, kill)
+        if code in (YES, NO) and self.abstains(partition) and register.phase == COPYING:
             return UNSYNCED, 0
-        self._hold(arc, held)
+        self._hold(partition, held)
         return code, max(held.promised, register.ver)
 
     @staticmethod
@@ -324,12 +328,12 @@ class Acceptor:
     def on_register(self, sender: str, message: m.Register, born_ms: int) -> None:
         """Adopt an ownership record and report the current one once it is on disk."""
         register = told(self._cluster, message)
-        arc = message.arc
-        self._cluster.adopt(arc, register)
+        partition = message.arc
+        self._cluster.adopt(partition, register)
         if message.req:
-            held = self._cluster.table.registers[arc].fields
-            promised = self.ballots.confirmed_under(arc)
-            self._outbox.append((sender, m.Registered(message.req, arc, *held, promised)))
+            held = self._cluster.table.registers[partition].fields
+            promised = self.ballots.confirmed_under(partition)
+            self._outbox.append((sender, m.Registered(message.req, partition, *held, promised)))
             self._cluster.turn.sync = True
 
     def on_promise(self, sender: str, message: m.Promise, born_ms: int) -> None:
@@ -346,30 +350,30 @@ class Acceptor:
 
     def promise(self, asked: m.Promise) -> m.Promised:
         self._cluster.turn.sync = True
-        arc = _arc(self._cluster, asked.arc)
-        answer = self.ballots.promise(arc, asked.ballot, asked.ver, asked.phase)
-        return m.Promised(asked.req, arc, *answer)
+        partition = _checked_partition(self._cluster, asked.arc)
+        answer = self.ballots.promise(partition, asked.ballot, asked.ver, asked.phase)
+        return m.Promised(asked.req, partition, *answer)
 
     def vote(self, asked: m.Vote) -> m.Voted:
         self._cluster.turn.sync = True
-        arc = _arc(self._cluster, asked.arc)
-        answer = self.ballots.vote(arc, asked.ver, asked.ballot, int(bool(asked.kill)))
-        return m.Voted(asked.req, arc, *answer)
+        partition = _checked_partition(self._cluster, asked.arc)
+        answer = self.ballots.vote(partition, asked.ver, asked.ballot, int(bool(asked.kill)))
+        return m.Voted(asked.req, partition, *answer)
 
 
-def _arc(cluster: ClusterState, arc: int) -> int:
-    if not 0 <= arc < cluster.table.partitions:
+def _checked_partition(cluster: ClusterState, partition: int) -> int:
+    if not 0 <= partition < cluster.table.partitions:
         raise Malformed("unknown partition")
-    return arc
+    return partition
 
 
 def told(cluster: ClusterState, message: m.WithRegister) -> Ownership:
     """The ownership record in a message."""
-    arc = _arc(cluster, message.arc)
+    partition = _checked_partition(cluster, message.arc)
     try:
         register = read_register(message.register)
     except (TypeError, ValueError):
         raise Malformed("invalid ownership record") from None
-    if register.round > cluster.table.registers[arc].round + JUMP_MAX:
+    if register.round > cluster.table.registers[partition].round + JUMP_MAX:
         raise Malformed("the ownership record's round is too far ahead")
     return register

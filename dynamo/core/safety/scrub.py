@@ -105,11 +105,11 @@ class Scrub:
         """Read up to `rows_max` rows, quarantine the corrupt ones and return the number read."""
         rows = size = 0
         rotten: list[bytes] = []
-        arc = skey_prefix(self._at)
+        partition = skey_prefix(self._at)
         for skey, record in self._store.scan(_SPACES[self._space], self._at, None, rows_max):
-            if skey_prefix(skey) != arc:
-                self._end_arc(arc)
-                arc = skey_prefix(skey)
+            if skey_prefix(skey) != partition:
+                self._end_partition(partition)
+                partition = skey_prefix(skey)
             rows += 1
             size += len(record)
             if not intact(skey, record):
@@ -122,7 +122,7 @@ class Scrub:
         self.rows += rows
         self.stats["rows_scrubbed"] += rows
         if rows < rows_max and size < SLICE_BYTES:
-            self._end_arc(arc)
+            self._end_partition(partition)
             self._end_space()
         return rows
 
@@ -133,9 +133,9 @@ class Scrub:
         else:
             self._hints.row(skey)
 
-    def _end_arc(self, arc: bytes) -> None:
-        if arc and _SPACES[self._space] == OBJECTS:
-            self._replica.trees.recount(int.from_bytes(arc, "big"))
+    def _end_partition(self, partition: bytes) -> None:
+        if partition and _SPACES[self._space] == OBJECTS:
+            self._replica.trees.recount(int.from_bytes(partition, "big"))
             self._store.put(META, _PLACE, bytes([self._space]) + self._at)
 
     def _end_space(self) -> None:

@@ -65,85 +65,87 @@ class SyncStatus:
         # (partition, peer) -> the peer's superseded put ids
         self._heard: dict[tuple[int, str], dict[bytes, None]] = {}
 
-    def counts(self, arc: int) -> bool:
+    def counts(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self._replica.identity.counts(arc) and arc not in self.open
+        return self._replica.identity.counts(partition) and partition not in self.open
 
-    def lacks(self, arc: int, name: str) -> bool:
+    def lacks(self, partition: int, name: str) -> bool:
         """Return whether an unsynced partition still needs to sync with this replica."""
-        return name not in self.open.get(arc, (name,)) and name in self._table.owners(arc)
+        return name not in self.open.get(partition, (name,)) and name in self._table.owners(
+            partition
+        )
 
-    def awaited(self, arcs: Iterable[int]) -> Counter[str]:
+    def awaited(self, partition_ids: Iterable[int]) -> Counter[str]:
         """The number of unsynced partitions waiting for each replica."""
         return Counter(
             name
-            for arc in arcs
-            if arc in self.open
-            for name in self._table.owners(arc)
-            if name != self._me and self.lacks(arc, name) and not self._ballots.given_up(name)
+            for partition in partition_ids
+            if partition in self.open
+            for name in self._table.owners(partition)
+            if name != self._me and self.lacks(partition, name) and not self._ballots.given_up(name)
         )
 
     def review(self) -> None:
         """Stop waiting for replicas that an operator has written off."""
-        for arc in list(self.open):
-            self._judge(arc)
+        for partition in list(self.open):
+            self._judge(partition)
 
-    def doubt(self, arc: int) -> None:
+    def doubt(self, partition: int) -> None:
         """Exclude a partition from read quorums until it has synced again."""
-        self.open[arc] = {}
-        self._taught[arc] = {}
-        for name in self._table.owners(arc) if self._heard else ():
-            self._heard.pop((arc, name), None)
-        self._judge(arc)
+        self.open[partition] = {}
+        self._taught[partition] = {}
+        for name in self._table.owners(partition) if self._heard else ():
+            self._heard.pop((partition, name), None)
+        self._judge(partition)
 
-    def compared(self, arc: int, peer: str, witness: bool) -> None:
+    def compared(self, partition: int, peer: str, witness: bool) -> None:
         """Record a completed sync with `peer`. `witness` says whether that peer was synced.
 
         A sync started before the partition became unsynced does not count, because it does not
         restore lost promises (V7).
         """
-        met = self.open.get(arc)
-        if met is not None and peer in self._taught[arc]:
-            self.remember(arc, peer)
+        met = self.open.get(partition)
+        if met is not None and peer in self._taught[partition]:
+            self.remember(partition, peer)
             met[peer] = witness
-            self._judge(arc)
+            self._judge(partition)
 
-    def _judge(self, arc: int) -> None:
-        met, owners = self.open[arc], self._table.owners(arc)
+    def _judge(self, partition: int) -> None:
+        met, owners = self.open[partition], self._table.owners(partition)
         # Do not wait for a forcibly removed replica. Otherwise this node could never vote again,
         # and the partition could not get a replacement replica.
         others = [x for x in owners if x != self._me and not self._ballots.given_up(x)]
         found = [met[name] for name in others if name in met]
         if sum(found) >= levels.to_copy(self._config, len(owners)) or len(found) == len(others):
-            del self.open[arc], self._taught[arc]
-            self._replica.identity.set_synced(arc, True)
+            del self.open[partition], self._taught[partition]
+            self._replica.identity.set_synced(partition, True)
             self.stats["arcs_synced"] += 1
 
-    def follow(self, arc: int, before: Ownership, register: Ownership) -> None:
+    def follow(self, partition: int, before: Ownership, register: Ownership) -> None:
         """Update a partition's sync status after an ownership change."""
-        synced = self._replica.identity.synced(arc)
+        synced = self._replica.identity.synced(partition)
         if self._me in register.readers:
-            if arc in self.open:
-                self._judge(arc)
+            if partition in self.open:
+                self._judge(partition)
             elif not synced:
-                self.doubt(arc)
+                self.doubt(partition)
             return
         # After a switch, the outgoing replica stays synced for the others until the move ends.
         gains = self._me in register.next and register.ver != before.ver
-        if synced and (gains or self._me not in self._table.writers(arc)):
-            self._replica.identity.set_synced(arc, False)
-        self.open.pop(arc, None)
-        self._taught.pop(arc, None)
+        if synced and (gains or self._me not in self._table.writers(partition)):
+            self._replica.identity.set_synced(partition, False)
+        self.open.pop(partition, None)
+        self._taught.pop(partition, None)
 
     # --- ids of superseded puts ---------------------------------------------------------------
 
-    def unheard(self, arc: int, name: str) -> bool:
+    def unheard(self, partition: int, name: str) -> bool:
         """Return whether this peer's superseded put ids are still needed.
 
         They are fetched once, since later ones arrive with writes. Scanning 50,000 ids per request
         would take a seventh of the peer's time.
         """
-        return (arc, name) not in self._heard and self.lacks(arc, name)
+        return (partition, name) not in self._heard and self.lacks(partition, name)
 
     def hear(self, sender: str, dead: list[Any], copied: dict[int, Any]) -> None:
         """Buffer a peer's superseded put ids for partitions that are unsynced or in `copied`."""
@@ -152,26 +154,26 @@ class SyncStatus:
         for row in dead:
             if type(row) is not list or list(map(type, row)) != [int, list]:
                 raise Malformed("ids are [arc, [put id, ...]]")
-            arc, put_ids = row
+            partition, put_ids = row
             if any(type(told) is not bytes or len(told) != PUT_ID_BYTES for told in put_ids):
                 raise Malformed("put ids must be 16 bytes long")
-            if arc in wanted:
-                self._heard[arc, sender] = dict.fromkeys(put_ids[:TOLD_MAX])
+            if partition in wanted:
+                self._heard[partition, sender] = dict.fromkeys(put_ids[:TOLD_MAX])
 
-    def heard(self, arc: int, sender: str) -> Collection[bytes]:
+    def heard(self, partition: int, sender: str) -> Collection[bytes]:
         """A peer's buffered put ids, which have not been applied yet."""
-        return self._heard.get((arc, sender), ())
+        return self._heard.get((partition, sender), ())
 
-    def remember(self, arc: int, sender: str) -> None:
+    def remember(self, partition: int, sender: str) -> None:
         """Apply a peer's buffered put ids, now that all its rows have arrived."""
-        for put_id in self._heard.pop((arc, sender), ()):
-            self._replica.ids.remember(put_id, arc)
+        for put_id in self._heard.pop((partition, sender), ()):
+            self._replica.ids.remember(put_id, partition)
 
     # --- promises -------------------------------------------------------------------------------
 
-    def ballot(self, arc: int) -> list[int]:
+    def ballot(self, partition: int) -> list[int]:
         """This node's epoch and Paxos state, for an unsynced replica."""
-        return [arc, *self._table.registers[arc].epoch, *self._ballots.held(arc)]
+        return [partition, *self._table.registers[partition].epoch, *self._ballots.held(partition)]
 
     def learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Merge a peer's promises for unsynced partitions.
@@ -183,12 +185,12 @@ class SyncStatus:
         for row in ballots:
             if type(row) is not list or list(map(type, row)) != [int] * 7:
                 raise Malformed("ballots are [arc, ver, phase, promised, about, ballot, kill]")
-            arc, ver, phase, *held = row
-            if arc not in self.open:
+            partition, ver, phase, *held = row
+            if partition not in self.open:
                 continue
-            if self._table.registers[arc].epoch == (ver, phase):
-                self._ballots.learn(arc, Held(*held))
-                self._taught[arc][sender] = None
+            if self._table.registers[partition].epoch == (ver, phase):
+                self._ballots.learn(partition, Held(*held))
+                self._taught[partition][sender] = None
             else:
-                other[arc] = None
+                other[partition] = None
         return other

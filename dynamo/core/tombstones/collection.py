@@ -57,7 +57,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -72,7 +72,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
 
 RESEND_MS = 2_000
-ARCS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
+SWEEP_PARTITIONS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
 TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged in the next round
 SWEEPS_KEPT = 8  # recent sweep responses remembered per leader
 
@@ -96,16 +96,19 @@ Proof = tuple[Ownership, int, int]  # a clean partition's ownership record, swee
 class _Sweep:
     """A query to all members, with the pending responses and the blocked partitions."""
 
-    __slots__ = ("arcs", "asked", "due_ms", "kept", "number", "people", "waiting")
+    __slots__ = ("asked", "due_ms", "kept", "number", "partition_ids", "people", "waiting")
 
     def __init__(
-        self, number: int, people: int, arcs: dict[int, Proof], waiting: list[str]
+        self, number: int, people: int, partition_ids: dict[int, Proof], waiting: list[str]
     ) -> None:
         self.number = number
         self.people = people
-        self.arcs = arcs
+        self.partition_ids = partition_ids
         # The partitions, epochs and marks in SWEEP's wire format.
-        self.asked = [[arc, *register.epoch, mark] for arc, (register, _, mark) in arcs.items()]
+        self.asked = [
+            [partition, *register.epoch, mark]
+            for partition, (register, _, mark) in partition_ids.items()
+        ]
         self.waiting = dict.fromkeys(waiting)
         self.kept: dict[int, tuple[str, int]] = {}  # partition -> (blocking node, reason)
         self.due_ms = 0  # when to resend
@@ -115,9 +118,9 @@ class _Page:
     """A page of one partition's rows, which are purged once all replicas confirm them."""
 
     __slots__ = (
-        "arc",
         "due_ms",
         "erase",
+        "partition",
         "proof",
         "req",
         "rows",
@@ -126,10 +129,10 @@ class _Page:
     )
 
     def __init__(
-        self, req: int, arc: int, proof: Proof, rows: dict[bytes, bytes], waiting: list[str]
+        self, req: int, partition: int, proof: Proof, rows: dict[bytes, bytes], waiting: list[str]
     ) -> None:
         self.req = req
-        self.arc = arc
+        self.partition = partition
         self.proof = proof
         self.rows = rows  # storage key -> checksum
         self.waiting = dict.fromkeys(waiting)
@@ -214,7 +217,7 @@ class TombstoneGC:
 
     def run(self, now_ms: int) -> None:
         """Send the due sweeps and the next page of rows to purge."""
-        if not self._expiry_index.arcs and self._sweep is None and self._page is None:
+        if not self._expiry_index.partitions and self._sweep is None and self._page is None:
             return
         if now_ms < self._due_ms:
             return
@@ -236,7 +239,7 @@ class TombstoneGC:
 
     def next_due_ms(self) -> int | None:
         """Return when `run` is next due if no message arrives, or None if it is idle."""
-        idle = not self._expiry_index.arcs and self._sweep is None and self._page is None
+        idle = not self._expiry_index.partitions and self._sweep is None and self._page is None
         return None if idle else self._due_ms
 
     # --- sweeps -------------------------------------------------------------------------------
@@ -255,8 +258,8 @@ class TombstoneGC:
         self._proven = {}
         self._next_ms = now_ms + self._config.quiet_ms
         self._seq += 1
-        arcs = self._led(self._seq)
-        if not arcs:
+        partition_ids = self._led(self._seq)
+        if not partition_ids:
             self._clean.clear()
             self.kept.clear()
             return
@@ -264,21 +267,21 @@ class TombstoneGC:
         if people != self._asked:  # membership changed, so the last sweep does not count
             self._clean.clear()
         self._asked = people
-        self._sweep = _Sweep(self._seq, people, arcs, self._members())
+        self._sweep = _Sweep(self._seq, people, partition_ids, self._members())
         self._cluster.turn.sync = True  # same reason as in `on_sweep`
         me = self._cluster.name
-        for arc, why, _ in self._look(me, self._seq, self._sweep.asked):
-            self._sweep.kept[arc] = me, why
+        for partition, why, _ in self._look(me, self._seq, self._sweep.asked):
+            self._sweep.kept[partition] = me, why
         self._ask(self._sweep, now_ms)
 
     def _led(self, number: int) -> dict[int, Proof]:
         """Return the partitions that this node leads and that have deleted or expired rows."""
         registers, wall_ms = self._cluster.table.registers, self._turn.wall_ms
         found = {}
-        for arc, known in self._expiry_index.arcs.items():
-            if known.ends_wall_ms <= wall_ms and self._leads(arc):
-                found[arc] = registers[arc], number, self._marks.asked(arc) + 1
-                if len(found) >= ARCS_MAX:
+        for partition, known in self._expiry_index.partitions.items():
+            if known.ends_wall_ms <= wall_ms and self._leads(partition):
+                found[partition] = registers[partition], number, self._marks.asked(partition) + 1
+                if len(found) >= SWEEP_PARTITIONS_MAX:
                     break
         return found
 
@@ -300,14 +303,14 @@ class TombstoneGC:
     def _conclude(self, sweep: _Sweep, now_ms: int) -> None:
         registers = self._cluster.table.registers
         clean = {
-            arc: proof
-            for arc, proof in sweep.arcs.items()
-            if arc not in sweep.kept and proof[0] is registers[arc]
+            partition: proof
+            for partition, proof in sweep.partition_ids.items()
+            if partition not in sweep.kept and proof[0] is registers[partition]
         }
         self._proven = {
-            arc: self._clean[arc]
-            for arc, proof in clean.items()
-            if arc in self._clean and self._clean[arc][0] is proof[0]
+            partition: self._clean[partition]
+            for partition, proof in clean.items()
+            if partition in self._clean and self._clean[partition][0] is proof[0]
         }
         self._clean = clean
         self.kept = sweep.kept
@@ -324,10 +327,10 @@ class TombstoneGC:
             if type(row) is not list or list(map(type, row)) != [int] * 3:
                 raise Malformed("SWEPT is a list of [arc, why, mark]")
         del sweep.waiting[sender]
-        for arc, why, mark in message.kept:
-            sweep.kept.setdefault(arc, (sender, why))
-            if why == MARKED and arc in sweep.arcs and mark < MARK_MAX:
-                self._marks.lift(arc, mark)
+        for partition, why, mark in message.kept:
+            sweep.kept.setdefault(partition, (sender, why))
+            if why == MARKED and partition in sweep.partition_ids and mark < MARK_MAX:
+                self._marks.lift(partition, mark)
         self._due_ms = 0
 
     def on_sweep(self, sender: str, message: m.Sweep, born_ms: int) -> None:
@@ -345,35 +348,35 @@ class TombstoneGC:
         self._cluster.turn.sync = True
         self._outbox.append((sender, m.Swept(message.req, kept)))
 
-    def _look(self, asker: str, number: int, arcs: list[list[int]]) -> list[list[int]]:
-        busy = {op.arc for op in self._operations.pending.values()}
+    def _look(self, asker: str, number: int, partition_ids: list[list[int]]) -> list[list[int]]:
+        busy = {op.partition for op in self._operations.pending.values()}
         answered = self._answered.setdefault(asker, {})
         again = number in answered
         kept = []
-        for arc, ver, phase, mark in arcs:
-            asked = self._marks.asked(arc)
-            why = self._why_kept(arc, ver, phase, arc in busy)
+        for partition, ver, phase, mark in partition_ids:
+            asked = self._marks.asked(partition)
+            why = self._why_kept(partition, ver, phase, partition in busy)
             if asked > mark or (asked == mark and not again):
                 why = MARKED
             elif asked < mark:
-                self._marks.answer(arc, mark)
+                self._marks.answer(partition, mark)
             if why:
-                kept.append([arc, why, asked])
+                kept.append([partition, why, asked])
         if not again:
             answered[number] = self._turn.now_ms
             while len(answered) > SWEEPS_KEPT:
                 del answered[next(iter(answered))]
         return kept
 
-    def _why_kept(self, arc: int, ver: int, phase: int, busy: bool) -> int:
-        register = self._cluster.table.registers[arc]
+    def _why_kept(self, partition: int, ver: int, phase: int, busy: bool) -> int:
+        register = self._cluster.table.registers[partition]
         if register.epoch != (ver, phase) or register.next:
             return MOVING
-        if self._hints.owes(arc):
+        if self._hints.owes(partition):
             return HINTED
         if self._cluster.name in register.cur:
-            return 0 if self._replica.identity.counts(arc) else UNSYNCED
-        if not self._replica.trees.known(arc) or self._replica.trees.tree(arc).rows:
+            return 0 if self._replica.identity.counts(partition) else UNSYNCED
+        if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:
             return LEFT_BEHIND
         return BUSY if busy else 0
 
@@ -383,13 +386,13 @@ class TombstoneGC:
         """Propose the next page of purgeable rows to the partition's replicas."""
         if not self._ready:
             return
-        arc, proof = next(iter(self._ready.items()))
+        partition, proof = next(iter(self._ready.items()))
         register, number, _ = proof
-        known = self._expiry_index.arcs.get(arc)
-        if known is None or not self._stands(arc, *register.epoch):
-            self._leave(arc)
+        known = self._expiry_index.partitions.get(partition)
+        if known is None or not self._stands(partition, *register.epoch):
+            self._leave(partition)
             return
-        low, end = ring.arc_range(arc)
+        low, end = ring.partition_range(partition)
         if not self._at:
             known.begin()
         lines = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
@@ -400,23 +403,23 @@ class TombstoneGC:
         if rows:
             self._seq += 1
             others = [name for name in register.cur if name != self._cluster.name]
-            self._page = _Page(self._seq, arc, proof, rows, others)
+            self._page = _Page(self._seq, partition, proof, rows, others)
             self._go_on(self._page, now_ms)
         if len(lines) < self._config.exchange_rows:
             known.end()
-            self._leave(arc)
+            self._leave(partition)
         else:
             self._at = lines[-1][0] + b"\0"
 
-    def _leave(self, arc: int) -> None:
-        del self._ready[arc]
+    def _leave(self, partition: int) -> None:
+        del self._ready[partition]
         self._at = b""
 
     def _go_on(self, page: _Page, now_ms: int) -> None:
         """Resend a page's request when due, or advance the page once all replicas respond."""
         register, sweep, mark = page.proof
         if not page.waiting and not page.erase and page.rows:
-            if not self._stands(page.arc, *register.epoch):
+            if not self._stands(page.partition, *register.epoch):
                 self._page = None
                 return
             page.erase = True
@@ -425,7 +428,9 @@ class TombstoneGC:
             page.waiting = dict.fromkeys(x for x in register.cur if x != self._cluster.name)
             # Purge only unchanged rows. A key deleted again in the meantime has a new tombstone,
             # which no replica has confirmed.
-            self._erase(page.arc, self._still(self._cluster.name, sweep, page.rows.items()), mark)
+            self._erase(
+                page.partition, self._still(self._cluster.name, sweep, page.rows.items()), mark
+            )
         if not page.waiting or page.tries >= TRIES:
             self._page = None
         elif now_ms >= page.due_ms:
@@ -434,7 +439,7 @@ class TombstoneGC:
             page.tries += 1
             rows = [[skey, check] for skey, check in page.rows.items()]
             mark *= page.erase
-            question = m.Bury(page.req, wait_ms, page.arc, *register.epoch, sweep, mark, rows)
+            question = m.Bury(page.req, wait_ms, page.partition, *register.epoch, sweep, mark, rows)
             self._outbox += [(name, question) for name in page.waiting]
 
     def on_buried(self, sender: str, message: m.Buried, born_ms: int) -> None:
@@ -456,28 +461,30 @@ class TombstoneGC:
 
     def on_bury(self, sender: str, message: m.Bury, born_ms: int) -> None:
         """Confirm which rows can be purged, or purge them."""
-        arc = message.arc
+        partition = message.arc
         for row in message.rows:
             if type(row) is not list or list(map(type, row)) != [bytes, bytes]:
                 raise Malformed("BURY names rows as [storage key, check]")
-            if skey_arc(row[0]) != arc:
+            if partition_of_storage_key(row[0]) != partition:
                 raise Malformed("BURY with a key from another partition")
         gone: dict[bytes, bytes] = {}
-        if 0 <= arc < self._config.partitions and self._stands(arc, message.ver, message.phase):
+        if 0 <= partition < self._config.partitions and self._stands(
+            partition, message.ver, message.phase
+        ):
             gone = self._still(sender, message.sweep, message.rows)
         if message.mark and gone:
-            self._erase(arc, gone, message.mark)
+            self._erase(partition, gone, message.mark)
         self._outbox.append((sender, m.Buried(message.req, message.mark, list(gone))))
 
-    def _stands(self, arc: int, ver: int, phase: int) -> bool:
+    def _stands(self, partition: int, ver: int, phase: int) -> bool:
         """Return whether this node is a synced replica at this epoch and all members are up."""
-        register = self._cluster.table.registers[arc]
+        register = self._cluster.table.registers[partition]
         return (
             register.epoch == (ver, phase)
             and not register.next
             and self._cluster.name in register.cur
-            and self._replica.identity.counts(arc)
-            and not self._hints.owes(arc)
+            and self._replica.identity.counts(partition)
+            and not self._hints.owes(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )
 
@@ -498,8 +505,8 @@ class TombstoneGC:
             return False
         return not self._visibility.shown(dvv.decode(record[CHECK_BYTES:]))
 
-    def _erase(self, arc: int, rows: dict[bytes, bytes], mark: int) -> None:
-        self._cluster.take(f"c/{arc}", [mark])  # Y5
+    def _erase(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
+        self._cluster.take(f"c/{partition}", [mark])  # Y5
         for skey in rows:
             record = self._replica.record(skey)
             self._deletions.note(skey, record[CHECK_BYTES:])
@@ -510,7 +517,11 @@ class TombstoneGC:
 
     def view(self) -> reports.Tombstones:
         """Report the deleted and expired keys that this node collects, and what blocks them."""
-        led = [known for arc, known in self._expiry_index.arcs.items() if self._leads(arc)]
+        led = [
+            known
+            for partition, known in self._expiry_index.partitions.items()
+            if self._leads(partition)
+        ]
         return {
             "keys": sum(known.rows for known in led),
             "since_wall_ms": min((known.since_wall_ms for known in led), default=0),
@@ -524,16 +535,16 @@ class TombstoneGC:
         line = self._expiry_index.line(skey)
         if line is None or line.ends_wall_ms > self._turn.wall_ms:
             return None
-        arc = skey_arc(skey)
-        kept = self.kept.get(arc)
+        partition = partition_of_storage_key(skey)
+        kept = self.kept.get(partition)
         silent = [why for why in self._kept_by().values() if why.endswith(SILENT)]
         why = WHY[kept[1]].format(kept[0]) if kept else next(iter(silent), "")
-        return {"since_wall_ms": line.since_wall_ms, "clears": self._leads(arc), "why": why}
+        return {"since_wall_ms": line.since_wall_ms, "clears": self._leads(partition), "why": why}
 
-    def _leads(self, arc: int) -> bool:
+    def _leads(self, partition: int) -> bool:
         """Return whether this node is the partition's first replica that is still a member."""
         gone = self._cluster.gone
-        owners = self._cluster.table.registers[arc].cur
+        owners = self._cluster.table.registers[partition].cur
         return next((name for name in owners if not gone(name)), "") == self._cluster.name
 
     def _kept_by(self) -> dict[str, str]:

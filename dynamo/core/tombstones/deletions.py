@@ -25,7 +25,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import ERASED
-from dynamo.core.base.storage_keys import skey_arc, skey_prefix
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
@@ -37,45 +37,46 @@ from dynamo.core.values.records import digest
 # "NAME/" -> empty, and "NAME/PARTITION" -> the collection mark at the removal (see `_Watch`)
 WATCH, WATCH_END = b"removed/", b"removed0"
 KEYS = b"erased/"  # partition -> key count; partition + key hash -> the key's version vector
-KEYS_MAX, ARC_KEYS_MIN = 4_000_000, 100  # total limit; minimum limit per partition
+KEYS_MAX, PARTITION_KEYS_MIN = 4_000_000, 100  # total limit; minimum limit per partition
 ACTORS_MAX = 64  # per key; if repeated deletes exceed it, the version vector is discarded
 REPORT_MS = 5_000  # interval at which a removed node reports its quarantined key count
 # A key's status since a removal. NOT_TOLD: it was deleted, but its version vector was not recorded.
 NOT_DELETED, DELETED, NOT_TOLD = range(3)
 
 
-def collected(cluster: ClusterState, arc: int) -> int:
+def collected(cluster: ClusterState, partition: int) -> int:
     """The mark of a partition's latest garbage collection, or 0 if there was none."""
-    mark = cluster.collected.get(str(arc))
+    mark = cluster.collected.get(str(partition))
     return 0 if mark is None else mark.number
 
 
 class _Watch:
     """The partitions whose deletes this replica records for one removed node.
 
-    `arcs` is a bit mask. `marks` has each partition's collection mark at the time of the removal.
+    `partition_mask` is a bit mask. `marks` has each partition's collection mark at the time of the
+    removal.
     """
 
-    __slots__ = ("arcs", "marks")
+    __slots__ = ("marks", "partition_mask")
 
     def __init__(self) -> None:
-        self.arcs = 0
+        self.partition_mask = 0
         self.marks: dict[int, int] = {}
 
-    def add(self, arc: int, mark: int) -> None:
-        self.arcs |= 1 << arc
-        self.marks[arc] = mark
+    def add(self, partition: int, mark: int) -> None:
+        self.partition_mask |= 1 << partition
+        self.marks[partition] = mark
 
 
 class Deletions:
     """Records deleted keys for removed nodes and responds to their queries."""
 
     __slots__ = (
-        "_arcs",
         "_cluster",
         "_kept",
         "_members",
         "_outbox",
+        "_partitions",
         "_replica",
         "_seen",
         "_store",
@@ -97,11 +98,11 @@ class Deletions:
         self._store = store
         self._watches: dict[str, _Watch] = {}
         for key, mark in store.scan(ERASED, WATCH, WATCH_END):
-            name, _, arc = key[len(WATCH) :].partition(b"/")
+            name, _, partition = key[len(WATCH) :].partition(b"/")
             watch = self._watches.setdefault(name.decode(), _Watch())
-            if arc:
-                watch.add(int.from_bytes(arc, "big"), int.from_bytes(mark, "big"))
-        self._arcs = 0  # bit mask: the union of all watches' partitions
+            if partition:
+                watch.add(int.from_bytes(partition, "big"), int.from_bytes(mark, "big"))
+        self._partitions = 0  # bit mask: the union of all watches' partitions
         self._seen: tuple[int, bytes] = (-1, b"")
         # The members at the last check. For a node that had already been removed by then, the
         # deletion history is incomplete.
@@ -114,16 +115,16 @@ class Deletions:
         return cluster.inside if cluster.confirmed else frozenset()
 
     def _count(self) -> None:
-        self._arcs = 0
+        self._partitions = 0
         for watch in self._watches.values():
-            self._arcs |= watch.arcs
+            self._partitions |= watch.partition_mask
 
     # --- removed nodes and watched partitions
 
     def follow(self) -> None:
         """Track newly removed nodes and partitions that this node has stopped owning."""
         cluster = self._cluster
-        seen = cluster.people + cluster.table.changes, self._replica.identity.synced_arcs
+        seen = cluster.people + cluster.table.changes, self._replica.identity.synced_partitions
         if seen == self._seen:
             return
         self._seen = seen
@@ -141,66 +142,66 @@ class Deletions:
                 start = _watch_key(name)
                 self._store.delete_range(ERASED, start, start + b"\xff" * 3)
             else:
-                self._lose(name, watch, watch.arcs & ~held)
+                self._lose(name, watch, watch.partition_mask & ~held)
         self._members = self._inside()
         self._let_go()
 
     def _held(self) -> int:
         """Return a bit mask of the partitions that this node owns and has synced."""
         me, synced = self._cluster.name, self._replica.identity.synced
-        bits = bytearray(len(self._replica.identity.synced_arcs))
-        for arc, register in enumerate(self._cluster.table.registers):
-            if me in register.cur and synced(arc):
-                bits[arc >> 3] |= 1 << (arc & 7)
+        bits = bytearray(len(self._replica.identity.synced_partitions))
+        for partition, register in enumerate(self._cluster.table.registers):
+            if me in register.cur and synced(partition):
+                bits[partition >> 3] |= 1 << (partition & 7)
         return int.from_bytes(bits, "little")
 
-    def _begin(self, name: str, arcs: int) -> None:
+    def _begin(self, name: str, partition_mask: int) -> None:
         """Start recording deletes in these partitions for a removed node."""
         watch = self._watches[name] = _Watch()
         self._store.put(ERASED, _watch_key(name), b"")
-        for arc in _numbers(arcs):
-            mark = collected(self._cluster, arc)
-            watch.add(arc, mark)
-            self._store.put(ERASED, _watch_key(name, arc), mark.to_bytes(8, "big"))
+        for partition in _numbers(partition_mask):
+            mark = collected(self._cluster, partition)
+            watch.add(partition, mark)
+            self._store.put(ERASED, _watch_key(name, partition), mark.to_bytes(8, "big"))
 
-    def _lose(self, name: str, watch: _Watch, arcs: int) -> None:
-        for arc in _numbers(arcs & watch.arcs):
-            watch.arcs ^= 1 << arc
-            del watch.marks[arc]
-            self._store.delete(ERASED, _watch_key(name, arc))
+    def _lose(self, name: str, watch: _Watch, partition_mask: int) -> None:
+        for partition in _numbers(partition_mask & watch.partition_mask):
+            watch.partition_mask ^= 1 << partition
+            del watch.marks[partition]
+            self._store.delete(ERASED, _watch_key(name, partition))
 
     def _let_go(self) -> None:
         """Discard the recorded keys of partitions that are no longer watched."""
-        before = self._arcs
+        before = self._partitions
         self._count()
-        for arc in _numbers(before & ~self._arcs):
-            start = KEYS + arc.to_bytes(2, "big")
+        for partition in _numbers(before & ~self._partitions):
+            start = KEYS + partition.to_bytes(2, "big")
             self._store.delete_range(ERASED, start, start + b"\xff" * 9)
 
     def lose(self) -> None:
         """Invalidate the deletion history after part of it was lost."""
         for name, watch in self._watches.items():
-            self._lose(name, watch, watch.arcs)
+            self._lose(name, watch, watch.partition_mask)
         self._let_go()
 
-    def forget(self, arc: int) -> None:
+    def forget(self, partition: int) -> None:
         """Invalidate a partition's history because this node missed a purge."""
-        if self._arcs >> arc & 1:
+        if self._partitions >> partition & 1:
             for name, watch in self._watches.items():
-                self._lose(name, watch, 1 << arc)
+                self._lose(name, watch, 1 << partition)
             self._let_go()
 
     # --- deleted keys
 
     def note(self, skey: bytes, obj: bytes) -> None:
         """Record a row that is being purged."""
-        arc = skey_arc(skey)
-        if not self._arcs >> arc & 1:
+        partition = partition_of_storage_key(skey)
+        if not self._partitions >> partition & 1:
             return
         count_key, key = KEYS + skey_prefix(skey), _key(skey)
         count = int.from_bytes(self._store.get(ERASED, count_key) or b"", "big") + 1
-        if count > max(ARC_KEYS_MIN, KEYS_MAX // self._cluster.table.partitions):
-            self.forget(arc)
+        if count > max(PARTITION_KEYS_MIN, KEYS_MAX // self._cluster.table.partitions):
+            self.forget(partition)
             return
         known = self._store.get(ERASED, key)
         if known is None:
@@ -212,12 +213,12 @@ class Deletions:
 
     def on_ask(self, sender: str, message: m.AskDeleted, born_ms: int) -> None:
         """Tell a removed node which of its keys were deleted since, and what is known of them."""
-        arc = message.arc
+        partition = message.arc
         cluster, table = self._cluster, self._cluster.table
-        if not 0 <= arc < table.partitions:
+        if not 0 <= partition < table.partitions:
             raise Malformed("ASK_DELETED names an unknown partition")
         if not all(
-            type(skey) is bytes and skey_prefix(skey) == arc.to_bytes(2, "big")
+            type(skey) is bytes and skey_prefix(skey) == partition.to_bytes(2, "big")
             for skey in message.keys
         ):
             raise Malformed("ASK_DELETED must list storage keys from one partition")
@@ -226,9 +227,9 @@ class Deletions:
         self._kept[sender] = message.kept, self._turn.now_ms
         if not message.keys:
             return
-        register = table.registers[arc]
+        register = table.registers[partition]
         if (message.ver, message.phase) != register.epoch:
-            refusal = m.Refused(message.req, arc, *register.fields)
+            refusal = m.Refused(message.req, partition, *register.fields)
             self._outbox.append((sender, refusal))
         elif cluster.name in register.cur:
             watch = self._watches.get(sender)
@@ -236,13 +237,18 @@ class Deletions:
             # before its removal.
             knows = (
                 watch is not None
-                and bool(watch.arcs >> arc & 1)
-                and message.mark >= watch.marks[arc]
-                and self._replica.identity.counts(arc)
+                and bool(watch.partition_mask >> partition & 1)
+                and message.mark >= watch.marks[partition]
+                and self._replica.identity.counts(partition)
             )
             rows = list(self._known(message.keys))
             self._outbox.append(
-                (sender, m.DeletedAre(message.req, arc, int(knows), collected(cluster, arc), rows))
+                (
+                    sender,
+                    m.DeletedAre(
+                        message.req, partition, int(knows), collected(cluster, partition), rows
+                    ),
+                )
             )
 
     def _known(self, keys: list[bytes]) -> Iterator[list[Any]]:
@@ -269,15 +275,17 @@ class Deletions:
         return found
 
 
-def _numbers(arcs: int) -> Iterator[int]:
+def _numbers(partition_mask: int) -> Iterator[int]:
     """Yield the partition numbers in a bit mask."""
-    for at, bits in enumerate(arcs.to_bytes((arcs.bit_length() + 7) // 8, "little")):
+    for at, bits in enumerate(
+        partition_mask.to_bytes((partition_mask.bit_length() + 7) // 8, "little")
+    ):
         if bits:
             yield from (at << 3 | bit for bit in range(8) if bits >> bit & 1)
 
 
-def _watch_key(name: str, arc: int = -1) -> bytes:
-    return WATCH + name.encode() + b"/" + (b"" if arc < 0 else arc.to_bytes(2, "big"))
+def _watch_key(name: str, partition: int = -1) -> bytes:
+    return WATCH + name.encode() + b"/" + (b"" if partition < 0 else partition.to_bytes(2, "big"))
 
 
 def _bare(clock: dvv.Clock) -> dvv.Clock:

@@ -102,22 +102,22 @@ class Marks:
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
         replica.trust.cautious = bool(self._asked or (self._base and replica.trust.renewed))
 
-    def asked(self, arc: int) -> int:
+    def asked(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""
-        return max(self._base, self._asked.get(arc, 0), self._above.get(arc, 0))
+        return max(self._base, self._asked.get(partition, 0), self._above.get(partition, 0))
 
-    def lift(self, arc: int, mark: int) -> None:
+    def lift(self, partition: int, mark: int) -> None:
         """Make later sweeps exceed a mark that another node has seen."""
-        self._above[arc] = max(mark, self._above.get(arc, 0))
+        self._above[partition] = max(mark, self._above.get(partition, 0))
 
-    def took_part(self, arc: int) -> int:
+    def took_part(self, partition: int) -> int:
         """The mark of the latest sweep that this disk took part in, or 0."""
-        return max((self._before or {}).get(arc, 0), self._asked.get(arc, 0))
+        return max((self._before or {}).get(partition, 0), self._asked.get(partition, 0))
 
-    def answer(self, arc: int, mark: int) -> None:
+    def answer(self, partition: int, mark: int) -> None:
         """Persist a sweep's mark before responding to it."""
-        self._asked[arc] = mark
-        self._store.put(META, KEY + arc.to_bytes(2, "big"), mark.to_bytes(8, "big"))
+        self._asked[partition] = mark
+        self._store.put(META, KEY + partition.to_bytes(2, "big"), mark.to_bytes(8, "big"))
 
     def _forget_all(self) -> None:
         """Forget all sweeps, because rows from before them may have reappeared on this disk.
@@ -127,8 +127,8 @@ class Marks:
         self._base, self._new, self._before = 1, False, {}
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         self._store.put(META, BEFORE, _encode([]))
-        for arc in range(self._cluster.table.partitions):
-            self.answer(arc, 0)
+        for partition in range(self._cluster.table.partitions):
+            self.answer(partition, 0)
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
 
     def run(self) -> None:
@@ -152,55 +152,55 @@ class Marks:
             self.missed.clear()
         if not cluster.newly_collected or not replica.trust.vouched:
             return
-        for arc in cluster.newly_collected:
-            mark = cluster.collected[str(arc)].number
-            if mark > (self.took_part(arc) if self._gone else self.asked(arc)):
-                self._meet(arc, mark)
+        for partition in cluster.newly_collected:
+            mark = cluster.collected[str(partition)].number
+            if mark > (self.took_part(partition) if self._gone else self.asked(partition)):
+                self._meet(partition, mark)
         cluster.newly_collected.clear()
         self._settled = True
 
     def _note_before(self) -> None:
         collected = self._cluster.collected.items()
-        self._before = {int(arc): mark.number for arc, mark in collected}
+        self._before = {int(partition): mark.number for partition, mark in collected}
         self._store.put(META, BEFORE, _encode(sorted(self._before.items())))
 
-    def _meet(self, arc: int, mark: int) -> None:
+    def _meet(self, partition: int, mark: int) -> None:
         """Handle a collection whose sweep this disk did not take part in."""
-        self._deletions.forget(arc)
+        self._deletions.forget(partition)
         if self._gone:
-            self.missed[arc] = mark
+            self.missed[partition] = mark
             return
-        if self._new and arc not in self._asked:
+        if self._new and partition not in self._asked:
             # All rows arrived after the disk was empty, so none is outdated. A replaced disk may
             # receive rows before it learns of a collection.
-            self.lift(arc, mark + AHEAD)
-        elif not self._settled and self._has_others(arc):
-            self._set_aside(arc)
+            self.lift(partition, mark + AHEAD)
+        elif not self._settled and self._has_others(partition):
+            self._set_aside(partition)
         elif self._settled and not self._replica.trust.alone:
             return  # a running member took part in the sweep; check again next time
-        self.answer(arc, mark)
+        self.answer(partition, mark)
         self._cluster.turn.sync = True
 
-    def _has_others(self, arc: int) -> bool:
+    def _has_others(self, partition: int) -> bool:
         """Return whether another replica could refill the partition after a quarantine."""
         cluster = self._cluster
-        writers = cluster.table.writers(arc)
+        writers = cluster.table.writers(partition)
         others = [name for name in writers if name != cluster.name and not cluster.gone(name)]
         return bool(others) and not self._replica.trust.alone
 
-    def hear(self, arc: int, mark: int) -> None:
+    def hear(self, partition: int, mark: int) -> None:
         """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
-        if self._gone and mark > max(self.took_part(arc), self.missed.get(arc, 0)):
-            self.missed[arc] = mark
+        if self._gone and mark > max(self.took_part(partition), self.missed.get(partition, 0)):
+            self.missed[partition] = mark
 
-    def sorted_out(self, arc: int) -> None:
+    def sorted_out(self, partition: int) -> None:
         """Mark a partition's remaining rows as safe to hand over."""
-        self.answer(arc, self.missed.pop(arc))
+        self.answer(partition, self.missed.pop(partition))
         self._cluster.turn.sync = True
 
-    def _set_aside(self, arc: int) -> None:
-        rows, hints = self._replica.set_aside(arc), self._hints.set_aside(arc)
+    def _set_aside(self, partition: int) -> None:
+        rows, hints = self._replica.set_aside(partition), self._hints.set_aside(partition)
         if rows or hints:
             self.stirred = True
             self._replica.stats["rows_set_aside"] += rows
-            self._replica.events.append(("set aside", arc, rows, hints))
+            self._replica.events.append(("set aside", partition, rows, hints))

@@ -21,13 +21,13 @@ from typing import Any
 
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import ASIDE, HINTS
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.kept import beyond, clock_of, keep, lives
-from dynamo.core.rows.replica import HINT_ARC, Replica
+from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.tombstones.marks import Marks
 from dynamo.core.values import dvv
@@ -115,9 +115,9 @@ class Aside:
 
     def _is_needed(self, skey: bytes, record: bytes) -> bool:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
-        arc = skey_arc(skey)
-        owner = self._cluster.name in self._cluster.table.registers[arc].cur
-        if owner and not self._replica.identity.counts(arc):
+        partition = partition_of_storage_key(skey)
+        owner = self._cluster.name in self._cluster.table.registers[partition].cur
+        if owner and not self._replica.identity.counts(partition):
             self._waits = True
             return True
         return lives(self._unknown(skey, record))
@@ -161,8 +161,12 @@ class Aside:
 
     def _alone(self, skey: bytes) -> list[dvv.Value]:
         """Return the values written through this process, unless another replica has them."""
-        row, arc, replica = self._hints.row(skey), skey_arc(skey), self._replica
-        writers = self._cluster.table.writers(arc)
+        row, partition, replica = (
+            self._hints.row(skey),
+            partition_of_storage_key(skey),
+            self._replica,
+        )
+        writers = self._cluster.table.writers(partition)
         others = [name for name in writers if name != self._duplicates.name]
         if row is None or any(name not in row.homes for name in others):
             return []
@@ -171,7 +175,10 @@ class Aside:
             value
             for actor, _, values in (dvv.decode(obj) if obj else ())
             if values
-            and (replica.identity.is_own(arc, actor) or replica.identity.is_own(HINT_ARC, actor))
+            and (
+                replica.identity.is_own(partition, actor)
+                or replica.identity.is_own(HINT_PARTITION, actor)
+            )
             for value in values
         ]
 
@@ -200,7 +207,7 @@ class Aside:
         for skey, record in list(self._store.scan(ASIDE, limit=LET_GO)):
             clock = clock_of(skey, record) if offer else []
             if clock:
-                self._replica.merge(skey_arc(skey), skey, dvv.encode(clock))
+                self._replica.merge(partition_of_storage_key(skey), skey, dvv.encode(clock))
             self._store.delete(ASIDE, skey)
             done, size = done + 1, size + len(record)
             if size >= PAGE_BYTES:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
@@ -63,13 +63,23 @@ UNKNOWN = _Told(NOT_DELETED, [], [])
 class _Page:
     """A page of one partition's keys, and the replicas' reports on them."""
 
-    __slots__ = ("arc", "due_ms", "found", "keys", "knows", "mark", "register", "req", "waiting")
+    __slots__ = (
+        "due_ms",
+        "found",
+        "keys",
+        "knows",
+        "mark",
+        "partition",
+        "register",
+        "req",
+        "waiting",
+    )
 
     def __init__(
-        self, req: int, arc: int, mark: int, register: Ownership, keys: dict[bytes, None]
+        self, req: int, partition: int, mark: int, register: Ownership, keys: dict[bytes, None]
     ) -> None:
         self.req = req
-        self.arc = arc
+        self.partition = partition
         self.mark = mark
         self.register = register
         self.keys = keys
@@ -173,25 +183,25 @@ class Returning:
         self._reported = self._aside.kept
         return now_ms + REPORT_MS
 
-    def _question(self, req: int, arc: int, keys: list[bytes]) -> Message:
+    def _question(self, req: int, partition: int, keys: list[bytes]) -> Message:
         wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
-        ver, phase = self._cluster.table.registers[arc].epoch
-        mark, kept = self._marks.took_part(arc), self._aside.kept
-        return m.AskDeleted(req, wait_ms, arc, ver, phase, mark, kept, keys)
+        ver, phase = self._cluster.table.registers[partition].epoch
+        mark, kept = self._marks.took_part(partition), self._aside.kept
+        return m.AskDeleted(req, wait_ms, partition, ver, phase, mark, kept, keys)
 
     # --- one page ---------------------------------------------------------------------------------
 
     def _stands(self, page: _Page) -> bool:
         """Return whether the page's ownership record and collection mark are still current."""
-        register = self._cluster.table.registers[page.arc]
-        return register is page.register and self._marks.missed.get(page.arc) == page.mark
+        register = self._cluster.table.registers[page.partition]
+        return register is page.register and self._marks.missed.get(page.partition) == page.mark
 
-    def _may_ask(self, arc: int) -> bool:
-        register = self._cluster.table.registers[arc]
+    def _may_ask(self, partition: int) -> bool:
+        register = self._cluster.table.registers[partition]
         return (
             bool(register.cur)
             and not register.next
-            and not self._hints.owes(arc)  # hints are converted to rows first
+            and not self._hints.owes(partition)  # hints are converted to rows first
             and all(self._detector.state(name) == UP for name in register.cur)
         )
 
@@ -199,27 +209,27 @@ class Returning:
         """Return the next page of keys with live values, completing partitions that have none."""
         missed, left, most = self._marks.missed, ROWS_A_STEP, self._config.exchange_rows
         begun, mark, upto = self._at
-        arcs = [begun] if missed.get(begun) == mark else []
-        for arc in dict.fromkeys([*arcs, *missed]):
-            if not self._may_ask(arc):
+        partition_ids = [begun] if missed.get(begun) == mark else []
+        for partition in dict.fromkeys([*partition_ids, *missed]):
+            if not self._may_ask(partition):
                 continue
-            low, end = ring.arc_range(arc)
-            at = upto if arc in arcs else low
+            low, end = ring.partition_range(partition)
+            at = upto if partition in partition_ids else low
             while left > 0:
                 rows = self._replica.rows(at, end, min(PAGE_ROWS, most), PAGE_BYTES)
                 left -= 1 + len(rows)
                 if not rows:
-                    self._marks.sorted_out(arc)
+                    self._marks.sorted_out(partition)
                     break
                 at = rows[-1][0] + b"\0"
-                self._at = (arc, missed[arc], at)
+                self._at = (partition, missed[partition], at)
                 keys = {
                     skey: None for skey, record in rows if lives(dvv.decode(record[CHECK_BYTES:]))
                 }
                 if keys:
                     self._seq += 1
-                    register = self._cluster.table.registers[arc]
-                    return _Page(self._seq, arc, missed[arc], register, keys)
+                    register = self._cluster.table.registers[partition]
+                    return _Page(self._seq, partition, missed[partition], register, keys)
             if left <= 0:
                 break
         return None
@@ -227,7 +237,7 @@ class Returning:
     def _ask(self, page: _Page, now_ms: int) -> None:
         if now_ms >= page.due_ms:
             page.due_ms = now_ms + min(RESEND_MS, self._config.background_timeout_ms)
-            question = self._question(page.req, page.arc, list(page.keys))
+            question = self._question(page.req, page.partition, list(page.keys))
             self._outbox += [(name, question) for name in page.waiting]
 
     def on_deleted(self, sender: str, message: m.DeletedAre, born_ms: int) -> None:
@@ -284,7 +294,7 @@ class Returning:
         """Keep a quarantined row's tombstones in service, so that its deletes still replicate."""
         rest = beneath(clock)
         if dvv.values_of(rest) and not lives(rest):
-            self._replica.merge(skey_arc(skey), skey, dvv.encode(rest))
+            self._replica.merge(partition_of_storage_key(skey), skey, dvv.encode(rest))
 
 
 def _has(mine: dvv.Clock, known: dvv.Clock) -> bool:

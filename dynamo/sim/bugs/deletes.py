@@ -105,8 +105,8 @@ def collected_while_an_owner_is_away(plant: Patcher) -> None:
     plant.set(TombstoneGC, "_go_on", _go_on)
     plant.set(TombstoneGC, "_stands", _stands)
     # Either of these would prevent the failure.
-    plant.set(Hints, "owes", lambda self, arc: False)
-    plant.set(Marks, "_set_aside", lambda self, arc: None)
+    plant.set(Hints, "owes", lambda self, partition: False)
+    plant.set(Marks, "_set_aside", lambda self, partition: None)
 
 
 class _Sunny:
@@ -129,13 +129,13 @@ def collected_while_a_hint_lives(plant: Patcher) -> None:
             send(self, home, owed, now_ms, window)
 
     plant.set(HintDelivery, "_send", now_and_then)
-    plant.set(Hints, "owes", lambda self, arc: False)
+    plant.set(Hints, "owes", lambda self, partition: False)
 
 
 @mistake("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
 def old_disk_believed(plant: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
-    plant.set(Marks, "_set_aside", lambda self, arc: None)
+    plant.set(Marks, "_set_aside", lambda self, partition: None)
 
 
 @mistake("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)

@@ -16,7 +16,7 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
 from dynamo.core.rows.identity import Identity
-from dynamo.core.rows.replica import HINT_ARC, Replica
+from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.rollback import Rollback
 from dynamo.core.values import dvv
 from dynamo.core.values.records import counted
@@ -44,7 +44,7 @@ def actor_survives_its_disk(plant: Patcher) -> None:
         self.replica.identity._prefixes.clear()
 
     plant.set(Node, "__init__", init)
-    plant.set(Replica, "mint", _with_same_bytes(real_mint, lambda arc: True))
+    plant.set(Replica, "mint", _with_same_bytes(real_mint, lambda partition: True))
     _never_notice_amnesia(plant)
 
 
@@ -57,7 +57,11 @@ def actor_survives_its_disk(plant: Patcher) -> None:
 )
 def stand_in_counts_on(plant: Patcher) -> None:
     """A fallback node reuses an actor after delivering and deleting its hint."""
-    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc == HINT_ARC))
+    plant.set(
+        Replica,
+        "mint",
+        _with_same_bytes(Replica.mint, lambda partition: partition == HINT_PARTITION),
+    )
 
 
 @mistake(
@@ -70,7 +74,11 @@ def stand_in_counts_on(plant: Patcher) -> None:
 )
 def actor_survives_its_row(plant: Patcher) -> None:
     """A key whose row was lost restarts its counter under the same actor."""
-    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: arc != HINT_ARC))
+    plant.set(
+        Replica,
+        "mint",
+        _with_same_bytes(Replica.mint, lambda partition: partition != HINT_PARTITION),
+    )
     _never_notice_amnesia(plant)
 
 
@@ -142,20 +150,20 @@ def rollback_unnoticed(plant: Patcher) -> None:
 @mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
 def actors_named_alike(plant: Patcher) -> None:
     """Actors are derived from the key alone, so two nodes issue the same dot."""
-    plant.set(Identity, "prefix", lambda self, arc: b"always")
-    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda arc: True))
-    plant.set(Identity, "retire", lambda self, arc, why: None)
+    plant.set(Identity, "prefix", lambda self, partition: b"always")
+    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda partition: True))
+    plant.set(Identity, "retire", lambda self, partition, why: None)
     _never_notice_amnesia(plant)
 
 
 def _with_same_bytes(real: Any, where: Any) -> Any:
-    def mint(self: Replica, arc: int, *rest: Any) -> Any:
-        if not where(arc):
-            return real(self, arc, *rest)
+    def mint(self: Replica, partition: int, *rest: Any) -> Any:
+        if not where(partition):
+            return real(self, partition, *rest)
         fresh: random.Random = self._rng
         self._rng = SameBytes()
         try:
-            return real(self, arc, *rest)
+            return real(self, partition, *rest)
         finally:
             self._rng = fresh
 
@@ -163,7 +171,7 @@ def _with_same_bytes(real: Any, where: Any) -> Any:
 
 
 def _never_notice_amnesia(plant: Patcher) -> None:
-    plant.set(Replica, "notice_amnesia", lambda self, arc, mine, theirs: False)
+    plant.set(Replica, "notice_amnesia", lambda self, partition, mine, theirs: False)
     plant.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
 
 
@@ -201,7 +209,9 @@ def context_newer_than_its_values(plant: Patcher) -> None:
 def nothing_superseded(plant: Patcher) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
     plant.set(dvv, "discard", lambda clock, context: clock)
-    plant.set(Replica, "_follow", lambda self, arc, clock, context: b"")  # it bypasses `discard`
+    plant.set(
+        Replica, "_follow", lambda self, partition, clock, context: b""
+    )  # it bypasses `discard`
 
 
 @mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)

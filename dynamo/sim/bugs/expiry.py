@@ -63,7 +63,7 @@ def purged_actor_replaced(plant: Patcher) -> None:
     """A key that is written with a context from before its purge gets an additional actor."""
     real = RetiredActors.final
     plant.set(RetiredActors, "final", lambda self, actor: real(self, actor) and UNKNOWN)
-    plant.set(Replica, "unresumable", lambda self, arc, clock, actors: [])
+    plant.set(Replica, "unresumable", lambda self, partition, clock, actors: [])
 
 
 @mistake("I21: a via client reaches only one node", "I21", near=CYCLING)
@@ -82,5 +82,7 @@ def purge_check_needs_every_node(plant: Patcher) -> None:
 def missing_version_reported_as_purged(plant: Patcher) -> None:
     """A node reports every version that it lacks as purged."""
     plant.set(
-        Replica, "purged", lambda self, arc, clock, actors: dict.fromkeys(actors, dvv.COUNTER_MAX)
+        Replica,
+        "purged",
+        lambda self, partition, clock, actors: dict.fromkeys(actors, dvv.COUNTER_MAX),
     )

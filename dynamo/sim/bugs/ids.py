@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.coordinator.forwarding import Forward
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PutIds
@@ -33,7 +33,7 @@ def forwarded_again_as_new(plant: Patcher) -> None:
 @mistake("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
 def put_ids_not_remembered(plant: Patcher) -> None:
     """The id of a superseded put is forgotten with its value."""
-    plant.set(PutIds, "remember_all", lambda self, put_ids, arc, skey: None)
+    plant.set(PutIds, "remember_all", lambda self, put_ids, partition, skey: None)
 
 
 @mistake(
@@ -58,7 +58,7 @@ def ids_compared_and_not_dots(plant: Patcher) -> None:
         kept = dvv.ids_of(merged)
         gone = [put_id for put_id in dvv.ids_of(mine) if put_id not in kept]
         for put_id in gone:
-            self.ids.remember(put_id, skey_arc(skey))
+            self.ids.remember(put_id, partition_of_storage_key(skey))
         if self.dead and len(kept) > 1:
             merged = self._shed(skey, merged, kept)
         return merged, gone

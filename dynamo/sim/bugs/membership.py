@@ -38,11 +38,11 @@ def register_adopted_and_not_written_down(plant: Patcher) -> None:
     """A register received by gossip is not persisted."""
     real = ClusterState.adopt
 
-    def adopt(self: ClusterState, arc: int, register: Ownership) -> bool:
+    def adopt(self: ClusterState, partition: int, register: Ownership) -> bool:
         put = ClusterState._set
         try:
             ClusterState._set = lambda s, key, item: put(s, key, item, stored=True)  # type: ignore
-            return real(self, arc, register)
+            return real(self, partition, register)
         finally:
             ClusterState._set = put  # type: ignore
 
@@ -124,7 +124,7 @@ def any_key_speaks_for_any_node(plant: Patcher) -> None:
 @mistake("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
 def hints_of_a_moved_home_dropped(plant: Patcher) -> None:
     """A hint is deleted if its target has stopped owning the key."""
-    plant.set(HintDelivery, "_targets", lambda self, arc: [])
+    plant.set(HintDelivery, "_targets", lambda self, partition: [])
 
 
 @mistake("H5, riak_core#154", "I9", near=GIVEN_UP)
@@ -132,8 +132,8 @@ def hints_of_a_removed_home_kept_for_it(plant: Patcher) -> None:
     """A hint stays addressed to a node that has permanently left the ring."""
     real = HintDelivery._pass_on
 
-    def pass_on(self: HintDelivery, arc: int, skey: bytes, row: HintRow) -> None:
+    def pass_on(self: HintDelivery, partition: int, skey: bytes, row: HintRow) -> None:
         if not any(map(self._cluster.gone, row.homes)):
-            real(self, arc, skey, row)
+            real(self, partition, skey, row)
 
     plant.set(HintDelivery, "_pass_on", pass_on)

@@ -136,8 +136,8 @@ def phase_2_left_to_its_driver(plant: Patcher) -> None:
     """Only the node that began a move can finish phase 2."""
     real = Moves._finishes
 
-    def finishes(self: Moves, arc: int, register: Ownership) -> bool:
-        return real(self, arc, register) and paxos.gaining(register) in ("", self._me)
+    def finishes(self: Moves, partition: int, register: Ownership) -> bool:
+        return real(self, partition, register) and paxos.gaining(register) in ("", self._me)
 
     plant.set(Moves, "_finishes", finishes)
 
@@ -147,15 +147,15 @@ def target_derived_again(plant: Patcher) -> None:
     """Each node recomputes target owners from its own view of the ring."""
     real = Moves._task
 
-    def task(self: Moves, arc: int) -> Task | None:
+    def task(self: Moves, partition: int) -> Task | None:
         cluster, stored = self._cluster, self._cluster.goals
         if not any(goal.ver for goal in stored):
-            return real(self, arc)
+            return real(self, partition)
         now = [register.cur for register in self._table.registers]
         found = planner.plan(now, cluster.planned(), self._config.n)
         cluster.goals = [Goal(1, 0, tuple(owners)) for owners in found]
         try:
-            return real(self, arc)
+            return real(self, partition)
         finally:
             cluster.goals = stored
 
@@ -192,10 +192,10 @@ def gaining_owner_counts_before_its_copy_is_whole(plant: Patcher) -> None:
     """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
-    def judge(self: SyncStatus, arc: int, before: Ownership, register: Ownership) -> None:
-        real(self, arc, before, register)
+    def judge(self: SyncStatus, partition: int, before: Ownership, register: Ownership) -> None:
+        real(self, partition, before, register)
         if paxos.gaining(register) == self._me:
-            self._replica.identity.set_synced(arc, True)
+            self._replica.identity.set_synced(partition, True)
 
     plant.set(SyncStatus, "follow", judge)
 
@@ -210,7 +210,7 @@ def dropped_before_proof(plant: Patcher) -> None:
     def step(
         self: RowHandover, orphan: Any, name: str, walk: Any, now_ms: int, may_send: bool
     ) -> None:
-        walk.rows = len(list(self._store.scan(OBJECTS, *ring.arc_range(orphan.arc))))
+        walk.rows = len(list(self._store.scan(OBJECTS, *ring.partition_range(orphan.partition))))
         walk.done_ms = now_ms
 
     plant.set(RowHandover, "_step", step)
@@ -247,9 +247,9 @@ def emptied_leaf_differs(plant: Patcher) -> None:
     """An emptied Merkle leaf differs from one that never had rows."""
     real = Trees.drop
 
-    def drop(self: Trees, arc: int) -> None:
-        real(self, arc)
-        self.change(arc.to_bytes(2, "big") + b"\0\0", 1, 1)
-        self.tree(arc).rows = 0
+    def drop(self: Trees, partition: int) -> None:
+        real(self, partition)
+        self.change(partition.to_bytes(2, "big") + b"\0\0", 1, 1)
+        self.tree(partition).rows = 0
 
     plant.set(Trees, "drop", drop)

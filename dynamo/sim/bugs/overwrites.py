@@ -131,7 +131,7 @@ def _never_apart(plant: Patcher) -> None:
 
     def mint(
         self: Replica,
-        arc: int,
+        partition: int,
         clock: dvv.Clock,
         context: dvv.Context,
         value: dvv.Value,
@@ -139,7 +139,7 @@ def _never_apart(plant: Patcher) -> None:
         apart: bool = False,
         purged_actor: bytes = b"",
     ) -> tuple[dvv.Clock, bytes, int]:
-        return real(self, arc, clock, context, value, update, False, purged_actor)
+        return real(self, partition, clock, context, value, update, False, purged_actor)
 
     plant.set(Replica, "mint", mint)
 

@@ -213,7 +213,7 @@ def empty_stand_in_counts(plant: Patcher) -> None:
 )
 def blank_owner_counts(plant: Patcher) -> None:
     """A 'not found' from a freshly wiped node counts towards the read quorum."""
-    plant.set(Identity, "counts", lambda self, arc: True)
+    plant.set(Identity, "counts", lambda self, partition: True)
 
 
 @mistake(

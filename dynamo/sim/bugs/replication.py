@@ -13,7 +13,7 @@ from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
 from dynamo.core.base.pace import Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.requests import Operations
@@ -124,7 +124,7 @@ def hint_kept_as_an_own_row(plant: Patcher) -> None:
     """A fallback node stores a hint as its own row and never hands it off."""
 
     def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
-        self._replica.merge(skey_arc(skey), skey, obj)
+        self._replica.merge(partition_of_storage_key(skey), skey, obj)
         return True
 
     plant.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
@@ -227,7 +227,7 @@ def corrupt_taken_for_absent(plant: Patcher) -> None:
 
     def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, skey)
-        self.trees.forget(skey_arc(skey))
+        self.trees.forget(partition_of_storage_key(skey))
         self.stats["records_corrupt"] += 1
 
     plant.set(Replica, "_quarantine", quarantine)
@@ -243,7 +243,7 @@ def corrupt_taken_for_absent(plant: Patcher) -> None:
 )
 def lost_rows_taken_for_absent(plant: Patcher) -> None:
     """The keys in an unreadable block are reported as absent."""
-    plant.set(Gaps, "_is_alone", lambda self, arc: True)
+    plant.set(Gaps, "_is_alone", lambda self, partition: True)
 
 
 @mistake("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
@@ -283,9 +283,9 @@ def loss_not_written_down(plant: Patcher) -> None:
     """The loss of a block is forgotten on restart."""
     real = Identity.set_synced
 
-    def set_synced(self: Identity, arc: int, synced: bool) -> None:
-        if synced or arc not in self._doubted:
-            real(self, arc, synced)
+    def set_synced(self: Identity, partition: int, synced: bool) -> None:
+        if synced or partition not in self._doubted:
+            real(self, partition, synced)
 
     plant.set(Identity, "set_synced", set_synced)
 
@@ -374,7 +374,9 @@ def newest_row_wins(plant: Patcher) -> None:
     def newest(obj: bytes) -> int:
         return max((value[dvv.STAMP_MS] for value in dvv.values_of(dvv.decode(obj))), default=0)
 
-    def accept(self: Replica, arc: int, skey: bytes, obj: bytes, *rest: Any) -> tuple[bytes, int]:
+    def accept(
+        self: Replica, partition: int, skey: bytes, obj: bytes, *rest: Any
+    ) -> tuple[bytes, int]:
         old = self.record(skey)
         held = old[CHECK_BYTES:]
         if held and newest(held) >= newest(obj):

@@ -167,15 +167,15 @@ class GossipCluster:
         cluster = talker.cluster
         cluster.change("w/" + newcomer, DesiredStatus(2, IN, 1, 0))
         cluster.change("t/2", Task(RUNNING, 1, (("join", newcomer),), ((newcomer, 0, 1),)))
-        for arc in range(3):
-            owners = (newcomer, *cluster.table.owners(arc)[1:])
-            cluster.change(f"g/{arc}", Goal(2, tie_of(owners, ()), owners))
+        for partition in range(3):
+            owners = (newcomer, *cluster.table.owners(partition)[1:])
+            cluster.change(f"g/{partition}", Goal(2, tie_of(owners, ()), owners))
         self._attend(talker)
 
-    def move(self, arc: int, rng: random.Random, knowing: int) -> None:
+    def move(self, partition: int, rng: random.Random, knowing: int) -> None:
         """Advance a partition's move by one phase, and notify some nodes."""
         names = rng.sample(sorted(self.talkers), knowing)
-        held = max(self.talkers[name].cluster.table.registers[arc] for name in names)
+        held = max(self.talkers[name].cluster.table.registers[partition] for name in names)
         if held.phase in (COPYING, SWITCHED):
             after = advanced(held)
         else:
@@ -183,7 +183,7 @@ class GossipCluster:
             coming = (rng.choice(outside), *held.cur[1:])
             after = proposal(held.round + 1, COPYING, held.cur, coming)
         for name in names:
-            self.talkers[name].cluster.adopt(arc, after)
+            self.talkers[name].cluster.adopt(partition, after)
             self._attend(self.talkers[name])
 
     def same(self) -> bool:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.base.spaces import IDS
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
@@ -42,7 +42,7 @@ class Acks:
     def _needed(self, key: bytes, asked: int) -> int:
         """Return how many disks must hold a put, given its partition's current replicas."""
         world = self._world
-        owners = len(world.table.owners(ring.arc_of(key, world.config.partitions)))
+        owners = len(world.table.owners(ring.partition_of(key, world.config.partitions)))
         w = asked if asked > 0 else world.config.w or quorum(owners)
         return {m.QUORUM: quorum(owners), m.ALL: owners}.get(asked, min(w, owners))
 
@@ -56,7 +56,7 @@ class Acks:
         w = min(w, self._needed(key, put.w))  # "all" is fewer if a replica has left since
         durable = bool(flags & m.DURABLE)
         skey = ring.storage_key(key, world.config.partitions)
-        register = world.table.registers[skey_arc(skey)]
+        register = world.table.registers[partition_of_storage_key(skey)]
         owners = register.readers
         names = list(owners)
         # Fallback nodes count for a sloppy put (C3). If the partition has moved, so does a replica

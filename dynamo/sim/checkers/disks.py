@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.peer_progress import QUESTIONS_KEPT
 from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, QUARANTINE
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
@@ -77,7 +77,7 @@ def fallen(before: dvv.Clock, after: dvv.Clock) -> str:
 
 def rows_of(world: World, skey: bytes) -> dict[str, bytes]:
     """Return each replica's stored row for a key, or b"" if it has none."""
-    owners = world.table.writers(skey_arc(skey))
+    owners = world.table.writers(partition_of_storage_key(skey))
     records = {name: world.hosts[name].disk.peek(OBJECTS, skey) for name in owners}
     return {name: record[CHECK_BYTES:] if record else b"" for name, record in records.items()}
 
@@ -291,12 +291,12 @@ class Rows(Checker):
 
     def _handed_over(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
         """Whether this node no longer owns the row, and every replica has its contents."""
-        world, arc = self.world, skey_arc(skey)
+        world, partition = self.world, partition_of_storage_key(skey)
         if world.census.discarded(host.name) or host.node is None:
             return True
         if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
             return True  # it may have been told that the key was deleted; checked at rest
-        owners = host.node.table.writers(arc)  # in its own view, which may be outdated
+        owners = host.node.table.writers(partition)  # in its own view, which may be outdated
         return host.name not in owners and all(holds(world, name, skey, mine) for name in owners)
 
 
@@ -398,7 +398,7 @@ class Hints(Checker):
         The target may have stored the hint, handed off the partition and dropped the row while its
         acknowledgement was in flight.
         """
-        owners = self.world.table.writers(skey_arc(skey))
+        owners = self.world.table.writers(partition_of_storage_key(skey))
         clock = clock_of(owed)
         return home not in owners and all(holds(self.world, name, skey, clock) for name in owners)
 
@@ -413,7 +413,7 @@ class Hints(Checker):
         cluster = host.node.cluster
         if not cluster.belongs(host.name) and holds(world, host.name, skey, clock_of(owed)):
             return True
-        writers = cluster.table.writers(skey_arc(skey))
+        writers = cluster.table.writers(partition_of_storage_key(skey))
         owners = [name for name in writers if not cluster.gone(name)]
         if home in owners:
             return False

@@ -487,7 +487,7 @@ class Oracle:
 
     def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:
         """Check that replicas have identical rows (I5): partition -> replica -> key -> row."""
-        for arc, owners in owned.items():
+        for partition, owners in owned.items():
             names = list(owners)
             for name in names[1:]:
                 mine, theirs = owners[names[0]], owners[name]
@@ -496,7 +496,9 @@ class Oracle:
                 for key in sorted({**mine, **theirs}):
                     if mine.get(key) != theirs.get(key):
                         self.accuse(
-                            "I5", key, f"partition {arc}: {names[0]} and {name} hold different rows"
+                            "I5",
+                            key,
+                            f"partition {partition}: {names[0]} and {name} hold different rows",
                         )
 
     def strays_at_rest(self, strays: Mapping[str, Iterable[bytes]]) -> None:

@@ -67,46 +67,48 @@ class Registers(Checker):
                 self._switched(host, int(key[2:]), new.ver, old.cur, new.cur)
             self._judge_register(host, int(key[2:]), new)
 
-    def _judge_register(self, host: Host, arc: int, register: Ownership) -> None:
+    def _judge_register(self, host: Host, partition: int, register: Ownership) -> None:
         config = self.world.config
         for names in (register.cur, register.next):
             if len(dict.fromkeys(names)) < len(names) or len(names) > config.n:
                 self.oracle.accuse(
                     "I10",
                     b"",
-                    f"{host.name} has an invalid register for partition {arc}: {register}",
+                    f"{host.name} has an invalid register for partition {partition}: {register}",
                 )
         if register.phase == SWITCHED:
-            self._switched(host, arc, register.ver, register.cur, register.next)
-        elif register.phase == DONE and register.ver not in self._chains.get(arc, {}):
+            self._switched(host, partition, register.ver, register.cur, register.next)
+        elif register.phase == DONE and register.ver not in self._chains.get(partition, {}):
             self.oracle.accuse(
-                "I10", b"", f"{host.name}: partition {arc} is done but was never switched"
+                "I10", b"", f"{host.name}: partition {partition} is done but was never switched"
             )
 
     def _switched(
-        self, host: Host, arc: int, ver: int, cur: tuple[str, ...], coming: tuple[str, ...]
+        self, host: Host, partition: int, ver: int, cur: tuple[str, ...], coming: tuple[str, ...]
     ) -> None:
-        chain = self._chains.setdefault(arc, {})
+        chain = self._chains.setdefault(partition, {})
         if ver in chain:
             return
         last = max(chain, default=0)
-        owners = chain[last] if chain else self.world.census.first[arc]
+        owners = chain[last] if chain else self.world.census.first[partition]
         if ver < last or sorted(cur) != sorted(owners):
             self.oracle.accuse(
                 "I10",
                 b"",
-                f"{host.name} switches partition {arc} from {cur} to {coming}, but {owners} "
+                f"{host.name} switches partition {partition} from {cur} to {coming}, but {owners} "
                 f"have owned it since version {last}",
             )
         chain[ver] = coming
 
     def at_rest(self) -> None:
         census = self.world.census
-        for arc, register in enumerate(census.table.registers):
+        for partition, register in enumerate(census.table.registers):
             if register == UNKNOWN:
-                self.oracle.accuse("I10", b"", f"no node knows the owners of partition {arc}")
+                self.oracle.accuse("I10", b"", f"no node knows the owners of partition {partition}")
             for name in register.cur:
                 if census.status(name) not in (IN, LEAVING):
                     self.oracle.accuse(
-                        "I11", b"", f"partition {arc} is owned by {name}, which is out of the ring"
+                        "I11",
+                        b"",
+                        f"partition {partition} is owned by {name}, which is out of the ring",
                     )

@@ -27,7 +27,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.cluster.ring import arc_of
+from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Checker
 
@@ -130,12 +130,12 @@ class Reach(Checker):
 
     def _are_enough(self, op: Op, near: list[str]) -> bool:
         config, world = self.world.config, self.world
-        arc = arc_of(op.key, config.partitions)
-        owners = world.table.owners(arc)
+        partition = partition_of(op.key, config.partitions)
+        owners = world.table.owners(partition)
         there = [name for name in owners if name in near]
         asked, strictly = op.levels
         if op.kind is not m.Put:
-            ready = [name for name in there if self._counts(name, arc)]
+            ready = [name for name in there if self._counts(name, partition)]
             r = self._level(asked, config.r, len(owners))
             pr = self._level(strictly, 0, len(owners)) if strictly else 0
             return len(ready) >= max(r, pr, 1)
@@ -148,9 +148,9 @@ class Reach(Checker):
             holders += min(len(near) - len(there), len(owners) - len(there))
         return holders >= w and (bool(there) or bool(op.flags & m.SLOPPY and not pw))
 
-    def _counts(self, name: str, arc: int) -> bool:
+    def _counts(self, name: str, partition: int) -> bool:
         node = self.world.hosts[name].node
-        return node is not None and node.replica.identity.counts(arc)
+        return node is not None and node.replica.identity.counts(partition)
 
     @staticmethod
     def _level(asked: int, own: int, owners: int) -> int:

@@ -27,14 +27,14 @@ def unsettled(world: World, names: Sequence[str]) -> tuple[str, str]:
     number, why = _in_motion(world, names)
     if number:
         return number, why
-    for arc in range(world.config.partitions):
+    for partition in range(world.config.partitions):
         roots = {
-            name: node.replica.trees.root(arc)
-            for name in world.table.owners(arc)
+            name: node.replica.trees.root(partition)
+            for name in world.table.owners(partition)
             if name in names and (node := world.hosts[name].node) is not None
         }
         if len(dict.fromkeys(roots.values())) > 1:
-            return "I5", f"partition {arc} has differing Merkle roots {roots}"
+            return "I5", f"partition {partition} has differing Merkle roots {roots}"
     whole = len(names) >= len(world.running)
     return _unburied(world, names) if world.buries and whole else ("", "")
 
@@ -72,11 +72,14 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
         return "I10", f"nodes disagree on the cluster state: {hashes}"
     cluster = rosters[inside[0]]
     both = zip(cluster.table.registers, cluster.goals, strict=True)
-    for arc, (register, goal) in enumerate(both):
+    for partition, (register, goal) in enumerate(both):
         if register.next or (goal.ver and sorted(goal.owners) != sorted(register.cur)):
-            return "I10", f"partition {arc} is at {register}, but its goal is {goal.owners}"
+            return "I10", f"partition {partition} is at {register}, but its goal is {goal.owners}"
         if goal.ver and goal.owners[0] != register.cur[0]:
-            return "I10", f"partition {arc} is at {register}, but {goal.owners[0]} should be first"
+            return (
+                "I10",
+                f"partition {partition} is at {register}, but {goal.owners[0]} should be first",
+            )
     for name, host in world.hosts.items():
         if host.forsaken and world.census.inside(name):
             return "I10", f"{name} is lost but has not been removed"
@@ -85,7 +88,7 @@ def _in_motion(world: World, names: Sequence[str]) -> tuple[str, str]:
             return "I10", f"{name} is still leaving"
         node = world.hosts[name].node
         roots = node.replica.trees.roots() if node is not None else {}
-        strays = [arc for arc in roots if name not in cluster.table.writers(arc)]
+        strays = [partition for partition in roots if name not in cluster.table.writers(partition)]
         if strays:
             return "I10", f"{name} holds rows of partitions {strays}, which it does not own"
     return "", ""

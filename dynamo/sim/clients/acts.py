@@ -58,7 +58,9 @@ BORROWED_MAX = 32
 GRAVES = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 CHANGES_MAX = 6
-SCANNED_ARCS_MAX = 64  # a scan queries every replica of every partition; more would swamp the rest
+SCANNED_PARTITIONS_MAX = (
+    64  # a scan queries every replica of every partition; more would swamp the rest
+)
 
 Act = Callable[[Client], Lane]
 
@@ -282,7 +284,7 @@ def _write_union(client: Client, key: bytes, known: Known) -> Generator[list[Op]
 
 
 def scan_(client: Client) -> Lane:
-    if client.world.config.partitions > SCANNED_ARCS_MAX:
+    if client.world.config.partitions > SCANNED_PARTITIONS_MAX:
         yield 1
         return
     client.world.mark("scan begun")

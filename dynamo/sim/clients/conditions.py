@@ -161,7 +161,7 @@ def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
 
 
 def _check_race(client: Client, key: bytes, entry: Known, calls: list[Call]) -> None:
-    replicas = client.world.table.owners(ring.arc_of(key, client.world.config.partitions))
+    replicas = client.world.table.owners(ring.partition_of(key, client.world.config.partitions))
     winners: list[tuple[str, bytes]] = []
     for call in calls:
         if call.succeeded is None:

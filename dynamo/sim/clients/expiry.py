@@ -113,8 +113,8 @@ def _check_growth(client: Client, key: bytes, before: Known | None, after: Known
         world.mark("written with a purged context")
     if any(write.attempts > 1 or write.anew for write in client.oracle.writes_of(key)):
         return  # a put with two dots may need a second actor
-    arc = ring.arc_of(key, world.config.partitions)
-    current = [x.node.replica.identity.prefix(arc) for x in world.hosts.values() if x.node]
+    partition = ring.partition_of(key, world.config.partitions)
+    current = [x.node.replica.identity.prefix(partition) for x in world.hosts.values() if x.node]
     for actor in peek(after.context):
         prefix = actor[:PREFIX_BYTES]
         is_extra = actor not in old and any(other.startswith(prefix) for other in old)

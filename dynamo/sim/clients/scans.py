@@ -27,7 +27,7 @@ OPTIONS = Options()
 def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
     """Scan all keys that start with `prefix`, and check the result."""
     oracle, world = client.oracle, client.world
-    arcs = world.config.partitions
+    partitions = world.config.partitions
 
     def until(seconds: float | None) -> int:
         asked_ms = timeout_ms if seconds is None else int(seconds * 1_000)
@@ -55,7 +55,7 @@ def scan(client: Client, prefix: bytes, timeout_ms: int = 900) -> Lane:
         return
     world.mark("scan completed")
     oracle.scanned(due, found, began_ms, world.now_ms)
-    order = [ring.storage_key(key, arcs) for key in found]
+    order = [ring.storage_key(key, partitions) for key in found]
     if order != sorted(order):
         oracle.accuse("I6", prefix, f"a scan by {client.name} returned keys out of order")
 

@@ -238,7 +238,7 @@ class Observers:
         """
         world, found = self._world, []
         skey = ring.storage_key(key, world.config.partitions)
-        for name in world.table.owners(ring.arc_of(key, world.config.partitions)):
+        for name in world.table.owners(ring.partition_of(key, world.config.partitions)):
             node, record = world.hosts[name].node, world.hosts[name].disk.peek(OBJECTS, skey) or b""
             if (
                 node is None

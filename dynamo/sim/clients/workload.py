@@ -28,7 +28,7 @@ from dynamo.client.protocol.op import TAIL_FLAGS, TAIL_TTL_MS, Op
 from dynamo.client.protocol.queues import QueueTicket
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
-from dynamo.core.cluster.ring import arc_of
+from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.history import FAIL, INFO, NEVER_MS, OK, Write
 from dynamo.sim.checkers.history import Seen as Bits
@@ -371,8 +371,10 @@ class Client(Caller):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms)
         if before is not None and before[0] == op.coordinator:
             node, had, since_ms = before
-            arc = arc_of(key, self.world.config.partitions)
-            if self.world.hosts[node].lost_ms < since_ms and node in self.world.table.owners(arc):
+            partition = partition_of(key, self.world.config.partitions)
+            if self.world.hosts[node].lost_ms < since_ms and node in self.world.table.owners(
+                partition
+            ):
                 self.oracle.session_read(self.name, key, uids, had, now_ms)
         self._note_through(key, op.coordinator, known.seen)
         return known
@@ -385,7 +387,7 @@ class Client(Caller):
 
     def _note_through(self, key: bytes, node: str, seen: Bits) -> None:
         """Record that a replica's row has these writes, which only a disk loss can undo."""
-        if node not in self.world.table.owners(arc_of(key, self.world.config.partitions)):
+        if node not in self.world.table.owners(partition_of(key, self.world.config.partitions)):
             return
         last, had, since_ms = self._through.get(key, ("", 0, 0))
         if last != node or self.world.hosts[node].lost_ms >= since_ms:

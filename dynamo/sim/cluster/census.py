@@ -114,8 +114,8 @@ class Census:
     def learn(self, node: Node) -> bool:
         """Merge a node's cluster state, and return whether it contained anything new."""
         news = False
-        for arc, register in enumerate(node.cluster.table.registers):
-            news |= self.table.adopt(arc, register)
+        for partition, register in enumerate(node.cluster.table.registers):
+            news |= self.table.adopt(partition, register)
         for name, wish in node.cluster.wishes.items():
             known = self.wishes.get(name)
             if known is None or KINDS["w"].order(wish) > KINDS["w"].order(known):
@@ -141,8 +141,8 @@ class Census:
     @property
     def owners(self) -> dict[str, None]:
         """All current and future owners of any partition."""
-        arcs = range(self.table.partitions)
-        return {name: None for arc in arcs for name in self.table.writers(arc)}
+        partition_ids = range(self.table.partitions)
+        return {name: None for partition in partition_ids for name in self.table.writers(partition)}
 
     def inside(self, name: str) -> bool:
         """Whether a node belongs to the ring. A non-member does while it owns any partition."""

@@ -134,10 +134,10 @@ def _asks_first(real: Real, roll: Roll) -> Real:
 def _actor_retired(real: Real, roll: Roll) -> Real:
     """A partition's actors are needlessly retired, so the next value gets a new one."""
 
-    def mint(self: Replica, arc: int, *rest: Any) -> Any:
+    def mint(self: Replica, partition: int, *rest: Any) -> Any:
         if roll():
-            self.identity.retire(arc, "forced")
-        return real(self, arc, *rest)
+            self.identity.retire(partition, "forced")
+        return real(self, partition, *rest)
 
     return mint
 
@@ -214,15 +214,15 @@ def _suspected(real: Real, roll: Roll) -> Real:
     return heard
 
 
-def _arc_doubted(real: Real, roll: Roll) -> Real:
+def _partition_doubted(real: Real, roll: Roll) -> Real:
     """A replica stops counting toward R for a partition, and must sync with the others."""
 
     def begin_step(self: Replica, now_ms: int) -> None:
         real(self, now_ms)
         if roll():
-            arc = now_ms % self._config.partitions
-            self.identity.set_synced(arc, False)
-            self.identity._doubted[arc] = None
+            partition = now_ms % self._config.partitions
+            self.identity.set_synced(partition, False)
+            self.identity._doubted[partition] = None
             self.identity.stirred = self.turn.awake = True
 
     return begin_step
@@ -231,9 +231,9 @@ def _arc_doubted(real: Real, roll: Roll) -> Real:
 def _register_refused(real: Real, roll: Roll) -> Real:
     """A request is rejected with the same register that it carried, and is retried."""
 
-    def stale(self: Routing, sender: str, req: int, arc: int, ver: int, phase: int) -> bool:
+    def stale(self: Routing, sender: str, req: int, partition: int, ver: int, phase: int) -> bool:
         # Make the sender's register appear one version older, so that the real code rejects it.
-        found: bool = real(self, sender, req, arc, ver - 1 if roll() else ver, phase)
+        found: bool = real(self, sender, req, partition, ver - 1 if roll() else ver, phase)
         return found
 
     return stale
@@ -301,7 +301,7 @@ POINTS: dict[str, Point] = {
     "repair first": Point(Reads, "start", _repair_first, 0.5),
     "repair lost": Point(Reads, "_repair", _repair_lost, 0.5),
     "suspected": Point(FailureDetector, "heard", _suspected, 0.02),
-    "arc doubted": Point(Replica, "begin_step", _arc_doubted, 0.005),
+    "arc doubted": Point(Replica, "begin_step", _partition_doubted, 0.005),
     "register refused": Point(Routing, "stale", _register_refused, 0.05),
     "delivery unacknowledged": Point(
         HintDelivery, "on_replicate_ok", _delivery_unacknowledged, 0.5

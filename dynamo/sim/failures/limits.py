@@ -18,7 +18,7 @@ of the node (`rollback`).
 from __future__ import annotations
 
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
-from dynamo.core.base.storage_keys import skey_arc
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.items import Boot
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.values import dvv
@@ -76,7 +76,7 @@ class Limits:
             (node := hosts[other].node) is not None
             and node.ready
             and not node.replica.torn
-            and not node.gaps.arcs
+            and not node.gaps.partition_ids
             and not hosts[other].disk.still_rotten()
             for other in touched
         )
@@ -152,7 +152,7 @@ class Limits:
         held = disk.get(space, skey) or b""
         if not intact(skey, then) or (held and not intact(skey, held)):
             return True  # corrupt, so likewise unknown
-        prefix = node.replica.identity.prefix(skey_arc(skey))
+        prefix = node.replica.identity.prefix(partition_of_storage_key(skey))
         now = dvv.decode(held[CHECK_BYTES:])
         return any(
             actor.startswith(prefix) and n < dvv.counter(now, actor)
@@ -167,7 +167,7 @@ class Limits:
 
     def _all_others_hold(self, name: str, skey: bytes, clock: dvv.Clock) -> bool:
         world = self._world
-        others = [x for x in world.table.owners(skey_arc(skey)) if x != name]
+        others = [x for x in world.table.owners(partition_of_storage_key(skey)) if x != name]
         for other in others:
             record = world.hosts[other].disk.get(OBJECTS, skey)
             if record is None or not intact(skey, record):

@@ -133,7 +133,7 @@ class Ring(Stage, Clock):
         began_ms = self.world.now_ms
         verdict = Verdict(self.nodes)
         table = self.world.table
-        verdict.learn_owners([table.owners(arc) for arc in range(table.partitions)])
+        verdict.learn_owners([table.owners(partition) for partition in range(table.partitions)])
         while not verdict.judge(self._answers("roots")):
             passed = (self.world.now_ms - began_ms) / 1000
             if passed >= as_seconds(timeout):

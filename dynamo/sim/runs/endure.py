@@ -73,10 +73,11 @@ class Endure:
         core = [other for other in self.core if other != name]
         owners_of = world.table.owners
         return bool(core) and all(
-            self._is_served(arc, owners_of(arc), core) for arc in range(world.config.partitions)
+            self._is_served(partition, owners_of(partition), core)
+            for partition in range(world.config.partitions)
         )
 
-    def _is_served(self, arc: int, owners: tuple[str, ...], core: list[str]) -> bool:
+    def _is_served(self, partition: int, owners: tuple[str, ...], core: list[str]) -> bool:
         # An unsynced replica counts in no read, and needs enough synced replicas to become synced
         # (X1). The core must include those too.
         config = self._world.config
@@ -87,7 +88,7 @@ class Endure:
             name
             for name in there
             if (node := self._world.hosts[name].node) is not None
-            and node.replica.identity.counts(arc)
+            and node.replica.identity.counts(partition)
         ]
         return len(there) >= w and len(synced) >= max(r, needed)
 

@@ -16,7 +16,7 @@ from dynamo.core.values import context, dvv
 KEPT = 4_096  # results per function
 RECALLED: tuple[tuple[Any, str], ...] = (
     (ring, "storage_key"),
-    (ring, "arc_of"),
+    (ring, "partition_of"),
     (dvv, "decode"),
     (context, "_tag"),
 )

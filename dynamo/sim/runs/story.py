@@ -39,7 +39,7 @@ def tell(world: World, key: bytes, last: int = 80) -> str:
     teller = _Teller(world, key)
     lines = teller.lines()
     shown = lines[-last:]
-    owners = world.table.owners(ring.arc_of(key, world.config.partitions))
+    owners = world.table.owners(ring.partition_of(key, world.config.partitions))
     name = groups.label(key)
     when = f"at {teller.until_ms} ms" if teller.until_ms >= 0 else "at the end, at rest"
     head = [f"The key {name} belongs to {listed(owners)}. The violation was detected {when}."]
@@ -239,7 +239,7 @@ class _Teller:
     def _page(self, message: m.Keys | m.KeysAre) -> str:
         skey = ring.storage_key(self.key, self.world.config.partitions)
         if isinstance(message, m.Keys):
-            inside = message.arc == ring.arc_of(self.key, self.world.config.partitions)
+            inside = message.arc == ring.partition_of(self.key, self.world.config.partitions)
             inside = inside and message.start <= skey < message.end
             if inside:
                 self._peer_asks[message.req] = "it"

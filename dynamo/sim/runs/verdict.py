@@ -14,7 +14,7 @@ from functools import cache, partial
 
 from dynamo.core.antientropy.merkle_diff import LATE_MAX, WALK_TIMEOUT_MS
 from dynamo.core.base.spaces import ASIDE, OBJECTS
-from dynamo.core.base.storage_keys import skey_arc, skey_key
+from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
@@ -186,7 +186,7 @@ def _judge_key(
             key, [(each.name, each.answers[key]) for each in readers if key in each.answers]
         )
         return
-    owners = world.table.owners(ring.arc_of(key, world.config.partitions))
+    owners = world.table.owners(ring.partition_of(key, world.config.partitions))
     skey = ring.storage_key(key, world.config.partitions)
     views: dict[str, list[str]] = {}
     held: dict[str, None] = {}
@@ -250,8 +250,8 @@ def _judge_rows(world: World, rows: Rows) -> None:
     known = dict.fromkeys(oracle.keys())
     strays: dict[str, list[bytes]] = {}
     owned: dict[str, Rows] = {
-        str(arc): {name: {} for name in world.table.owners(arc)}
-        for arc in range(world.config.partitions)
+        str(partition): {name: {} for name in world.table.owners(partition)}
+        for partition in range(world.config.partitions)
     }
     for name, found in rows.items():
         for skey, record in found.items():
@@ -262,7 +262,7 @@ def _judge_rows(world: World, rows: Rows) -> None:
                 oracle.accuse(
                     "I14", key, f"the row on {name} is still corrupt at rest, after a read"
                 )
-            owners = owned[str(skey_arc(skey))]
+            owners = owned[str(partition_of_storage_key(skey))]
             if name in owners:
                 owners[name][key] = record
             else:

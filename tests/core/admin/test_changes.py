@@ -441,13 +441,13 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
     cluster = hand.nodes["n1"].cluster
     stage(hand, "n1", "join", "n6")
     task = commit(hand, "n1")["task"]
-    gained = [arc for arc, goal in enumerate(cluster.goals) if goal.ver]
-    for arc, phase in zip(gained, (ring.COPYING, ring.SWITCHED), strict=False):
-        cur, coming = cluster.table.registers[arc].cur, cluster.goals[arc].owners
+    gained = [partition for partition, goal in enumerate(cluster.goals) if goal.ver]
+    for partition, phase in zip(gained, (ring.COPYING, ring.SWITCHED), strict=False):
+        cur, coming = cluster.table.registers[partition].cur, cluster.goals[partition].owners
         register = ring.proposal(1, ring.COPYING, cur, coming)
-        cluster.adopt(arc, register)
+        cluster.adopt(partition, register)
         if phase == ring.SWITCHED:
-            cluster.adopt(arc, ring.advanced(register))
+            cluster.adopt(partition, ring.advanced(register))
     told = done(hand, "n1", "abort", task=task)
     assert told["arcs"] == told["moves"] == 1
     assert goals.present(cluster)[gained[1]] == cluster.table.registers[gained[1]].next
@@ -489,11 +489,11 @@ def test_abort_rejects_finished_and_unknown_tasks() -> None:
 
 def arrive(cluster: ClusterState) -> None:
     """Complete every partition move immediately."""
-    for arc, goal in enumerate(cluster.goals):
-        register = cluster.table.registers[arc]
-        if not goals.arrived(cluster, arc):
+    for partition, goal in enumerate(cluster.goals):
+        register = cluster.table.registers[partition]
+        if not goals.arrived(cluster, partition):
             move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
-            cluster.adopt(arc, ring.advanced(ring.advanced(move)))
+            cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
 
 # --- drain and leave ------------------------------------------------------------------------------
@@ -528,7 +528,7 @@ def test_leaving_node_marks_itself_left_once_it_has_no_partitions_or_rows() -> N
     assert node.cluster.status(holder) == LEAVING, "it still owns partitions"
     hand.lose = lambda src, dst, message: isinstance(message, m.Offer)
     arrive(node.cluster)
-    assert not node.table.arcs_of(holder)
+    assert not node.table.partitions_of(holder)
     hand.run(1_500)
     assert node.cluster.status(holder) == LEAVING, "it still holds a row"
     hand.heal()
@@ -652,14 +652,14 @@ def founders(rng: random.Random, count: int, zones: int) -> list[ring.Member]:
 def advance(side: Side, rng: random.Random) -> None:
     """Advance random partition moves by a random number of phases."""
     cluster = side.cluster
-    for arc, goal in enumerate(cluster.goals):
-        register = cluster.table.registers[arc]
+    for partition, goal in enumerate(cluster.goals):
+        register = cluster.table.registers[partition]
         if not goal.ver or {*register.cur} == {*goal.owners} or rng.random() < 0.5:
             continue
         move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
         for _ in range(rng.randint(0, 2)):
             move = ring.advanced(move)
-        cluster.adopt(arc, move)
+        cluster.adopt(partition, move)
 
 
 @pytest.mark.thorough

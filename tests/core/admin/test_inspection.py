@@ -43,7 +43,7 @@ def test_key_inspection_shows_each_replicas_row_and_which_node_minted_the_dot() 
     outsider = next(name for name in hand.names if name not in hand.owners())
     hand.put(a, "tea")
     answers = {name: ask_key(hand, name) for name in hand.names}
-    assert {x["arc"] for x in answers.values()} == {hand.arc()}
+    assert {x["arc"] for x in answers.values()} == {hand.partition()}
     assert all(x["owners"] == [a, b, c] and x["fallbacks"] == [outsider] for x in answers.values())
     assert [answers[name]["owner"] for name in (a, b, c, outsider)] == [True, True, True, False]
     assert len({answers[name]["row"]["digest"] for name in (a, b, c)}) == 1
@@ -104,7 +104,7 @@ def test_status_reports_partitions_still_being_counted() -> None:
     hand.put(hand.owners()[0], "tea")
     name = hand.owners()[1]
     assert ask(hand, name, "status")["counting"] == 0
-    hand.nodes[name].replica.trees.begin(hand.arc())
+    hand.nodes[name].replica.trees.begin(hand.partition())
     assert hand.nodes[name].inspection.status()["counting"] == 1
 
 
@@ -125,7 +125,7 @@ def test_dot_of_a_retired_actor_is_shown_as_minted_here() -> None:
     hand = Hand(3)
     a, _, _ = hand.owners()
     hand.put(a, "tea")
-    hand.nodes[a].replica.identity.retire(hand.arc(), "test")
+    hand.nodes[a].replica.identity.retire(hand.partition(), "test")
     assert shown(ask_key(hand, a)["row"]) == [("tea", True)]
 
 
@@ -236,9 +236,14 @@ def test_the_table_shows_registers_and_goals() -> None:
     told = ask(hand, "n1", "table")
     assert told["partitions"] == len(told["registers"]) == len(told["goals"]) == 8
     assert (told["n"], told["ring"]) == (3, node.table.version)
-    for arc, register in enumerate(node.table.registers):
-        assert told["registers"][arc] == [register.ver, register.phase, list(register.cur), []]
-        assert told["goals"][arc] == list(node.cluster.goals[arc].owners)
+    for partition, register in enumerate(node.table.registers):
+        assert told["registers"][partition] == [
+            register.ver,
+            register.phase,
+            list(register.cur),
+            [],
+        ]
+        assert told["goals"][partition] == list(node.cluster.goals[partition].owners)
 
 
 def test_task_shows_changes_progress_and_blockers() -> None:
@@ -251,7 +256,7 @@ def test_task_shows_changes_progress_and_blockers() -> None:
     (told,) = ask(hand, "n1", "tasks")["tasks"]
     assert told.pop("arcs") > 0
     (waits,) = told.pop("waiting")
-    assert waits.endswith(f"{arcs(cluster, 'n5')} partitions waiting for it")
+    assert waits.endswith(f"{partitions_gained(cluster, 'n5')} partitions waiting for it")
     assert told == {
         "task": task,
         "state": "running",
@@ -315,16 +320,16 @@ def test_tasks_report_aborted_and_superseded_states() -> None:
             assert task["waiting"] == [f"its arcs go on under {last}"]
 
 
-def arcs(cluster: Any, newcomer: str) -> int:
+def partitions_gained(cluster: Any, newcomer: str) -> int:
     return sum(newcomer in goal.owners for goal in cluster.goals)
 
 
 def arrive(cluster: Any) -> None:
-    for arc, goal in enumerate(cluster.goals):
-        register = cluster.table.registers[arc]
+    for partition, goal in enumerate(cluster.goals):
+        register = cluster.table.registers[partition]
         if goal.ver and {*register.cur} != {*goal.owners}:
             move = ring.proposal(register.round + 1, ring.COPYING, register.cur, goal.owners)
-            cluster.adopt(arc, ring.advanced(ring.advanced(move)))
+            cluster.adopt(partition, ring.advanced(ring.advanced(move)))
 
 
 def test_transfers_and_gossip_queries_return_component_reports() -> None:

@@ -28,9 +28,9 @@ def load(hand: Hand, count: int, missing_at: str = "") -> list[str]:
 
 
 def roots_agree(hand: Hand) -> bool:
-    for arc in range(hand.config.partitions):
-        owners = hand.nodes["n1"].table.owners(arc)
-        if len({hand.nodes[name].replica.trees.root(arc) for name in owners}) > 1:
+    for partition in range(hand.config.partitions):
+        owners = hand.nodes["n1"].table.owners(partition)
+        if len({hand.nodes[name].replica.trees.root(partition) for name in owners}) > 1:
             return False
     return True
 
@@ -131,7 +131,7 @@ def test_corrupt_record_is_quarantined_and_repaired():
     hand.put(a, "v2")
     store = hand.stores[a]
     good = hand.record(a)
-    prefix = hand.nodes[a].replica.identity.prefix(hand.arc())
+    prefix = hand.nodes[a].replica.identity.prefix(hand.partition())
     store.put(OBJECTS, hand.skey(), good[:-1] + b"?")
     store.commit()
     hand.hold = lambda src, dst, message: isinstance(message, (m.RootsAre, m.KeysAre))
@@ -140,7 +140,7 @@ def test_corrupt_record_is_quarantined_and_repaired():
     assert sorted(answer.acked) == sorted([b, c]), "the corrupt replica does not count"
     assert hand.nodes[a].stats["records_corrupt"] == 1
     assert not hand.nodes[a].ready
-    assert hand.nodes[a].replica.identity.prefix(hand.arc()) != prefix, "D3"
+    assert hand.nodes[a].replica.identity.prefix(hand.partition()) != prefix, "D3"
     assert list(store.scan(QUARANTINE)) == [], "read repair restored the record"
     hand.release()
     hand.run(1500)
@@ -208,7 +208,7 @@ def test_two_wiped_replicas_do_not_mark_each_other_synced():
     assert not hand.nodes[b].ready
     assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
     exchange = hand.nodes[a].exchange
-    assert exchange.missed([hand.arc()]) == {c: 1}, "the missing replica is reported"
+    assert exchange.missed([hand.partition()]) == {c: 1}, "the missing replica is reported"
     hand.start(c)
     hand.run(2500)
     assert exchange.missed(range(hand.config.partitions)) == {}
@@ -241,7 +241,7 @@ def move(hand: Hand, *owners: str) -> None:
     """Move the partition of "k" to `owners`."""
     goal = Goal(1 << ring.BALLOT_BITS, tie_of(owners, ()), owners)
     hand.run(ABSTAIN_MS)
-    next(iter(hand.nodes.values())).cluster.change(f"g/{hand.arc()}", goal)
+    next(iter(hand.nodes.values())).cluster.change(f"g/{hand.partition()}", goal)
     hand.run(300)
     assert hand.owners() == owners
 
@@ -258,16 +258,16 @@ def test_former_replica_does_not_pull_the_partition_back():
         node.exchange.hurry_all()
     hand.run(1500)
     assert not hand.values(a)
-    arc = hand.arc()
+    partition = hand.partition()
     asked = {
         name
         for src, dst, msg in hand.sent
-        if isinstance(msg, m.Roots) and arc in [row[0] for row in msg.roots]
+        if isinstance(msg, m.Roots) and partition in [row[0] for row in msg.roots]
         for name in (src, dst)
     }
     assert asked == {new, b, c}
-    assert hand.nodes[new].replica.identity.synced(arc)
-    assert not hand.nodes[a].replica.identity.synced(arc)
+    assert hand.nodes[new].replica.identity.synced(partition)
+    assert not hand.nodes[a].replica.identity.synced(partition)
 
 
 def test_new_replica_takes_part_in_anti_entropy():
@@ -286,7 +286,7 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     """V7: the two must agree on the register before their comparison counts."""
     hand = Hand(nodes=4)
     a, b, c = hand.owners()
-    arc = hand.arc()
+    partition = hand.partition()
     hand.put(a, "v")
     hand.run(ABSTAIN_MS)
     hand.kill(a)
@@ -299,17 +299,17 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     hand.run(3)
     hand.lose = lambda src, dst, message: type(message) in (*told, m.Registered, m.Register)
     for name in (b, c):
-        hand.nodes[name].cluster.adopt(arc, coming)
+        hand.nodes[name].cluster.adopt(partition, coming)
     hand.kill(other)
-    hand.nodes[a].replica.identity.set_synced(arc, False)
-    hand.nodes[a].exchange.watch(arc)
+    hand.nodes[a].replica.identity.set_synced(partition, False)
+    hand.nodes[a].exchange.watch(partition)
     hand.nodes[a].exchange.hurry_all()
     hand.run(1500)
-    assert not hand.nodes[a].replica.identity.synced(arc)
+    assert not hand.nodes[a].replica.identity.synced(partition)
     hand.lose = lambda src, dst, message: type(message) in told
     hand.run(1500)
-    assert hand.nodes[a].table.registers[arc] == coming
-    assert hand.nodes[a].replica.identity.synced(arc)
+    assert hand.nodes[a].table.registers[partition] == coming
+    assert hand.nodes[a].replica.identity.synced(partition)
 
 
 def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
@@ -458,8 +458,8 @@ def test_least_recently_synced_partition_is_repaired_first():
     hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
     exchange = hand.nodes["n1"].exchange
     peer = exchange._peers["n2"]
-    ages = {arc: (arc * 5) % 8 for arc in peer.arcs}
-    peer.arcs.update(ages)
+    ages = {partition: (partition * 5) % 8 for partition in peer.partition_ids}
+    peer.partition_ids.update(ages)
     peer.differing.update(dict.fromkeys(ages, True))
     exchange.stir()
     hand.sent.clear()
@@ -476,9 +476,9 @@ def test_unsynced_partition_is_repaired_before_differing_ones():
     hand = Hand(exchange_arcs=1, exchange_ms=1_000_000)
     exchange = hand.nodes["n1"].exchange
     peer = exchange._peers["n2"]
-    peer.arcs.update({arc: arc for arc in peer.arcs})
-    peer.differing.update(dict.fromkeys(peer.arcs, True))
-    last = max(peer.arcs)
+    peer.partition_ids.update({partition: partition for partition in peer.partition_ids})
+    peer.differing.update(dict.fromkeys(peer.partition_ids, True))
+    last = max(peer.partition_ids)
     exchange.sync_status.doubt(last)
     exchange.stir()
     hand.sent.clear()
@@ -538,7 +538,7 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     hand = Hand(exchange_ms=1_000_000, exchange_bytes_per_s=1 << 20)
     exchange = hand.nodes["n1"].exchange
     for peer in exchange._peers.values():
-        peer.differing.update(dict.fromkeys(peer.arcs, True))
+        peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     for _ in range(200):
         exchange.pace.feel(20, hand.now)
     exchange.pace.take(0, 1 << 14, hand.now)  # use up the budget saved while idle

@@ -33,8 +33,8 @@ def filled(count: int = 40, nodes: int = 3, **config) -> tuple[Hand, list[str]]:
     return hand, keys
 
 
-def arc_of(hand: Hand, key: str) -> tuple[bytes, bytes]:
-    return ring.arc_range(hand.arc(key))
+def partition_bounds(hand: Hand, key: str) -> tuple[bytes, bytes]:
+    return ring.partition_range(hand.partition(key))
 
 
 def gaps(hand: Hand, name: str) -> dict:
@@ -57,23 +57,23 @@ def settled(hand: Hand, ms: int = 1_500) -> None:
 def test_lost_key_range_is_restored_from_other_replicas(met_by):
     hand, keys = filled()
     before = {key: hand.record("n2", key) for key in keys}
-    arc = hand.arc(keys[0])
-    lost = [key for key in keys if hand.arc(key) == arc]
-    hand.stores["n2"].damage(OBJECTS, *arc_of(hand, keys[0]))
+    partition = hand.partition(keys[0])
+    lost = [key for key in keys if hand.partition(key) == partition]
+    hand.stores["n2"].damage(OBJECTS, *partition_bounds(hand, keys[0]))
     if met_by == "commit":
         hand.stores["n2"].compact()
         hand.run(1)
     else:
         assert hand.read("n2", keys[0], ms=60) == [f"v-{keys[0]}"]
-    assert gaps(hand, "n2")["healing"]["arcs"] == [arc]
+    assert gaps(hand, "n2")["healing"]["arcs"] == [partition]
     settled(hand)
     assert {key: hand.record("n2", key) for key in keys} == before
     assert gaps(hand, "n2") == {
         "healing": {"keys": 0, "counted": True, "arcs": []},
         "gone": {"keys": 0, "counted": True, "arcs": []},
     }
-    assert events(hand, "n2", "rows lost") == [f"keys in partitions {arc}"]
-    assert events(hand, "n2", "rows back") == [f"partitions {arc}"]
+    assert events(hand, "n2", "rows lost") == [f"keys in partitions {partition}"]
+    assert events(hand, "n2", "rows back") == [f"partitions {partition}"]
     assert len(lost) > 1
 
 
@@ -83,10 +83,10 @@ def test_replica_with_lost_rows_does_not_count_toward_quorum_until_synced():
     a, b, c = hand.owners(key)
     hand.isolate(b)
     hand.run(400)
-    hand.stores[b].damage(OBJECTS, *arc_of(hand, key))
+    hand.stores[b].damage(OBJECTS, *partition_bounds(hand, key))
     answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
     assert isinstance(answer, m.Failed), "an existing key must not be reported as absent"
-    assert not hand.nodes[b].replica.identity.counts(hand.arc(key))
+    assert not hand.nodes[b].replica.identity.counts(hand.partition(key))
     hand.heal()
     settled(hand)
     assert hand.read(b, key=key, r=1) == [f"v-{key}"]
@@ -97,15 +97,17 @@ def test_lost_keys_without_another_replica_are_reported_until_accepted(config):
     hand, keys = filled(**config)
     key = keys[0]
     (owner,) = hand.owners(key)
-    lost = [other for other in keys if hand.arc(other) == hand.arc(key)]
-    hand.stores[owner].damage(OBJECTS, *arc_of(hand, key))
+    lost = [other for other in keys if hand.partition(other) == hand.partition(key)]
+    hand.stores[owner].damage(OBJECTS, *partition_bounds(hand, key))
     assert hand.read(owner, key, ms=2) == []
     assert isinstance(hand.put(owner, "new", key=key), m.PutOk)
     assert hand.read(owner, key, ms=2) == ["new"]
     hand.run(60)
-    gone = {"keys": len(lost), "counted": True, "arcs": [hand.arc(key)]}
+    gone = {"keys": len(lost), "counted": True, "arcs": [hand.partition(key)]}
     assert gaps(hand, owner)["gone"] == gone
-    assert events(hand, owner, "rows gone") == [f"{len(lost)} keys of partitions {hand.arc(key)}"]
+    assert events(hand, owner, "rows gone") == [
+        f"{len(lost)} keys of partitions {hand.partition(key)}"
+    ]
     hand.kill(owner)
     hand.start(owner)
     assert gaps(hand, owner)["gone"] == gone
@@ -121,12 +123,12 @@ def test_lost_keys_without_another_replica_are_reported_until_accepted(config):
 def test_loss_is_reported_again_after_a_crash_before_it_was_recorded():
     hand, keys = filled()
     store = hand.stores["n2"]
-    store.damage(OBJECTS, *arc_of(hand, keys[0]))
+    store.damage(OBJECTS, *partition_bounds(hand, keys[0]))
     store.compact()
     assert hand.nodes["n2"].replica.torn
     hand.kill("n2")
     node = hand.start("n2")
-    assert not node.replica.identity.synced(hand.arc(keys[0]))
+    assert not node.replica.identity.synced(hand.partition(keys[0]))
     assert gaps(hand, "n2")["healing"]["counted"] is False, "the trees were lost in the crash"
     settled(hand)
     assert hand.values("n2", keys[0]) == [f"v-{keys[0]}"]
@@ -139,11 +141,11 @@ def test_keys_lost_while_stopped_are_counted_from_saved_merkle_trees():
     store = hand.stores["n1"]
     store.close()
     store.crash()
-    store.damage(OBJECTS, *arc_of(hand, keys[0]))
+    store.damage(OBJECTS, *partition_bounds(hand, keys[0]))
     store.compact()
     hand.start("n1")
     hand.run(60)
-    lost = sum(hand.arc(key) == hand.arc(keys[0]) for key in keys)
+    lost = sum(hand.partition(key) == hand.partition(keys[0]) for key in keys)
     assert gaps(hand, "n1")["gone"]["keys"] == lost
     settled(hand)
 
@@ -180,7 +182,7 @@ def test_write_after_row_loss_uses_a_new_actor_and_overwrites_nothing():
     a = hand.owners(key)[0]
     hand.isolate(a)
     hand.run(400)
-    hand.stores[a].damage(OBJECTS, *arc_of(hand, key))
+    hand.stores[a].damage(OBJECTS, *partition_bounds(hand, key))
     assert isinstance(hand.put(a, "beside", key=key, mode=m.BLIND, w=1, ms=60), m.PutOk)
     hand.heal()
     settled(hand)
@@ -248,7 +250,7 @@ def test_retry_is_not_applied_again_after_put_ids_are_lost():
     hand.run(2)
     hand.kill("n1")
     node = hand.start("n1")
-    assert not node.replica.ids.knows_ids(hand.arc(), hand.now - 1)
+    assert not node.replica.ids.knows_ids(hand.partition(), hand.now - 1)
     hand.run(400)
     assert isinstance(hand.put("n1", "first", put_id="p1", attempt=1, ms=60), m.PutOk)
     settled(hand)
@@ -274,7 +276,7 @@ def test_lost_merkle_trees_are_rebuilt_from_rows():
     store = hand.stores["n1"]
     store.close()
     store.crash()
-    store.damage(TREES, *arc_of(hand, keys[0]))
+    store.damage(TREES, *partition_bounds(hand, keys[0]))
     hand.start("n1")
     settled(hand)
     assert hand.nodes["n1"].replica.trees.rows == len(keys)

@@ -36,8 +36,8 @@ def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     x = hand.spare[0]
     hand.kill(hand.a)
     hand.run(400)
-    hand.nodes[hand.b].replica.identity.set_synced(hand.arc(), False)
-    hand.nodes[hand.b].exchange.sync_status.doubt(hand.arc())
+    hand.nodes[hand.b].replica.identity.set_synced(hand.partition(), False)
+    hand.nodes[hand.b].exchange.sync_status.doubt(hand.partition())
     hand.go(x, hand.b, hand.c)
     hand.run(3_000)
     assert not hand.is_done(x, hand.b, hand.c)
@@ -52,17 +52,17 @@ def test_response_requested_before_becoming_unsynced_is_ignored():
     a, b, c = hand.owners()
     node = hand.nodes[a]
     hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
-    node.exchange.compare([hand.arc()], hand.now)
+    node.exchange.compare([hand.partition()], hand.now)
     hand.run(5)
     assert hand.held
-    node.replica.identity.set_synced(hand.arc(), False)
-    node.exchange.watch(hand.arc())
+    node.replica.identity.set_synced(hand.partition(), False)
+    node.exchange.watch(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))
     hand.release()
     hand.run(5)
-    assert not node.replica.identity.synced(hand.arc())
+    assert not node.replica.identity.synced(hand.partition())
     hand.settle()
-    assert node.replica.identity.synced(hand.arc())
+    assert node.replica.identity.synced(hand.partition())
 
 
 def test_corrupt_row_does_not_truncate_a_page():
@@ -74,7 +74,7 @@ def test_corrupt_row_does_not_truncate_a_page():
     record = hand.stores["n1"].get(OBJECTS, skeys[3])
     assert record is not None
     hand.stores["n1"].put(OBJECTS, skeys[3], record[:-1] + b"?")
-    low, high = ring.arc_range(0)
+    low, high = ring.partition_range(0)
     found, upto = read_page(hand.nodes["n1"].replica, low, high, [[low, high]], 1_000)
     assert [skey for skey, _ in found] == [skey for skey in skeys if skey != skeys[3]]
     assert upto > skeys[5]

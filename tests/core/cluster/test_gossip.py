@@ -214,15 +214,15 @@ def test_a_joiner_learns_the_ring_from_a_seed_and_all_learn_of_it():
 @pytest.mark.thorough
 def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
     some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
-    for arc in range(0, 4096, 3):
+    for partition in range(0, 4096, 3):
         owners = ("n2", "n3", "n1")
-        some.cluster("n3").take(f"g/{arc}", (1, tie_of(owners, ()), owners))
+        some.cluster("n3").take(f"g/{partition}", (1, tie_of(owners, ()), owners))
     some.cluster("n3").news.clear()
     some.sent.clear()
     some.start("n9", founders=(), seeds=["n3"], run=200)
     assert some.same("n3", "n9")
     sizes = [len(msgspec.msgpack.encode(x)) for x in some.spoken("n3", "n9", m.Items)]
-    bucket = 2 * it.BUCKET_ARCS * 60
+    bucket = 2 * it.PARTITIONS_PER_BUCKET * 60
     assert len(sizes) > 8
     assert max(sizes) < g.MESSAGE_BYTES + bucket
     told = [x for x in some.spoken("n9", kind=m.Items) if len(x.items) > 1]
@@ -233,10 +233,10 @@ def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
 def test_large_differences_are_reconciled_in_both_directions():
     """Only one side continues at a time; otherwise each exchange would trigger two more."""
     some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
-    for name, arcs in (("n1", range(2048)), ("n2", range(2048, 4096))):
-        for arc in arcs:
-            register = ring.proposal(1, ring.STABLE, some.cluster(name).table.owners(arc), ())
-            some.cluster(name).adopt(arc, register)
+    for name, partition_ids in (("n1", range(2048)), ("n2", range(2048, 4096))):
+        for partition in partition_ids:
+            register = ring.proposal(1, ring.STABLE, some.cluster(name).table.owners(partition), ())
+            some.cluster(name).adopt(partition, register)
         some.cluster(name).news.clear()
     some.sent.clear()
     some.nodes["n1"].gossip.hurry(["n2"])
@@ -285,9 +285,9 @@ def test_updates_stay_queued_until_a_peer_is_reachable():
 def test_too_many_updates_are_left_to_rounds():
     some = Ring(partitions=1024, gossip_ms=500)
     some.sent.clear()
-    for arc in range(g.NEWS_MAX + 1):
-        owners = some.cluster("n1").table.owners(arc)
-        some.cluster("n1").adopt(arc, ring.proposal(1, ring.STABLE, owners, ()))
+    for partition in range(g.NEWS_MAX + 1):
+        owners = some.cluster("n1").table.owners(partition)
+        some.cluster("n1").adopt(partition, ring.proposal(1, ring.STABLE, owners, ()))
     some.run(60)
     assert not [x for x in some.spoken("n1", kind=m.Items) if x.step == g.NEWS and x.items]
     assert some.nodes["n1"].stats["gossip_news_left_to_rounds"] > g.NEWS_MAX
@@ -456,14 +456,14 @@ def test_removed_node_learns_the_current_partition_owners():
     some = Ring()
     removed(some)
     cluster = some.cluster("n2")
-    for arc, register in enumerate(cluster.table.registers):
+    for partition, register in enumerate(cluster.table.registers):
         owners = tuple(name for name in register.cur if name != "n1")
-        cluster.adopt(arc, ring.proposal(1, ring.STABLE, owners, ()))
+        cluster.adopt(partition, ring.proposal(1, ring.STABLE, owners, ()))
     some.run(300)
     some.start("n1", run=100)
     assert some.cluster("n1").closed[0] == m.NOT_A_MEMBER
     assert some.cluster("n1").table.registers == cluster.table.registers
-    assert some.cluster("n1").table.arcs_of("n1") == []
+    assert some.cluster("n1").table.partitions_of("n1") == []
 
 
 def test_nodes_that_removed_each_other_both_stop_serving():
@@ -663,12 +663,12 @@ def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
 def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
     """A peer holds items that this node rejects, enough to fill every message."""
     some = Ring(nodes=2, partitions=2048, gossip_ms=50)
-    for arc in range(1024):
+    for partition in range(1024):
         register = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
-        some.cluster("n1")._set(f"r/{arc}", register)
+        some.cluster("n1")._set(f"r/{partition}", register)
     some.cluster("n1").news.clear()
-    for arc in range(1024, 2048):
-        some.cluster("n1").adopt(arc, ring.proposal(1, ring.STABLE, ("n2", "n1"), ()))
+    for partition in range(1024, 2048):
+        some.cluster("n1").adopt(partition, ring.proposal(1, ring.STABLE, ("n2", "n1"), ()))
     some.cluster("n1").news.clear()
     some.run(50 * 40)
     rounds = {register.round for register in some.cluster("n2").table.registers[1024:]}

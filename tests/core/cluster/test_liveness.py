@@ -102,7 +102,7 @@ def test_failure_detection_never_changes_partition_ownership():
     hand.run(600)
     assert hand.nodes["n1"].detector.states() == {"n2": DOWN, "n3": DOWN, "n4": DOWN, "n5": UP}
     assert hand.nodes["n1"].table.registers == before
-    assert hand.owners() == hand.nodes["n5"].table.owners(hand.arc())
+    assert hand.owners() == hand.nodes["n5"].table.owners(hand.partition())
 
 
 def test_reads_prefer_replicas_that_are_not_suspect():
@@ -337,9 +337,9 @@ def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
     hand.run(1)
     assert node.detector.state("n2") == DOWN
     assert node.detector.doubts == 1
-    for arc, register in enumerate(node.table.registers):
+    for partition, register in enumerate(node.table.registers):
         cur = tuple(name for name in register.cur if name != "n2")
-        node.cluster.adopt(arc, ring.proposal(1, 0, cur, ()))
+        node.cluster.adopt(partition, ring.proposal(1, 0, cur, ()))
     hand.run(1)
     assert node.detector.doubts == 0
 

@@ -24,8 +24,8 @@ def flat(count: int) -> dict[str, tuple[str, int]]:
     return {f"n{i}": ("", 1) for i in range(1, count + 1)}
 
 
-def empty(arcs: int) -> list[Owners]:
-    return [()] * arcs
+def empty(partitions: int) -> list[Owners]:
+    return [()] * partitions
 
 
 def loads(planned: list[Owners], members: Members) -> dict[str, int]:
@@ -94,9 +94,9 @@ def change(rng: random.Random, members: dict[str, tuple[str, int]], zones: int) 
 
 
 def test_random_histories_keep_shares_zones_and_the_fixpoint() -> None:
-    for rng, arcs, n, zones in histories(seed=1, count=60):
+    for rng, partitions, n, zones in histories(seed=1, count=60):
         members = {f"m{i}": (f"z{1 + i % zones}", 1) for i in range(rng.randint(1, 12))}
-        table = empty(arcs)
+        table = empty(partitions)
         for _ in range(8):
             table = plan(table, members, n)
             check(table, members, n)
@@ -107,9 +107,9 @@ def test_random_histories_keep_shares_zones_and_the_fixpoint() -> None:
 def test_equal_members_in_one_zone_need_near_minimal_moves() -> None:
     """Random joins, leaves and replacements. The lower bound is sometimes one replica short."""
     total = bound = 0
-    for rng, arcs, _, _ in histories(seed=2, count=40):
+    for rng, partitions, _, _ in histories(seed=2, count=40):
         members = flat(rng.randint(3, 16))
-        table = plan(empty(arcs), members, 3)
+        table = plan(empty(partitions), members, 3)
         for step in range(8):
             what = rng.choice(["join", "leave", "replace"])
             if what != "join" and len(members) > 4:
@@ -189,12 +189,12 @@ def test_fewer_members_than_n_give_shorter_lists_that_grow_back() -> None:
 
 
 def test_the_order_of_members_makes_no_difference() -> None:
-    for rng, arcs, n, zones in histories(seed=3, count=20):
+    for rng, partitions, n, zones in histories(seed=3, count=20):
         members = {f"m{i}": (f"z{i % zones}", rng.randint(1, 3)) for i in range(rng.randint(1, 14))}
-        first = plan(empty(arcs), members, n)
+        first = plan(empty(partitions), members, n)
         shuffled = list(members.items())
         rng.shuffle(shuffled)
-        assert plan(empty(arcs), dict(shuffled), n) == first
+        assert plan(empty(partitions), dict(shuffled), n) == first
         change(rng, members, zones)
         shuffled = list(members.items())
         rng.shuffle(shuffled)
@@ -208,12 +208,12 @@ def test_bootstrap_plan_is_stable_across_releases() -> None:
     assert tie_of(tuple(",".join(owners) for owners in planned), ()) == PINNED_TIE
 
 
-@pytest.mark.parametrize("arcs", [64, 256])
-def test_bootstrap_gives_every_node_many_peers(arcs: int) -> None:
+@pytest.mark.parametrize("partitions", [64, 256])
+def test_bootstrap_gives_every_node_many_peers(partitions: int) -> None:
     """Regression: breaking ties by name balanced the load, but gave each node only 2 peers."""
-    for count in range(2, arcs * 3 // 10):
-        fewest = min(peers(plan(empty(arcs), flat(count), 3)).values())
-        assert fewest >= 0.7 * min(count - 1, 2 * arcs * 3 / count), count
+    for count in range(2, partitions * 3 // 10):
+        fewest = min(peers(plan(empty(partitions), flat(count), 3)).values())
+        assert fewest >= 0.7 * min(count - 1, 2 * partitions * 3 / count), count
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 7, 12, 30])

@@ -39,16 +39,20 @@ def test_random_changes_move_hardly_more_than_the_optimum() -> None:
     total = bound = exact = cases = 0
     for seed in range(80):
         rng = random.Random(seed)
-        zones, arcs, n = rng.randint(1, 5), rng.choice([64, 64, 256]), rng.choice([2, 3, 3, 3, 5])
+        zones, partitions, n = (
+            rng.randint(1, 5),
+            rng.choice([64, 64, 256]),
+            rng.choice([2, 3, 3, 3, 5]),
+        )
         members: Ring = {
             f"m{i}": (f"z{i % zones}", rng.choice([1, 1, 1, 2])) for i in range(rng.randint(1, 24))
         }
-        table = plan([()] * arcs, members, n)
+        table = plan([()] * partitions, members, n)
         for _ in range(5):
             change(rng, members, zones)
             after = plan(table, members, n)
             moves, least = moved(table, after), least_moves(table, members, n)
-            wide = arcs * n >= 30 * len(members)
+            wide = partitions * n >= 30 * len(members)
             assert moves <= 1.2 * least or least < 5 or not wide, (seed, moves, least)
             total, bound, cases = total + moves, bound + least, cases + 1
             exact += moves == least

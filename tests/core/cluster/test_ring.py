@@ -27,16 +27,16 @@ def test_partition_is_a_contiguous_range_of_storage_keys(partitions):
     for i in range(300):
         full = ring.full_key(b"b", str(i).encode())
         skey = ring.storage_key(full, partitions)
-        arc = ring.arc_of(full, partitions)
-        start, end = ring.arc_range(arc)
+        partition = ring.partition_of(full, partitions)
+        start, end = ring.partition_range(partition)
         assert start <= skey < end
-        assert int.from_bytes(skey[:2], "big") == arc < partitions
+        assert int.from_bytes(skey[:2], "big") == partition < partitions
         assert int.from_bytes(skey[2:4], "big") < ring.LEAVES
         assert skey[4:] == full
 
 
 def test_keys_spread_evenly_over_partitions():
-    counts = Counter(ring.arc_of(ring.full_key(b"b", b"%d" % i), 64) for i in range(64_000))
+    counts = Counter(ring.partition_of(ring.full_key(b"b", b"%d" % i), 64) for i in range(64_000))
     assert len(counts) == 64
     assert max(counts.values()) < 1_150
 
@@ -55,14 +55,16 @@ def test_every_node_computes_the_same_table_from_members_in_any_order(count):
 def test_fallbacks_are_the_usable_non_replica_nodes():
     """Dynamo §4.6: continue clockwise around the ring, skipping repeated nodes."""
     table = Table(members(7), 3, 64)
-    for arc in range(64):
-        owners = table.owners(arc)
-        found = table.fallbacks(arc, lambda name: True)
+    for partition in range(64):
+        owners = table.owners(partition)
+        found = table.fallbacks(partition, lambda name: True)
         assert sorted([*found, *owners]) == [f"n{i}" for i in range(7)]
-        usable = table.fallbacks(arc, found[0].__ne__)
+        usable = table.fallbacks(partition, found[0].__ne__)
         assert usable == found[1:]
     assert Table(members(3), 3, 64).fallbacks(0, lambda name: True) == []
-    assert len({tuple(table.fallbacks(arc, lambda name: True)) for arc in range(64)}) > 8
+    assert (
+        len({tuple(table.fallbacks(partition, lambda name: True)) for partition in range(64)}) > 8
+    )
 
 
 def test_ownership_register_never_goes_backwards():
@@ -81,9 +83,9 @@ def test_clients_can_read_the_packed_owners():
     table = Table(members(5), 3, 16)
     names, packed = table.packed_owners()
     at = 0
-    for arc in range(16):
+    for partition in range(16):
         count = packed[at]
         indices = [int.from_bytes(packed[i : i + 2], "big") for i in range(at + 1, at + 7, 2)]
-        assert tuple(names[i] for i in indices) == table.owners(arc)
+        assert tuple(names[i] for i in indices) == table.owners(partition)
         at += 1 + 2 * count
     assert at == len(packed)

@@ -45,7 +45,7 @@ class Still(Hand):
         self.sent.clear()
 
     def plan(self, cur: tuple[str, ...], coming: tuple[str, ...], number: int = 1) -> None:
-        self.r0 = next(iter(self.nodes.values())).table.registers[self.arc()]
+        self.r0 = next(iter(self.nodes.values())).table.registers[self.partition()]
         self.r1 = ring.proposal(number, COPYING, cur, coming)
         self.r2 = ring.advanced(self.r1)
         self.r3 = ring.advanced(self.r2)
@@ -60,12 +60,12 @@ class Still(Hand):
         """Set the phase on these nodes, or on all. The incoming replica is synced from phase 2."""
         for name in names or self.names:
             node = self.nodes[name]
-            node.cluster.adopt(self.arc(), self.phases[phase])
+            node.cluster.adopt(self.partition(), self.phases[phase])
             node.step(self.now, [])  # discard the messages that this triggers
-            node.replica.identity.set_synced(self.arc(), phase >= SWITCHED or name != self.d)
+            node.replica.identity.set_synced(self.partition(), phase >= SWITCHED or name != self.d)
 
     def register(self, name: str) -> Ownership:
-        return self.nodes[name].table.registers[self.arc()]
+        return self.nodes[name].table.registers[self.partition()]
 
     def asked(self, *kinds: type[m.Message], since: int = 0) -> list[str]:
         """Return the sorted recipients of messages of these types, with repeats."""
@@ -131,7 +131,7 @@ def test_scan_is_authoritative_only_on_read_replicas(phase):
     hand.at(phase)
     found = {}
     for name in hand.names:
-        hand.flying.append(("client", name, m.Scan(100, 500, hand.arc(), 1, 0, b"", b"", 10)))
+        hand.flying.append(("client", name, m.Scan(100, 500, hand.partition(), 1, 0, b"", b"", 10)))
         hand.run(2)
         found[name] = hand.replies.pop().stamp
     new = phase in (SWITCHED, DONE)
@@ -167,7 +167,7 @@ def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writ
     hand.put(hand.a, "v")
     hand.at(phase)
     name = getattr(hand, writer)
-    hand.nodes[name].replica.identity.set_synced(hand.arc(), True)
+    hand.nodes[name].replica.identity.set_synced(hand.partition(), True)
     hand.ask(name, hand.replicate(hand.phases[phase]))
     (answer,) = hand.ask(name, m.Fetch(7, 500, hand.full(), *hand.phases[phase][:2], b""))
     assert (type(answer), answer.req, answer.status, answer.counts) == (m.Fetched, 7, m.OBJECT, 0)
@@ -214,7 +214,7 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
         else:
             theirs = hand.phases[there]
             fields = (*theirs[:3], list(theirs.cur), list(theirs.next))
-            assert answers == [m.Refused(7, hand.arc(), *fields)]
+            assert answers == [m.Refused(7, hand.partition(), *fields)]
     assert bool(hand.values(hand.b)) == (here == there)
     assert bool(hand.hints(hand.b)) == (here == there)
     assert hand.register(hand.b) == hand.phases[there], "a request does not update the register"
@@ -242,7 +242,7 @@ def test_hint_delivered_to_a_non_replica_is_refused_or_dropped():
     hand.forget_row(hand.c)
     (answer,) = hand.ask(hand.c, hand.replicate(hand.r0, durable=m.SYNCED_IF_KEPT))
     assert (type(answer), answer.req) == (m.Refused, 7)
-    assert (answer.arc, answer.ver) == (hand.arc(), hand.r3.ver)
+    assert (answer.arc, answer.ver) == (hand.partition(), hand.r3.ver)
     assert hand.ask(hand.c, hand.replicate(hand.r3, durable=m.SYNCED_IF_KEPT)) == []
     assert hand.nodes[hand.c].stats["not_an_owner"] == 1
     assert hand.values(hand.c) == []
@@ -260,10 +260,10 @@ def test_request_updates_the_stale_register_on_either_side():
 
 def test_replica_without_a_register_learns_it_from_a_put():
     hand = Still()
-    arc = hand.arc()
-    hand.nodes[hand.b].table.registers[arc] = Ownership(0, 0, 0, (), ())
+    partition = hand.partition()
+    hand.nodes[hand.b].table.registers[partition] = Ownership(0, 0, 0, (), ())
     refusal = hand.ask(hand.b, m.Fetch(7, 500, hand.full(), *hand.r0[:2], b""))
-    assert refusal == [m.Refused(7, arc, 0, 0, 0, [], [])]
+    assert refusal == [m.Refused(7, partition, 0, 0, 0, [], [])]
     asked = hand.put(hand.b, "x")
     assert (type(asked), asked.code, asked.maybe_applied) == (m.Failed, m.NOT_READY, 0)
     assert ok(hand.put(hand.a, "v", w=m.ALL))
@@ -284,18 +284,18 @@ def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
 def test_invalid_register_in_a_refusal_is_rejected():
     """G3: a register corrupted in transit must not move a partition."""
     hand = Still()
-    arc = hand.arc()
+    partition = hand.partition()
     far = ring.proposal(JUMP_MAX + 5, COPYING, hand.r1.cur, hand.r1.next).ver
     cur, coming = list(hand.r1.cur), list(hand.r1.next)
     bad = [
-        (arc, hand.r1.ver, 1, hand.r1.tie ^ 1, cur, coming),
-        (arc, hand.r1.ver, 0, hand.r1.tie, cur, coming),
-        (arc, hand.r1.ver, 1, hand.r1.tie, [], coming),
-        (arc, hand.r1.ver, 1, hand.r1.tie, [*cur[:2], cur[0]], coming),
-        (arc, hand.r1.ver, 1, hand.r1.tie, [1, 2, 3], coming),
-        (arc, hand.r1.ver, 9, hand.r1.tie, cur, coming),
-        (arc, -5, 1, hand.r1.tie, cur, coming),
-        (arc, far, 1, hand.r1.tie, cur, coming),
+        (partition, hand.r1.ver, 1, hand.r1.tie ^ 1, cur, coming),
+        (partition, hand.r1.ver, 0, hand.r1.tie, cur, coming),
+        (partition, hand.r1.ver, 1, hand.r1.tie, [], coming),
+        (partition, hand.r1.ver, 1, hand.r1.tie, [*cur[:2], cur[0]], coming),
+        (partition, hand.r1.ver, 1, hand.r1.tie, [1, 2, 3], coming),
+        (partition, hand.r1.ver, 9, hand.r1.tie, cur, coming),
+        (partition, -5, 1, hand.r1.tie, cur, coming),
+        (partition, far, 1, hand.r1.tie, cur, coming),
         (99, hand.r1.ver, 1, hand.r1.tie, cur, coming),
         (-1, 0, 0, 0, [], []),
         (99, 0, 0, 0, [], []),
@@ -305,7 +305,7 @@ def test_invalid_register_in_a_refusal_is_rejected():
         hand.ask(hand.a, m.Refused(7, *fields), hand.b)
     assert node.stats["malformed"] == len(bad)
     assert hand.register(hand.a) == hand.r0
-    hand.ask(hand.a, m.Refused(7, arc, *hand.r1[:3], cur, coming), hand.b)
+    hand.ask(hand.a, m.Refused(7, partition, *hand.r1[:3], cur, coming), hand.b)
     assert hand.register(hand.a) == hand.r1, "an unsolicited valid register is adopted"
 
 
@@ -314,7 +314,9 @@ def test_adopted_register_is_synced_to_disk_before_responding():
     store, synced = hand.stores[hand.a], []
     real = store.commit
     store.commit = lambda sync=False: (synced.append(sync), real(sync=sync))[1]
-    hand.ask(hand.a, m.Refused(7, hand.arc(), *hand.r1[:3], list(hand.r1.cur), list(hand.r1.next)))
+    hand.ask(
+        hand.a, m.Refused(7, hand.partition(), *hand.r1[:3], list(hand.r1.cur), list(hand.r1.next))
+    )
     hand.ask(hand.a, m.Ping(1))
     assert synced == [True, False]
 
@@ -468,7 +470,7 @@ def test_fallback_acknowledgement_does_not_count_as_a_replicas():
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate) and dst == hand.d
     hand.ask_again = hand.nodes[hand.a].operations.pending
     (op,) = hand.ask_again.values()
-    hand.nodes[hand.a].cluster.adopt(hand.arc(), hand.r1)
+    hand.nodes[hand.a].cluster.adopt(hand.partition(), hand.r1)
     op.again(hand.c)
     hand.flying += late
     hand.run(3)
@@ -491,7 +493,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
     hand.put(hand.d, "v", w=2, ms=5)
     (op,) = hand.nodes[hand.d].operations.pending.values()
     assert op.acked == [hand.d]
-    hand.nodes[hand.d].cluster.adopt(hand.arc(), hand.r1)
+    hand.nodes[hand.d].cluster.adopt(hand.partition(), hand.r1)
     op.again(next(iter(op.waiting)))
     assert op.homes == {hand.a: hand.d, hand.d: hand.d}
     assert op.acked == [hand.d]
@@ -686,9 +688,9 @@ def test_refused_read_restarts_under_the_new_register():
     hand = Still()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)
     assert ok(hand.put(hand.b, "v", w=m.ALL))
-    hand.nodes[hand.a].table.registers[hand.arc()] = hand.r0  # undo the update
-    hand.nodes[hand.a].table._readers[hand.arc()] = hand.r0.readers
-    hand.nodes[hand.a].table._writers[hand.arc()] = hand.r0.cur
+    hand.nodes[hand.a].table.registers[hand.partition()] = hand.r0  # undo the update
+    hand.nodes[hand.a].table._readers[hand.partition()] = hand.r0.readers
+    hand.nodes[hand.a].table._writers[hand.partition()] = hand.r0.cur
     hand.sent.clear()
     answer = hand.get(hand.a, r=m.ALL)
     assert ok(answer)
@@ -791,7 +793,7 @@ def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     via = hand.rest[0]
     hand.at(DONE, via)
-    hand.nodes[hand.d].replica.identity.set_synced(hand.arc(), True)
+    hand.nodes[hand.d].replica.identity.set_synced(hand.partition(), True)
     assert ok(hand.put(via, "v"))
     assert hand.register(hand.d) == hand.r3
     asked = [dst for src, dst, msg in hand.sent if src == via and isinstance(msg, m.Forward)]
@@ -870,7 +872,7 @@ def test_non_serving_node_rejects_clients_with_its_reason(code):
     for answer in (hand.put(hand.a, "v"), hand.get(hand.a)):
         assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, code, 0)
         assert answer.text == "ask another node"
-    hand.flying.append(("client", hand.a, m.Scan(100, 500, hand.arc(), 1, 0, b"", b"", 10)))
+    hand.flying.append(("client", hand.a, m.Scan(100, 500, hand.partition(), 1, 0, b"", b"", 10)))
     hand.run(2)
     answer = hand.answer(100)
     assert (answer.code, answer.text) == (code, "ask another node")

@@ -93,7 +93,7 @@ def test_impossible_consistency_level_is_rejected_without_writing(levels):
 def test_slow_replica_is_hedged_and_repaired_after_its_late_response():
     hand = Hand()
     a = hand.owners()[0]
-    b, c = hand.nodes[a].table.others(hand.arc(), a)
+    b, c = hand.nodes[a].table.others(hand.partition(), a)
     hand.put(a, "v1")
     hand.lose = lambda src, dst, message: dst == b and isinstance(message, m.Replicate)
     hand.put(a, "v2")
@@ -328,7 +328,7 @@ def test_unsynced_replica_does_not_count_toward_pr():
 def test_unsynced_replica_is_read_last_for_one_second():
     hand = Hand()
     a = hand.owners()[0]
-    b, c = hand.nodes[a].table.others(hand.arc(), a)
+    b, c = hand.nodes[a].table.others(hand.partition(), a)
     hand.put(a, "v1")
     hand.kill(b)
     hand.wipe(b)
@@ -351,7 +351,7 @@ def test_hedge_timer_does_not_cut_read_repair_short():
     """Regression: the hedge timer abandoned repairs a millisecond after they were sent."""
     hand = Hand(exchange_ms=1_000_000, hedge_ms_max=6)
     a = hand.owners()[0]
-    b, c = hand.nodes[a].table.others(hand.arc(), a)
+    b, c = hand.nodes[a].table.others(hand.partition(), a)
     hand.put(a, "1", mode=m.BLIND)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
     hand.put(a, "2", mode=m.BLIND)
@@ -435,7 +435,7 @@ def test_direct_read_returns_the_local_row_and_the_required_quorum():
     hand.sent.clear()
     flags = m.SLOPPY | m.DIRECT
     whole, brief = hand.get(a, flags=flags), hand.get(b, flags=flags | m.BRIEF)
-    register = hand.nodes[a].table.registers[hand.arc()]
+    register = hand.nodes[a].table.registers[hand.partition()]
     assert whole.part == brief.part == (register.ver << 2 | register.phase) << 8 | 2
     assert whole.check == brief.check != b""
     assert (bool(whole.context), brief.context) == (True, b"")
@@ -451,7 +451,7 @@ def test_unsynced_replica_coordinates_a_direct_read():
     hand = Hand()
     a, *_ = hand.owners()
     hand.put(a, "v")
-    hand.nodes[a].replica.identity.set_synced(hand.arc(), False)
+    hand.nodes[a].replica.identity.set_synced(hand.partition(), False)
     answer = hand.get(a, flags=m.SLOPPY | m.DIRECT | m.BRIEF)
     assert (answer.part, [value[1] for value in answer.values]) == (0, [b"v"])
     assert a not in answer.acked

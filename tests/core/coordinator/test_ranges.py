@@ -56,7 +56,7 @@ def test_an_unsynced_replica_is_replaced_at_once():
     hand.lose = lambda src, dst, message: not isinstance(message, m.ListRange | m.RangeListed)
     for name in ("n1", "n2"):
         hand.forget_row(name, "b")
-    hand.nodes["n2"].replica.identity.doubt(hand.arc())
+    hand.nodes["n2"].replica.identity.doubt(hand.partition())
     assert listed(hand.range("n1")) == "abcd"
     failed = hand.range("n1", r=3, ms=210)
     assert (failed.code, failed.received, failed.silent) == (m.TIMED_OUT, 2, ["n2"])
@@ -73,10 +73,10 @@ def test_a_corrupt_row_is_listed_even_without_an_intact_replica():
 
 def test_a_coordinator_with_outdated_ownership_starts_over():
     hand = filled()
-    arc = hand.arc()
+    partition = hand.partition()
     hand.lose = lambda src, dst, message: isinstance(message, m.Items)
     for name in ("n2", "n3"):
-        hand.nodes[name].cluster.adopt(arc, ring.proposal(1, ring.DONE, hand.owners(), ()))
+        hand.nodes[name].cluster.adopt(partition, ring.proposal(1, ring.DONE, hand.owners(), ()))
     assert listed(hand.range("n1")) == "abcd"
     first, second = (x for _, _, x in hand.sent if isinstance(x, m.ListRange))
     assert first.ver < second.ver

@@ -314,8 +314,8 @@ def test_crdt_value_is_kept_when_its_put_id_is_marked_superseded():
     count(hand, a, "p2")
     count(hand, c, "p3", w=1)
     node = hand.nodes[c]
-    node.replica.ids.remember(b"p1".ljust(16, b"."), hand.arc())
-    node.replica.ids.remember(b"p3".ljust(16, b"."), hand.arc())
+    node.replica.ids.remember(b"p1".ljust(16, b"."), hand.partition())
+    node.replica.ids.remember(b"p3".ljust(16, b"."), hand.partition())
     count(hand, c, "p4", w=1)
     hand.settle()
     assert hand.merged(b, r=3) == 4

@@ -388,10 +388,10 @@ def test_boot_counter_is_stored_and_incremented():
 
 def give(hand: Hand, owners: tuple[str, ...], key: str = "k") -> None:
     """Tell every node that `owners` own the key's partition."""
-    arc = hand.arc(key)
+    partition = hand.partition(key)
     for node in hand.nodes.values():
-        held = node.table.registers[arc]
-        node.cluster.adopt(arc, ring.proposal(held.round + 1, ring.DONE, owners, ()))
+        held = node.table.registers[partition]
+        node.cluster.adopt(partition, ring.proposal(held.round + 1, ring.DONE, owners, ()))
 
 
 def remove(hand: Hand, name: str) -> None:
@@ -476,7 +476,7 @@ def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(astray):
     a, b, _ = hand.owners()
     moving = ring.proposal(1, ring.COPYING, (a, b), (a, other))
     for node in hand.nodes.values():
-        node.cluster.adopt(hand.arc(), moving)
+        node.cluster.adopt(hand.partition(), moving)
     hand.sent.clear()
     hand.run(20)
     sent = [dst for src, dst, msg in hand.sent if src == spare and isinstance(msg, m.Replicate)]
@@ -551,11 +551,11 @@ def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():
     hand.put(a, "v1")
     node = hand.nodes[spare]
     assert node.hints.counts() == {home: 1}
-    arc, skey = hand.arc(), hand.skey()
+    partition, skey = hand.partition(), hand.skey()
     old = node.replica.obj(skey)
     value = (b"%16d" % 2, 0, 0, 0, b"v2")
     clock = dvv.decode(hand.nodes[a].replica.obj(skey))
-    _, obj, *_, gone = node.replica.put(arc, skey, old, clock, dvv.context_of(clock), value)
+    _, obj, *_, gone = node.replica.put(partition, skey, old, clock, dvv.context_of(clock), value)
     assert gone
     node.hints.keep_own(skey, home, 0, gone)
     hand.start(home)
@@ -632,7 +632,7 @@ def test_rerouting_is_bounded_per_step(astray):
     hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].hint_delivery
     obj = hints.peek(hand.skey())
     keys = [f"x{i}" for i in range(3_000)]
-    keys = [key for key in keys if hand.arc(key) == hand.arc()][: 3 * REROUTE_ROWS]
+    keys = [key for key in keys if hand.partition(key) == hand.partition()][: 3 * REROUTE_ROWS]
     for key in keys:
         hints.take(hand.skey(key), home, obj, True, 0)
     hand.hold = lambda src, dst, message: src == spare
@@ -656,7 +656,7 @@ def test_corrupt_hint_does_not_block_rerouting(astray):
     hand, home, spare, other = astray
     hints, store = hand.nodes[spare].hints, hand.stores[spare]
     obj = hints.peek(hand.skey())
-    key = next(f"x{i}" for i in range(99) if hand.arc(f"x{i}") == hand.arc())
+    key = next(f"x{i}" for i in range(99) if hand.partition(f"x{i}") == hand.partition())
     hints.take(hand.skey(key), home, obj, True, 0)
     store.put(HINTS, hand.skey(), store.get(HINTS, hand.skey())[:-1] + b"?")
     store.commit()
@@ -672,7 +672,7 @@ def test_hint_with_only_superseded_ids_does_not_count_toward_r():
     hand = Hand(nodes=5)
     a, b, c = hand.owners()
     spare = next(name for name in hand.names if name not in (a, b, c))
-    ver, phase = hand.nodes[a].table.registers[hand.arc()][:2]
+    ver, phase = hand.nodes[a].table.registers[hand.partition()][:2]
     hint = m.Replicate(9, 500, hand.full(), ver, phase, b, 1, 0, b"", [b"i" * 16], b"")
     hand.lose = lambda src, dst, message: dst == b
     hand.flying.append((a, spare, hint))

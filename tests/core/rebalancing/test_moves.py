@@ -40,7 +40,7 @@ def test_move_switches_within_twelve_message_delays_without_timers():
     assert hand.until_done(*goal) <= 6, "two more delays, plus gossip to the other nodes"
     hand.check_data()
     assert not hand.values(hand.b), "the former replica has dropped the row"
-    assert not hand.nodes[hand.b].replica.identity.synced(hand.arc())
+    assert not hand.nodes[hand.b].replica.identity.synced(hand.partition())
 
 
 def test_empty_partition_switches_in_eight_message_delays():
@@ -49,9 +49,9 @@ def test_empty_partition_switches_in_eight_message_delays():
     a, b, c = hand.owners()
     new = next(name for name in hand.names if name not in (a, b, c))
     goal = Goal(1 << ring.BALLOT_BITS, tie_of((new, b, c), ()), (new, b, c))
-    hand.nodes[new].cluster.change(f"g/{hand.arc()}", goal)
+    hand.nodes[new].cluster.change(f"g/{hand.partition()}", goal)
     hand.run(1 + 8)
-    assert hand.nodes[new].table.registers[hand.arc()].phase == SWITCHED
+    assert hand.nodes[new].table.registers[hand.partition()].phase == SWITCHED
 
 
 def test_incoming_replica_recounts_its_rows_before_comparing_after_a_crash(monkeypatch):
@@ -81,7 +81,7 @@ def test_replicas_are_replaced_one_at_a_time():
     hand.go(*hand.spare)
     while not hand.is_done(*hand.spare):
         hand.run(1)
-        seen.append(node.table.registers[hand.arc()])
+        seen.append(node.table.registers[hand.partition()])
         assert hand.now < 10_000
     for register in seen:
         assert len({*register.next} - {*register.cur}) <= 1
@@ -128,9 +128,9 @@ def test_concurrent_moves_are_limited_by_transfer_arcs():
     hand = Ring(nodes=4, partitions=32, transfer_arcs=3)
     new = "n4"
     node = hand.nodes[new]
-    for arc, register in enumerate(node.table.registers):
+    for partition, register in enumerate(node.table.registers):
         if new not in register.cur:
-            hand.go(new, *register.cur[1:], via=new, arc=arc)
+            hand.go(new, *register.cur[1:], via=new, partition=partition)
     most = 0
     while any(new not in register.cur for register in node.table.registers):
         hand.run(1)
@@ -148,9 +148,9 @@ def test_moving_many_partitions_is_fast_and_batches_root_hash_requests():
     from dynamo.core.cluster import planner
 
     goals = planner.plan([register.cur for register in table.registers], members, 3)
-    for arc, goal in enumerate(goals):
-        if sorted(goal) != sorted(table.registers[arc].cur):
-            hand.go(*goal, arc=arc)
+    for partition, goal in enumerate(goals):
+        if sorted(goal) != sorted(table.registers[partition].cur):
+            hand.go(*goal, partition=partition)
     count = hand.tasks
     hand.sent.clear()
     hand.until(lambda: [sorted(r.cur) for r in table.registers] == [sorted(g) for g in goals], 1500)
@@ -224,7 +224,7 @@ def test_move_without_a_quorum_waits_and_names_the_down_replicas(stage):
     assert line["why"] == (
         f"{first} and {second} are down, 2 of 3 replicas must confirm the move"
     ), line
-    assert (line["to"], line["arc"], line["from"]) == (new, hand.arc(), [hand.a])
+    assert (line["to"], line["arc"], line["from"]) == (new, hand.partition(), [hand.a])
     for name in (hand.b, hand.c):
         hand.start(name)
     hand.until_done(new, hand.b, hand.c)
@@ -328,10 +328,10 @@ def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
     assert all(cluster.belongs(new) and new in cluster.table.members for cluster in rosters)
     assert hand.nodes[new].cluster.closed is None
     assert hand.read(hand.a, r=3) == ["v"]
-    for arc in range(4):
-        owners = hand.nodes[hand.a].table.registers[arc].cur
+    for partition in range(4):
+        owners = hand.nodes[hand.a].table.registers[partition].cur
         other = next(name for name in hand.names if name not in (*owners, new))
-        hand.go(*(other if name == new else name for name in owners), arc=arc)
+        hand.go(*(other if name == new else name for name in owners), partition=partition)
     hand.until(lambda: not any(cluster.belongs(new) for cluster in rosters))
     assert "does not belong" in hand.nodes[new].cluster.closed[1]
     assert all(new not in cluster.table.members for cluster in rosters)
@@ -349,11 +349,13 @@ def test_abandoned_higher_promise_does_not_block_a_move():
     version = hand.register(new).ver
     hand.kill(hand.a)
     ballot = (99 << ring.BALLOT_BITS) + version % (1 << ring.BALLOT_BITS)
-    code, *_ = hand.nodes[hand.b].elector.ballots.promise(hand.arc(), ballot, version, COPYING)
+    code, *_ = hand.nodes[hand.b].elector.ballots.promise(
+        hand.partition(), ballot, version, COPYING
+    )
     assert code == paxos.YES
     hand.until(lambda: hand.register(hand.b).phase == DONE)
     assert hand.register(hand.b).cur == (new, hand.b, hand.c)
-    assert hand.nodes[hand.b].elector.ballots.held(hand.arc()).ballot > ballot
+    assert hand.nodes[hand.b].elector.ballots.held(hand.partition()).ballot > ballot
     assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1, "V4"
     hand.start(hand.a)
     hand.check_data()
@@ -418,10 +420,10 @@ def increment(hand: Hand, via: str, name: str, attempt: int = 0) -> m.Message | 
 
 def copying(hand: Ring, name: str, *owners: str) -> None:
     """Start moving "hits" to `owners`, and leave `name` waiting for its rows."""
-    arc = hand.arc("hits")
+    partition = hand.partition("hits")
     hand.lose = lost(m.Keys)
-    hand.go(*owners, arc=arc)
-    hand.until(lambda: hand.nodes[name].table.registers[arc].phase == COPYING)
+    hand.go(*owners, partition=partition)
+    hand.until(lambda: hand.nodes[name].table.registers[partition].phase == COPYING)
 
 
 def test_forwarded_increment_is_not_reapplied_after_the_partition_moves_here():
@@ -442,7 +444,7 @@ def test_increment_is_not_reapplied_after_the_partition_moves_away_and_back():
     owners = hand.owners("hits")
     new = next(name for name in hand.names if name not in owners)
     increment(hand, owners[0], "p1")
-    hand.go(new, *owners[1:], arc=hand.arc("hits"))
+    hand.go(new, *owners[1:], partition=hand.partition("hits"))
     hand.until(lambda: not hand.row(owners[0], "hits"))
     copying(hand, owners[0], *owners)
     answer = increment(hand, owners[0], "p1", attempt=1)
@@ -463,7 +465,7 @@ def test_move_messages_carry_their_goal():
     hand.go(new, other, hand.c, via=other)
     hand.until(lambda: hand.register(new).cur == (new, other, hand.c), 50)
     assert sum(node.stats["moves_begun"] for node in hand.nodes.values()) == 2
-    assert hand.nodes[new].cluster.goals[hand.arc()].owners == (new, other, hand.c)
+    assert hand.nodes[new].cluster.goals[hand.partition()].owners == (new, other, hand.c)
 
 
 def test_drivers_with_conflicting_goals_back_off():
@@ -573,7 +575,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     new, there = play(hand)
     assert there.phase == STABLE, "an outdated replica list gets the highest version"
     hand.until(lambda: hand.register(new)[:3] == there[:3])
-    assert not hand.nodes[hand.a].replica.identity.synced(hand.arc()), (
+    assert not hand.nodes[hand.a].replica.identity.synced(hand.partition()), (
         "it may have dropped its rows"
     )
 
@@ -589,7 +591,9 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.until_sent("vote")
     hand.run(1)
     hand.kill(new)
-    held = {name: hand.nodes[name].elector.ballots.held(hand.arc()) for name in (hand.a, hand.b)}
+    held = {
+        name: hand.nodes[name].elector.ballots.held(hand.partition()) for name in (hand.a, hand.b)
+    }
     assert {vote.about for vote in held.values()} == {hand.register(hand.a).ver}
     hand.kill(hand.a)
     hand.wipe(hand.a)
@@ -597,11 +601,11 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.start(hand.a)
     hand.run(paxos.ABSTAIN_MS + 200)
     mine = hand.nodes[hand.a].elector.ballots
-    assert mine.abstains(hand.arc()), "it has not synced with any peer"
-    assert mine.promise(hand.arc(), 99 << 16, *hand.register(hand.a)[:2])[0] == paxos.UNSYNCED
+    assert mine.abstains(hand.partition()), "it has not synced with any peer"
+    assert mine.promise(hand.partition(), 99 << 16, *hand.register(hand.a)[:2])[0] == paxos.UNSYNCED
     hand.heal()
-    hand.until(lambda: not mine.abstains(hand.arc()))
-    assert mine.held(hand.arc()) == held[hand.b]
+    hand.until(lambda: not mine.abstains(hand.partition()))
+    assert mine.held(hand.partition()) == held[hand.b]
 
 
 def test_wiped_replica_abstains_until_earlier_promises_expire():
@@ -612,9 +616,9 @@ def test_wiped_replica_abstains_until_earlier_promises_expire():
     hand.start(hand.a)
     began = hand.now
     node = hand.nodes[hand.a]
-    hand.until(lambda: node.replica.identity.synced(hand.arc()))
-    assert node.elector.ballots.abstains(hand.arc())
-    hand.until(lambda: not node.elector.ballots.abstains(hand.arc()))
+    hand.until(lambda: node.replica.identity.synced(hand.partition()))
+    assert node.elector.ballots.abstains(hand.partition())
+    hand.until(lambda: not node.elector.ballots.abstains(hand.partition()))
     assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
 
 
@@ -655,7 +659,7 @@ def test_move_messages_are_sent_only_after_a_disk_sync():
         steps = dict(synced)
         for src, _, msg in hand.sent[before:]:
             if isinstance(msg, (m.Promised, m.Voted, m.Registered)) or (
-                isinstance(msg, (m.Register, m.Vote)) and msg.arc == hand.arc()
+                isinstance(msg, (m.Register, m.Vote)) and msg.arc == hand.partition()
             ):
                 assert steps[src], msg
     assert hand.is_done(hand.spare[0], hand.b, hand.c)
@@ -738,10 +742,10 @@ def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
         hand.put(hand.a, "x" * 1_000, key=f"row{i}", put_id=f"row{i}", ms=3)
     hand.run(20)
     new = hand.spare[0]
-    for arc in range(4):
-        owners = hand.nodes[hand.a].table.registers[arc].cur
+    for partition in range(4):
+        owners = hand.nodes[hand.a].table.registers[partition].cur
         if new not in owners:
-            hand.go(new, *owners[1:], arc=arc)
+            hand.go(new, *owners[1:], partition=partition)
     hand.until_sent("copy")
     hand.run(1_000)
     copying, *waiting = hand.nodes[new].moves.view()
@@ -890,7 +894,7 @@ def test_former_replica_starts_unsynced_when_the_partition_returns():
     hand.go(hand.a, hand.b, hand.c)
     hand.until_sent("confirm")
     hand.run(5)
-    assert not hand.nodes[hand.a].replica.identity.synced(hand.arc())
+    assert not hand.nodes[hand.a].replica.identity.synced(hand.partition())
     hand.release()
     hand.until_done(hand.a, hand.b, hand.c)
     hand.check_data()
@@ -930,33 +934,33 @@ def test_move_tolerates_duplicated_and_late_messages(kind):
 
 def test_invalid_move_messages_are_counted_and_ignored():
     hand = Ring()
-    arc, cur = hand.arc(), list(hand.owners())
+    partition, cur = hand.partition(), list(hand.owners())
     register = hand.register(hand.a)
     far = register.ver + (1 << 46)
     for message in (
-        m.Register(1, arc, far, STABLE, tie_of(cur, ()), cur, []),
-        m.Register(1, arc, 1 << 17, STABLE, 3, cur, []),
-        m.Register(1, arc, 1 << 17, COPYING, tie_of(cur, ()), cur, []),
+        m.Register(1, partition, far, STABLE, tie_of(cur, ()), cur, []),
+        m.Register(1, partition, 1 << 17, STABLE, 3, cur, []),
+        m.Register(1, partition, 1 << 17, COPYING, tie_of(cur, ()), cur, []),
         m.Register(1, 99, 1 << 17, STABLE, tie_of(cur, ()), cur, []),
-        m.Register(1, arc, 1 << 17, STABLE, 3, [7], []),
+        m.Register(1, partition, 1 << 17, STABLE, 3, [7], []),
         m.Promise(1, 99, 1 << 17, *register[:2]),
         m.Promise(1, -1, 1 << 17, *register[:2]),
-        m.Promise(1, arc, far, *register[:2]),
-        m.Vote(1, arc, register.ver, far, 0),
-        m.Vote(1, arc, register.ver, -5, 0),
-        m.Registered(1, arc, far, STABLE, tie_of(cur, ()), cur, [], 0),
+        m.Promise(1, partition, far, *register[:2]),
+        m.Vote(1, partition, register.ver, far, 0),
+        m.Vote(1, partition, register.ver, -5, 0),
+        m.Registered(1, partition, far, STABLE, tie_of(cur, ()), cur, [], 0),
     ):
         hand.flying.append((hand.b, hand.a, message))
     for message in (
-        m.Promised(1, arc, 1, 2, 3, 4),
+        m.Promised(1, partition, 1, 2, 3, 4),
         m.Promised(1, -7, 1, 2, 3, 4),
-        m.Voted(1, arc, 1, 5),
+        m.Voted(1, partition, 1, 5),
     ):
         hand.flying.append((hand.b, hand.a, message))
     hand.run(3)
     assert hand.nodes[hand.a].stats["malformed"] == 11
     assert hand.register(hand.a) == register
-    assert hand.nodes[hand.a].elector.ballots.held(arc) == paxos.NOTHING
+    assert hand.nodes[hand.a].elector.ballots.held(partition) == paxos.NOTHING
 
 
 def test_wiped_node_starts_with_no_moves():

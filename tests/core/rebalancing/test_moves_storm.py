@@ -116,11 +116,11 @@ class Storm(Ring):
 
     def people(self) -> None:
         owners = tuple(self.rng.sample(self.names, self.rng.choice((3, 3, 3, 3, 2))))
-        arc = self.rng.randrange(self.config.partitions)
+        partition = self.rng.randrange(self.config.partitions)
         node = self.nodes[self.rng.choice(list(self.nodes))]
         self.number += 1
         goal = Goal(self.number << ring.BALLOT_BITS, tie_of(owners, ()), owners)
-        node.cluster.change(f"g/{arc}", goal)
+        node.cluster.change(f"g/{partition}", goal)
 
     def weather(self) -> None:
         chance = self.rng.random()
@@ -175,15 +175,16 @@ class Storm(Ring):
         for _ in range(1_500):
             self.tick()
         for key in KEYS:
-            arc = self.arc(key)
-            for name in next(iter(self.nodes.values())).table.owners(arc):
+            partition = self.partition(key)
+            for name in next(iter(self.nodes.values())).table.owners(partition):
                 assert self.acked[key] <= set(self.values(name, key)), (name, key)
 
-    def at_goal(self, arc: int) -> bool:
+    def at_goal(self, partition: int) -> bool:
         found = {
-            (node.table.registers[arc][:3], node.cluster.goals[arc]) for node in self.nodes.values()
+            (node.table.registers[partition][:3], node.cluster.goals[partition])
+            for node in self.nodes.values()
         }
-        register = next(iter(self.nodes.values())).table.registers[arc]
+        register = next(iter(self.nodes.values())).table.registers[partition]
         goal = next(iter(found))[1].owners
         return (
             len(found) == 1

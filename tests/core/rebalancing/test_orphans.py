@@ -39,26 +39,28 @@ class Ring(Hand):
         self.sync(*owners)
         real = Replica.drop
 
-        def drop(replica: Replica, arc: int) -> None:
-            self._check_dropped(replica, arc)
-            real(replica, arc)
+        def drop(replica: Replica, partition: int) -> None:
+            self._check_dropped(replica, partition)
+            real(replica, partition)
 
         monkeypatch.setattr(Replica, "drop", drop)
 
     def sync(self, *names: str) -> None:
         for name in names:
-            for arc in range(self.config.partitions):
-                self.nodes[name].replica.identity.set_synced(arc, True)
+            for partition in range(self.config.partitions):
+                self.nodes[name].replica.identity.set_synced(partition, True)
 
-    def give(self, *owners: str, only: tuple[str, ...] = (), arcs: tuple[int, ...] = ()) -> None:
+    def give(
+        self, *owners: str, only: tuple[str, ...] = (), partition_ids: tuple[int, ...] = ()
+    ) -> None:
         """Tell the nodes that `owners` own the given partitions (default: all)."""
         self.register = ring.proposal(self.register.round + 1, ring.DONE, owners, ())
-        self.teach(*(only or self.nodes), arcs=arcs)
+        self.teach(*(only or self.nodes), partition_ids=partition_ids)
 
-    def teach(self, *names: str, arcs: tuple[int, ...] = ()) -> None:
+    def teach(self, *names: str, partition_ids: tuple[int, ...] = ()) -> None:
         for name in names:
-            for arc in arcs or range(self.config.partitions):
-                self.nodes[name].cluster.adopt(arc, self.register)
+            for partition in partition_ids or range(self.config.partitions):
+                self.nodes[name].cluster.adopt(partition, self.register)
 
     def wish(self, name: str, status: int, flags: int = 0, only: tuple[str, ...] = ()) -> None:
         for node in [self.nodes[only_name] for only_name in only] or self.nodes.values():
@@ -71,10 +73,10 @@ class Ring(Hand):
             if self.twice:
                 self.flying += self.flying
 
-    def _check_dropped(self, replica: Replica, arc: int) -> None:
+    def _check_dropped(self, replica: Replica, partition: int) -> None:
         name = next(name for name, node in self.nodes.items() if node.replica is replica)
-        mine = replica.rows(*ring.arc_range(arc), 10_000)
-        for owner in self.nodes[name].table.writers(arc):
+        mine = replica.rows(*ring.partition_range(partition), 10_000)
+        for owner in self.nodes[name].table.writers(partition):
             assert owner in self.nodes, f"O1: {name} drops what {owner} has not confirmed"
             for skey, record in mine:
                 held = dvv.decode((self.stores[owner].get(OBJECTS, skey) or b"")[CHECK_BYTES:])
@@ -577,7 +579,7 @@ def test_member_without_partitions_stays_in_the_ring(hand):
 def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
     hand = Ring(monkeypatch, partitions=16)
     hand.fill(100)
-    hand.give(*NEW, arcs=tuple(range(9)))
+    hand.give(*NEW, partition_ids=tuple(range(9)))
     hand.run(LOOK_MS // 2)
     hand.give(*NEW)
     hand.run(LOOK_MS + 200)
@@ -694,8 +696,8 @@ def test_down_replica_does_not_block_handover_of_other_partitions(monkeypatch):
     hand.fill(100)
     hand.kill("n6")
     hand.run(400)
-    hand.give(*NEW, arcs=tuple(range(12)))
-    hand.give("n4", "n5", arcs=tuple(range(12, 16)))
+    hand.give(*NEW, partition_ids=tuple(range(12)))
+    hand.give("n4", "n5", partition_ids=tuple(range(12, 16)))
     hand.run(400)
     assert {entry["arc"] for entry in hand.nodes["n1"].row_handover.view()} <= set(range(12))
     left = {skey[1] for skey in hand.rows("n1")}

@@ -17,22 +17,24 @@ def history(seed: int) -> list[Any]:
     """Return every state of a key under changing coordinators, stale contexts and lost messages."""
     hand, rng = Hand(3), random.Random(seed)
     replicas = [node.replica for node in hand.nodes.values()]
-    arc, skey = hand.arc(), hand.skey()
+    partition, skey = hand.partition(), hand.skey()
     contexts: list[dvv.Context] = []
     states = []
     for number in range(100):
         replica = rng.choice(replicas)
         if rng.random() < 0.03:
-            replica.identity.retire(arc, "test")
+            replica.identity.retire(partition, "test")
         record = replica.record(skey)
         clock = dvv.decode(record[CHECK_BYTES:])
         contexts.append(dvv.context_of(clock))
         context = contexts[-1] if rng.random() < 0.8 else rng.choice(contexts)
         value = (b"%16d" % number, 0, 0, 0, b"v")
-        _, obj, actor, n, gone = replica.put(arc, skey, record, clock, context, value, None, True)
+        _, obj, actor, n, gone = replica.put(
+            partition, skey, record, clock, context, value, None, True
+        )
         for other in replicas:
             if other is not replica and rng.random() < 0.8:
-                other.accept(arc, skey, obj, rng.choice([gone, []]), actor)
+                other.accept(partition, skey, obj, rng.choice([gone, []]), actor)
         states.append((actor, n, gone, [(x.record(skey), sorted(x.dead)) for x in replicas]))
     return states
 

@@ -20,8 +20,8 @@ from dynamo.core.values.records import counted, seal_record
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import CLUSTER, Hand
 
-ARCS = 4
-KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), ARCS) for i in range(24)]
+PARTITIONS = 4
+KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in range(24)]
 
 
 def summed(rows: dict[bytes, int]) -> Trees:
@@ -53,9 +53,9 @@ def test_equal_rows_give_equal_trees_regardless_of_history(changes):
     assert trees.pack() == fresh.pack()
     assert trees.roots() == fresh.roots()
     assert trees.rows == len(rows)
-    for arc in range(ARCS):
-        assert trees.tree(arc).parents() == fresh.tree(arc).parents()
-        assert trees.root(arc) == fresh.root(arc)
+    for partition in range(PARTITIONS):
+        assert trees.tree(partition).parents() == fresh.tree(partition).parents()
+        assert trees.root(partition) == fresh.root(partition)
 
 
 @given(CHANGES, CHANGES, st.integers(1, 5), st.booleans())
@@ -65,16 +65,16 @@ def test_tree_rebuild_tracks_concurrent_row_changes(before, meanwhile, slice_row
     trees, rows = Trees(), {}
     for skey, check in before:
         follow(trees, rows, skey, check)
-    for arc in range(ARCS):
-        (trees.forget if wrong else trees.recount)(arc)
+    for partition in range(PARTITIONS):
+        (trees.forget if wrong else trees.recount)(partition)
     left = iter(meanwhile)
     while trees.growing:
-        arc, growth = next(iter(trees.growing.items()))
-        low, high = growth.at, ring.arc_range(arc)[1]
+        partition, growth = next(iter(trees.growing.items()))
+        low, high = growth.at, ring.partition_range(partition)[1]
         page = sorted(it for it in rows.items() if low <= it[0] < high)[:slice_rows]
-        assert trees.known(arc) != wrong
+        assert trees.known(partition) != wrong
         at = page[-1][0] + b"\0" if len(page) == slice_rows else b""
-        assert trees.grow(arc, page, at) in ((None,) if wrong or at else (True,))
+        assert trees.grow(partition, page, at) in ((None,) if wrong or at else (True,))
         for skey, check in [change for change, _ in zip(left, range(2), strict=False)]:
             follow(trees, rows, skey, check)
     assert not trees.unknown
@@ -113,10 +113,10 @@ def test_recount_detects_and_repairs_a_wrong_tree():
     rows = {skey: 7 + i for i, skey in enumerate(KEYS)}
     trees = summed(rows)
     trees.change(KEYS[0], 1, 0)
-    arc = KEYS[0][0] << 8 | KEYS[0][1]
-    trees.recount(arc)
+    partition = KEYS[0][0] << 8 | KEYS[0][1]
+    trees.recount(partition)
     mine = [(skey, check) for skey, check in rows.items() if skey[:2] == KEYS[0][:2]]
-    assert trees.grow(arc, mine, b"") is False
+    assert trees.grow(partition, mine, b"") is False
     assert trees.pack() == summed(rows).pack()
 
 
@@ -139,7 +139,7 @@ def test_tree_takes_at_most_forty_kilobytes():
 
 
 def filled(rows: int = 300) -> Hand:
-    hand = Hand(nodes=1, partitions=ARCS)
+    hand = Hand(nodes=1, partitions=PARTITIONS)
     for i in range(rows):
         hand.put("n1", f"v{i}", key=f"key{i}", ms=1)
     hand.run(10)
@@ -273,9 +273,9 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
         monkeypatch.setattr(recount, "SLICE_ROWS", 1)
         node = hand.start("n1")
         hand.isolate("n1")  # so that it cannot sync
-        for arc in range(node.config.partitions):
-            node.replica.identity.set_synced(arc, False)
-            node.exchange.watch(arc)
+        for partition in range(node.config.partitions):
+            node.replica.identity.set_synced(partition, False)
+            node.exchange.watch(partition)
         if others_too:
             node.pace.set_rate(node.pace.rate // 100)
             node.exchange.peer_progress.peers["n2"].unsynced[0] = None

@@ -55,7 +55,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     before = hand.stores[a].get(3, b"incarnation")
     node = hand.start(a)
     assert node.cluster.closed[0] == m.NOT_READY
-    assert not node.replica.identity.counts(hand.arc())
+    assert not node.replica.identity.counts(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(5)
     assert node.cluster.closed is None, "it serves after a round trip"
@@ -71,7 +71,7 @@ def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
     """The restored disk continues from (a,1), and its dots collide with (a,2) and (a,3)."""
     monkeypatch.setattr(Rollback, "run", lambda self, now_ms: self._begin_to_serve())
     monkeypatch.setattr(Replica, "seen", lambda self, mine, theirs, actor: 0)
-    monkeypatch.setattr(Replica, "notice_amnesia", lambda self, arc, mine, theirs: False)
+    monkeypatch.setattr(Replica, "notice_amnesia", lambda self, partition, mine, theirs: False)
     hand, a = old_copy()
     hand.start(a)
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))

@@ -201,8 +201,8 @@ def test_restored_disk_of_a_removed_node_does_not_resurrect_keys():
 def test_keys_are_set_aside_when_no_replica_has_a_complete_deletion_log():
     hand = away(("n5",), 1, partitions=1)
     for name in hand.rest:
-        for arc in range(hand.config.partitions):
-            hand.nodes[name].deletions.forget(arc)
+        for partition in range(hand.config.partitions):
+            hand.nodes[name].deletions.forget(partition)
     hand.reunite()
     assert [key for key in OLD if hand.read("n1", key)] == []
     assert {*hand.listed("n5")} >= {*NEW}
@@ -210,7 +210,7 @@ def test_keys_are_set_aside_when_no_replica_has_a_complete_deletion_log():
 
 def test_keys_are_set_aside_when_the_deletion_log_overflows(monkeypatch):
     monkeypatch.setattr("dynamo.core.tombstones.deletions.KEYS_MAX", 0)
-    monkeypatch.setattr("dynamo.core.tombstones.deletions.ARC_KEYS_MIN", len(OLD) - 1)
+    monkeypatch.setattr("dynamo.core.tombstones.deletions.PARTITION_KEYS_MIN", len(OLD) - 1)
     hand = away(("n5",), 1, partitions=1)
     for name in hand.rest:
         assert not list(hand.stores[name].scan(ERASED, KEYS, KEYS + b"\xff" * 11))

@@ -22,11 +22,11 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
     hand.isolate(c)
     hand.run(400)
     register = ring.proposal(
-        hand.nodes[a].table.registers[hand.arc()].round + 1, DONE, (a, b, d), ()
+        hand.nodes[a].table.registers[hand.partition()].round + 1, DONE, (a, b, d), ()
     )
     for name in (a, b, d):
         hand.nodes[name].cluster.change(f"w/{c}", DesiredStatus(2, REMOVED, 1, 0))
-        hand.nodes[name].cluster.adopt(hand.arc(), register)
+        hand.nodes[name].cluster.adopt(hand.partition(), register)
     hand.run(1_000)
     assert hand.values(d) == ["v"]
     delete(hand, via=a)
@@ -48,17 +48,17 @@ def test_joiner_that_missed_a_later_collection_does_not_resurrect_keys():
             hand.kill(name)
             hand.start(name)
             hand.run(60)
-    hand.nodes[a].cluster.take(f"c/{hand.arc()}", [1_003])
+    hand.nodes[a].cluster.take(f"c/{hand.partition()}", [1_003])
     hand.run(1_500)
     d = next(name for name in hand.names if name not in hand.owners())
     hand.put(a, "v")
     hand.isolate(c)
     hand.run(400)
-    round_ = hand.nodes[a].table.registers[hand.arc()].round
+    round_ = hand.nodes[a].table.registers[hand.partition()].round
     register = ring.proposal(round_ + 1, DONE, (a, b, d), ())
     for name in (a, b, d):
         hand.nodes[name].cluster.change(f"w/{c}", DesiredStatus(2, REMOVED, 1, 0))
-        hand.nodes[name].cluster.adopt(hand.arc(), register)
+        hand.nodes[name].cluster.adopt(hand.partition(), register)
     hand.run(1_000)
     delete(hand, via=a)
     hand.run(4_000)
