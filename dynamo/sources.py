@@ -41,8 +41,8 @@ def prefer() -> bool:
         return True
     if compiled():
         return False
-    home = f"{__file__.rpartition('/')[0]}/core"
-    if FileFinder(home, (ExtensionFileLoader, EXTENSION_SUFFIXES)).find_spec("node") is not None:
+    core = f"{__file__.rpartition('/')[0]}/core"
+    if FileFinder(core, (ExtensionFileLoader, EXTENSION_SUFFIXES)).find_spec("node") is not None:
         sys.meta_path.insert(0, _Sources)
     return True
 

@@ -79,7 +79,7 @@ class Hint:
     """
 
     held_by: str
-    home: str
+    hint_target: str
     since_ms: int
     own: bool
     sees: str
@@ -145,10 +145,16 @@ def view_of(
         _holding(name, owners, states, answers.get(name), values) for name in [*owners, *fallbacks]
     ]
     hints = [
-        Hint(name, home, hint["since_wall_ms"], not hint["obj"], peers[name].get(home, "down"))
+        Hint(
+            name,
+            hint_target,
+            hint["since_wall_ms"],
+            not hint["obj"],
+            peers[name].get(hint_target, "down"),
+        )
         for name, answer in answers.items()
         if (hint := answer["hint"])
-        for home in hint["homes"]
+        for hint_target in hint["homes"]
     ]
     return KeyView(
         first["arc"],
@@ -329,9 +335,11 @@ def _all_behind(view: KeyView, behind: list[Holding]) -> str:
         f"{show.listed(names)} {amiss if len(names) == 1 else _of_several(amiss)}"
         for amiss, names in groups.items()
     ]
-    homes = [name for name in view.owners if any(hint.home == name for hint in view.hints)]
-    if homes:
-        parts.append(f"hints pending for {show.listed(homes)}")
+    hint_targets = [
+        name for name in view.owners if any(hint.hint_target == name for hint in view.hints)
+    ]
+    if hint_targets:
+        parts.append(f"hints pending for {show.listed(hint_targets)}")
     return "; ".join(parts)
 
 
@@ -354,7 +362,7 @@ def _what(view: KeyView) -> str:
 
 def _behind(view: KeyView, holding: Holding) -> str:
     """Describe one stale replica and the hints pending for it."""
-    keepers = [hint.held_by for hint in view.hints if hint.home == holding.name]
+    keepers = [hint.held_by for hint in view.hints if hint.hint_target == holding.name]
     text = f"{holding.name} {_amiss(view, holding)}"
     if keepers:
         verb = "holds" if len(keepers) == 1 else "hold"

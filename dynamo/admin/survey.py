@@ -132,8 +132,10 @@ class Survey(NamedTuple):
         """Count the pending hints on responding nodes, by target replica."""
         waiting: Counter[str] = Counter()
         for answer in self.answers.values():
-            waiting.update({home: count for home, count in answer["hints"].items() if count})
-        return {home: waiting[home] for home in sorted(waiting, key=show.rank)}
+            waiting.update(
+                {hint_target: count for hint_target, count in answer["hints"].items() if count}
+            )
+        return {hint_target: waiting[hint_target] for hint_target in sorted(waiting, key=show.rank)}
 
     def deleted(self) -> tuple[int, int, dict[str, str]]:
         """Return the tombstone count, the oldest one's Unix time in ms, and blockers by node."""

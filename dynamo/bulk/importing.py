@@ -96,7 +96,9 @@ class Load:
         self.outcomes: Counter[str] = Counter()
         self.skips, self.doubts = Skips(), Skips()
         self.lines = 0
-        self.home: bool | None = None  # whether contexts are from this cluster, once that is known
+        self.same_cluster: bool | None = (
+            None  # whether contexts are from this cluster, once that is known
+        )
         self.outdated: bytes | None = None  # a key whose newer data was kept
 
     @property
@@ -236,7 +238,7 @@ class Load:
             return False
         return record.plain or (
             len(record.payloads) == 1
-            and (self.home is False or not record.context)
+            and (self.same_cluster is False or not record.context)
             and split_key(record.full)[0] not in self._newest
         )
 
@@ -286,15 +288,15 @@ class Load:
 
     def _put(self, item: Item, payload: bytes) -> Flow[None]:
         """Write one sibling, with the line's context if that is from this cluster."""
-        if item.record.context and self.home is not False:
+        if item.record.context and self.same_cluster is not False:
             try:
                 yield from self._write(item, payload, item.record.context)
             except BadContext:
-                if self.home:
+                if self.same_cluster:
                     raise  # other contexts were valid, so this one belongs to another key
-                self.home = False
+                self.same_cluster = False
             else:
-                self.home = True
+                self.same_cluster = True
                 return
         yield from self._write(item, payload, None)
 

@@ -106,9 +106,9 @@ class Stage:
         asked = {name: at for name, at in self.addresses.items() if name not in down}
         return self._admin.status(asked, what, ASK_S)
 
-    def hints_for(self, home: str) -> int:
-        """Return the number of pending hints for the node `home`."""
-        return sum(state["hints"].get(home, 0) for state in self.ask().values())
+    def hints_for(self, hint_target: str) -> int:
+        """Return the number of pending hints for the node `hint_target`."""
+        return sum(state["hints"].get(hint_target, 0) for state in self.ask().values())
 
     # --- acts -----------------------------------------------------------------------------------
 

@@ -125,7 +125,9 @@ def _node(node: NodeScene) -> Text:
     text.append(f"{symbol} {state:13}", SIDE_STYLES[node.side] if node.side >= 0 else style)
     text.append(f"{'–' if node.keys is None else format(node.keys, ','):>8}")
     text.append(f"  {node.owed or '–':>12,}" if node.owed else f"  {'–':>12}", _hint(node.owed))
-    kept = " ".join(f"{home} {count:,}" for home, count in sorted(node.keeps.items()) if count)
+    kept = " ".join(
+        f"{hint_target} {count:,}" for hint_target, count in sorted(node.keeps.items()) if count
+    )
     return text.append(f"   {kept or '–'}", _hint(bool(kept)))
 
 

@@ -589,8 +589,8 @@ def view(*answers: dict[str, Any], **states: str) -> key_view.KeyView:
     return key_view.view_of({a["node"]: a for a in answers}, everyone, peers, NOW_MS)
 
 
-def hint(home: str, row: Any) -> dict[str, Any]:
-    return {"homes": [home], "since_wall_ms": NOW_MS - 5000, "obj": row}
+def hint(hint_target: str, row: Any) -> dict[str, Any]:
+    return {"homes": [hint_target], "since_wall_ms": NOW_MS - 5000, "obj": row}
 
 
 def test_explain_reports_identical_replicas_as_agreeing() -> None:

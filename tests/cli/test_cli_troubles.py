@@ -184,11 +184,14 @@ def test_node_names_sort_naturally(
 def test_hints_output_starts_with_totals(
     ring: Troubled, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    for homes, total in (
+    for hint_targets, total in (
         (("n3", "n3"), "14 hints pending (4.0 KiB) for n3."),
         (("n3", "n10"), "14 hints pending (4.0 KiB): 7 for n3 and 7 for n10."),
     ):
-        owed = [{"home": home, "count": 7, "bytes": 2048, "oldest_wall_ms": 0} for home in homes]
+        owed = [
+            {"home": hint_target, "count": 7, "bytes": 2048, "oldest_wall_ms": 0}
+            for hint_target in hint_targets
+        ]
         answers = {"n1": {"hints": owed[:1]}, "n2": {"hints": owed[1:]}, "n3": {"hints": []}}
         monkeypatch.setattr(ring, "_hints", answers.__getitem__)
         assert said(capsys, "hints").startswith(total)

@@ -115,9 +115,9 @@ def cut_n1_from_n3(told: Told) -> None:
     told["status"]["n1"]["peers"]["n3"] = told["status"]["n3"]["peers"]["n1"] = "down"
 
 
-def hint(home: str, age_ms: float) -> dict[str, Any]:
+def hint(hint_target: str, age_ms: float) -> dict[str, Any]:
     since = time.time() * 1000 - age_ms
-    return {"hints": [{"home": home, "count": 7, "bytes": 2048, "oldest_wall_ms": since}]}
+    return {"hints": [{"home": hint_target, "count": 7, "bytes": 2048, "oldest_wall_ms": since}]}
 
 
 def old_hints_of_a_dead_node(told: Told) -> None:

@@ -39,7 +39,10 @@ class Large(FakeRing):
 
     def _hints(self, name: str) -> dict[str, Any]:
         hints = self.nodes[name].hints.items()
-        told = [{"home": home, "count": count, "bytes": 400 * count} for home, count in hints]
+        told = [
+            {"home": hint_target, "count": count, "bytes": 400 * count}
+            for hint_target, count in hints
+        ]
         return {"hints": told}
 
     def _repair(self, name: str) -> dict[str, Any]:

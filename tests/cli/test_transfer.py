@@ -235,7 +235,7 @@ def test_an_export_holds_every_bucket_and_goes_into_another_cluster_unchanged(si
         for host in other.world.hosts.values():
             host.node.requests.secret = b"another secret, of another ring."
         load = take(kv, *lines)
-        assert load.home is False
+        assert load.same_cluster is False
         assert load.outcomes == {"written": len(lines)}
         assert siblings_of(exported(kv)) == siblings_of(lines)
         assert take(kv, *lines).outcomes == {"there": len(lines)}
@@ -262,7 +262,7 @@ def test_import_into_the_same_cluster_restores_values_and_keeps_newer_ones(sim):
         del kv["deleted"]
         kv["changed"] = "new"
         load = take(kv, *lines)
-        assert load.home is True
+        assert load.same_cluster is True
         assert sorted(kv.read("cart").siblings) == ["jam", "milk", "tea"]
         assert kv["deleted"] == "old"
         assert sorted(kv.read("changed").siblings) == ["new", "old"]
@@ -387,7 +387,7 @@ def test_skipped_lines_are_counted_by_reason_with_line_numbers(sim):
         assert load.outcomes == {"written": 1}
         del kv["other"]
         load = take(kv, good)
-        assert load.home is True
+        assert load.same_cluster is True
         load.run(iter([(9, json.dumps({"key": "x", "siblings": [1], "context": token}).encode())]))
         assert load.skips.as_json() == {"context of another key": {"count": 1, "lines": [9]}}
         assert "x" not in kv

@@ -118,9 +118,9 @@ def test_value_concurrent_with_a_tombstone_is_listed():
 def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
     """R4: a fallback node's page is no evidence that other keys are absent."""
     hand = Hand(nodes=4, exchange_ms=1_000_000)
-    home = hand.owners()[2]
+    hint_target = hand.owners()[2]
     spare = next(name for name in hand.names if name not in hand.owners())
-    hand.kill(home)
+    hand.kill(hint_target)
     hand.run(500)
     hand.put(hand.owners()[0], "v1")
     assert hand.hints(spare) == 1
@@ -129,8 +129,8 @@ def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
 
 def test_replica_that_also_holds_a_hint_lists_the_key_once():
     hand = Hand(exchange_ms=1_000_000)
-    home = hand.owners()[2]
-    hand.kill(home)
+    hint_target = hand.owners()[2]
+    hand.kill(hint_target)
     hand.run(500)
     coordinator = hand.owners()[0]
     hand.put(coordinator, "v1")

@@ -135,13 +135,13 @@ def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
 def first_stores() -> dict[str, MemoryStore]:
     """Return stores with siblings, counters, sets, expiring values, tombstones and hints."""
     hand = Hand(4)
-    a, b, home = hand.owners()
+    a, b, hint_target = hand.owners()
     for key in ("k", "plain", "ends", "gone"):
         hand.put(a, f"first of {key}", key=key, ttl_ms=10_000_000 if key == "ends" else 0)
     hand.delete(a, "delete", key="gone")
     hand.update(a, COUNTER, [[], INCREMENT, 41], put_id="p1", key="hits")
     hand.update(b, SET, [[], ADD, b"tea"], put_id="p2", key="tags")
-    hand.kill(home)
+    hand.kill(hint_target)
     hand.run(400)
     hand.put(a, "one", mode=m.BLIND)
     hand.put(b, "two", mode=m.BLIND)

@@ -359,9 +359,9 @@ def test_replicas_get_the_whole_object(monkeypatch):
 
     message = Fanout._message
 
-    def value_only(self, op, home, spare=False):
+    def value_only(self, op, hint_target, spare=False):
         obj = dvv.encode([(op.actor, op.n, [op.value])])
-        return replace(message(self, op, home, spare), obj=obj)
+        return replace(message(self, op, hint_target, spare), obj=obj)
 
     monkeypatch.setattr(Fanout, "_message", value_only)
     hand = lone_value()
@@ -648,7 +648,7 @@ def test_retry_on_a_wiped_replica_learns_that_it_was_superseded():
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
 
 
-def count_names(op, node, home):
+def count_names(op, node, hint_target):
     """Break C2: count every acknowledgement, including duplicates."""
     op.acked.append(node)
 

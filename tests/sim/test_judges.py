@@ -70,11 +70,11 @@ class Bench:
         self.write(*clock, at=at)
         self.disk(at).commit()
 
-    def keep(self, homes: list[str], *clock: dvv.Entry) -> None:
-        """Commit a hint on the fallback node, or delete it if `homes` is empty."""
+    def keep(self, hint_targets: list[str], *clock: dvv.Entry) -> None:
+        """Commit a hint on the fallback node, or delete it if `hint_targets` is empty."""
         disk = self.world.hosts[self.other].disk
-        if homes:
-            row = dvv.encode((homes, 0, dvv.encode(list(clock))))  # type: ignore[arg-type]
+        if hint_targets:
+            row = dvv.encode((hint_targets, 0, dvv.encode(list(clock))))  # type: ignore[arg-type]
             disk.put(HINTS, SKEY, seal_record(SKEY, row))
         else:
             disk.delete(HINTS, SKEY)
@@ -229,8 +229,8 @@ def unbalanced(bench: Bench) -> list[str]:
 
 
 def test_hint_may_be_deleted_once_its_target_has_the_data(bench: Bench) -> None:
-    home = bench.owners[0]
-    bench.keep([home], (A, 1, [value("a1")]))
+    hint_target = bench.owners[0]
+    bench.keep([hint_target], (A, 1, [value("a1")]))
     bench.store((A, 2, [value("a2")]))
     bench.keep([])
     assert unbalanced(bench) == []
@@ -255,10 +255,10 @@ def test_each_target_of_a_hint_is_checked_separately(bench: Bench) -> None:
 
 
 def test_hint_may_be_deleted_if_its_target_was_wiped_after_delivery(bench: Bench) -> None:
-    home = bench.owners[0]
-    bench.keep([home], (A, 1, [value("a1")]))
+    hint_target = bench.owners[0]
+    bench.keep([hint_target], (A, 1, [value("a1")]))
     bench.store((A, 1, [value("a1")]))
-    bench.world.wipe(home)
+    bench.world.wipe(hint_target)
     bench.keep([])
     assert unbalanced(bench) == []
 

@@ -60,14 +60,14 @@ class Machines:
     def start(self, number: int) -> None:
         """Start a node from a copy of its three files, as `config init` instructs."""
         name = f"n{number}"
-        home = self.directory / f"machine{number}"
-        home.mkdir(exist_ok=True)
+        directory = self.directory / f"machine{number}"
+        directory.mkdir(exist_ok=True)
         for file in (f"{name}.toml", f"{name}.key", "cluster.secret"):
-            shutil.copy2(self.directory / "ring" / file, home)
-        with open(home / "node.log", "ab") as log:
+            shutil.copy2(self.directory / "ring" / file, directory)
+        with open(directory / "node.log", "ab") as log:
             self.nodes[name] = subprocess.Popen(
                 [*self._dynamo(number), "node", "start", "-c", f"{name}.toml"],
-                cwd=home,
+                cwd=directory,
                 stdout=log,
                 stderr=log,
                 env=environment(),

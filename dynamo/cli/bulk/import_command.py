@@ -199,7 +199,7 @@ class _Run:
         result |= {"resume": again} if stopped else {}
         summary = f"{written:,} written, {there:,} already present"
         self._report(intake, result, summary + (f", {kept:,} not restored" if kept else ""))
-        if load.outdated is not None and load.home is not False:
+        if load.outdated is not None and load.same_cluster is not False:
             bucket = groups.split(load.outdated).bucket.decode(errors="surrogateescape")
             undo = suggest.command("rollback", self._file, bucket=bucket)
             shell.say(f"Import keeps newer data. To replace it with the saved values: {undo}")

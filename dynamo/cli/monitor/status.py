@@ -231,7 +231,7 @@ def _keys(answer: reports.Status) -> str:
 
 
 def _held(answer: reports.Status) -> str:
-    held = [f"{count:,} → {home}" for home, count in answer["hints"].items() if count]
+    held = [f"{count:,} → {hint_target}" for hint_target, count in answer["hints"].items() if count]
     return ", ".join(held) or "–"
 
 
@@ -305,10 +305,12 @@ def _hint_summary(found: Survey, answers: dict[str, reports.Hints], total: int) 
         text = "No pending hints: every write has reached all its replicas or is in flight."
     else:
         size = sum(hint["bytes"] for answer in answers.values() for hint in answer["hints"])
-        homes = sorted(waiting, key=show.rank)
-        each = show.listed(f"{waiting[home]:,} for {home}" for home in homes)
+        hint_targets = sorted(waiting, key=show.rank)
+        each = show.listed(
+            f"{waiting[hint_target]:,} for {hint_target}" for hint_target in hint_targets
+        )
         text = f"{show.plural(total, 'hint')} pending ({show.size(size)})"
-        text += f" for {homes[0]}." if len(homes) == 1 else f": {each}."
+        text += f" for {hint_targets[0]}." if len(hint_targets) == 1 else f": {each}."
     created = sum(answer.get("created", 0) for answer in answers.values())
     delivered = sum(answer.get("delivered", 0) for answer in answers.values())
     refused = sum(answer.get("refused", 0) for answer in answers.values())

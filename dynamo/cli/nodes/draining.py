@@ -36,7 +36,7 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
         return exits.OK
     shell.say(f"{node} has stopped accepting requests; clients will use the other nodes.")
     left = _await(shell, found, node)
-    stuck = {home: count for home, count in left.items() if count}
+    stuck = {hint_target: count for hint_target, count in left.items() if count}
     text = f"{node} is drained: it accepts no requests and has no pending hints."
     if stuck:
         text = (
@@ -66,7 +66,8 @@ def _await(shell: Shell, found: Survey, node: str) -> dict[str, int]:
         if answer is not None:
             hints: dict[str, int] = answer["hints"]
             if not any(
-                count and answer["peers"].get(home) != "down" for home, count in hints.items()
+                count and answer["peers"].get(hint_target) != "down"
+                for hint_target, count in hints.items()
             ):
                 return hints
         if now - began > (shell.timeout or WAIT_S):

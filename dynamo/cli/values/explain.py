@@ -74,7 +74,7 @@ def as_json(key: SortKey, where: dict[str, Any], view: KeyView) -> dict[str, Any
         "values": [_value_json(view, value) for value in view.values],
         "nodes": [_holding_json(view, holding) for holding in view.holdings],
         "hints": [
-            {"held_by": hint.held_by, "for": hint.home, "since_ms": hint.since_ms}
+            {"held_by": hint.held_by, "for": hint.hint_target, "since_ms": hint.since_ms}
             for hint in view.hints
         ],
         "reason": key_view.reason(view) or None,
@@ -298,10 +298,10 @@ def _tombstone_text(left: Tombstone) -> str:
 def _hint_text(hint: Hint) -> str:
     since = show.span(time.time() - hint.since_ms / 1000)
     what = "has a write to hand off to" if hint.own else "holds a hint for"
-    then = f"it will be delivered when {hint.home} is reachable"
+    then = f"it will be delivered when {hint.hint_target} is reachable"
     if hint.sees == "up":
-        then = f"{hint.home} is up, so delivery is imminent"
-    return f"{hint.held_by} {what} {hint.home}, {since} old ({then})."
+        then = f"{hint.hint_target} is up, so delivery is imminent"
+    return f"{hint.held_by} {what} {hint.hint_target}, {since} old ({then})."
 
 
 def next_step(view: KeyView, key: str, **where: object) -> str:

@@ -350,7 +350,10 @@ def _result(
 def _where(written: Written) -> str:
     owners = [name for name in written.acked_by if name not in written.stand_ins]
     parts = [f"acknowledged by {show.listed(owners)}"] if owners else []
-    parts += [f"{name} is the fallback for {home}" for name, home in written.stand_ins.items()]
+    parts += [
+        f"{name} is the fallback for {hint_target}"
+        for name, hint_target in written.stand_ins.items()
+    ]
     text = "; ".join(parts)
     return f"{text[:1].upper()}{text[1:]}."
 

@@ -86,13 +86,13 @@ class _Tale:
         if me != op.coordinator:
             self._notes.append((began_ms, op.coordinator, f"forwards it to {me}"))
         heard: dict[str, None] = {}
-        for after_ms, name, *home in events:
+        for after_ms, name, *hint_target in events:
             at_ms = min(began_ms + after_ms, op.ended_ms)
-            if not home:
+            if not hint_target:
                 heard[name] = None
                 self._notes.append((at_ms, name, f"answers {me}"))
-            elif home[0]:
-                self._notes.append((at_ms, me, f"asks {name} to store a hint for {home[0]}"))
+            elif hint_target[0]:
+                self._notes.append((at_ms, me, f"asks {name} to store a hint for {hint_target[0]}"))
             elif name in behind and name in heard:
                 self._notes.append((at_ms, me, f"repairs {name} before responding"))
             else:

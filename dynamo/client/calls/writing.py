@@ -249,10 +249,10 @@ def written(
         memory.wrote(full, covered)
     if not memory.tells or (values and not is_read):
         common.tell(full, context, len(values))
-    homes = dict(answer.stand_ins) if answer.stand_ins else {}
+    fallbacks = dict(answer.stand_ins) if answer.stand_ins else {}
     if not values:
-        return Written(Context(context), [], answer.acked, homes)
-    return Written(None, view._decode_all(key, values), answer.acked, homes)
+        return Written(Context(context), [], answer.acked, fallbacks)
+    return Written(None, view._decode_all(key, values), answer.acked, fallbacks)
 
 
 # --- read, decide, write --------------------------------------------------------------------------

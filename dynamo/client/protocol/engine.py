@@ -427,7 +427,7 @@ class Engine:
             error = outcomes.wrong_ring(op, now_ms, rings, obstacle or waiting)
             error.retryable = not obstacle
             return error
-        if self._via and op.home in rings:
+        if self._via and op.pinned_address in rings:
             return outcomes.wrong_ring(op, now_ms, rings, "a node of its ring still responds")
         error.hint = ". ".join(filter(None, (outcomes.in_other_rings(rings), error.hint)))
         return error
@@ -662,7 +662,7 @@ class Engine:
 
     def hand(self, now_ms: int, op: Op, node: Node, flags: int = 0) -> None:
         """Queue an attempt for a node, adding `flags` to the operation's own."""
-        op.home = node.address
+        op.pinned_address = node.address
         op.asked_ms = now_ms
         op.open.append(self._outbox.add(op, node, flags))
         op.asked.append(node)
@@ -702,7 +702,7 @@ class Engine:
             name = (self._via or op.pin) if op.relayable else (op.pin or self._via)
             return ring.pinned(name, self._nodes)
         if op.once and (op.open or op.maybe_applied):
-            return ring.pinned(op.home, self._nodes)
+            return ring.pinned(op.pinned_address, self._nodes)
         for node in (ring.readers if op.spread else ring.owners)[op.partition]:
             if not node.avoided:
                 if not op.asked or node not in op.asked:

@@ -76,7 +76,6 @@ class Op:
         "ended_ms",
         "error",
         "failure",
-        "home",
         "key",
         "kind",
         "mode",
@@ -87,6 +86,7 @@ class Op:
         "parts",
         "patience_ms",
         "pin",
+        "pinned_address",
         "place",
         "put_id",
         "resting_at",
@@ -126,13 +126,13 @@ class Op:
         self.tries = tries
         self.pin = pin
         self.size = len(key)
-        # A non-idempotent update goes only to the node at `home` once it may have been applied
-        # (T4). Callers reset this for idempotent updates.
+        # A non-idempotent update goes only to the node at `pinned_address` once it may have been
+        # applied (T4). Callers reset this for idempotent updates.
         self.once = False
         if kind is m.Put:
             self.size += len(context) + len(tail[_VALUE])
             self.once = tail[_FLAGS] & m.UPDATE != 0
-        self.home = ""
+        self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
         self.put_id = b""

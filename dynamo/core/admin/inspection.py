@@ -317,12 +317,12 @@ class Inspection:
             "node": self._name,
             "hints": [
                 {
-                    "home": home,
+                    "home": hint_target,
                     "count": count,
-                    "bytes": sizes[home],
-                    "oldest_wall_ms": since[home],
+                    "bytes": sizes[hint_target],
+                    "oldest_wall_ms": since[hint_target],
                 }
-                for home, count in counts.items()
+                for hint_target, count in counts.items()
             ],
             "created": stats["hints_created"],
             "delivered": stats["hints_delivered"],
@@ -391,9 +391,9 @@ class Inspection:
         row = self._hints.row(skey)
         if row is None:
             return None
-        homes, since_wall_ms, obj, _ = row
+        hint_targets, since_wall_ms, obj, _ = row
         shown = self._object(skey, obj) if obj else None  # None: the hint refers to the row
-        return {"homes": homes, "since_wall_ms": since_wall_ms, "obj": shown}
+        return {"homes": hint_targets, "since_wall_ms": since_wall_ms, "obj": shown}
 
     def _object(self, skey: bytes, obj: bytes) -> reports.StoredObject:
         partition = partition_of_storage_key(skey)

@@ -30,18 +30,18 @@ class Explanation(dict[str, str]):
         self._began_ms = turn.now_ms
         self._events: list[list[Any]] = []
 
-    def __setitem__(self, name: str, home: str) -> None:
-        super().__setitem__(name, home)
-        self._events.append([self._turn.now_ms - self._began_ms, name, home])
+    def __setitem__(self, name: str, hint_target: str) -> None:
+        super().__setitem__(name, hint_target)
+        self._events.append([self._turn.now_ms - self._began_ms, name, hint_target])
 
     def __delitem__(self, name: str) -> None:
         super().__delitem__(name)
         self._events.append([self._turn.now_ms - self._began_ms, name])
 
     def pop(self, name: str) -> str:  # type: ignore[override]
-        home = self[name]
+        hint_target = self[name]
         del self[name]
-        return home
+        return hint_target
 
     def told(self, op: Operation, behind: list[str]) -> list[Any]:
         """The trace so far."""

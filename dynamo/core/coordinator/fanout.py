@@ -117,12 +117,12 @@ class Fanout:
             self._turn.sync = True
         op.used[me] = None
         missing = []
-        homes = op.homes
-        kept = len(homes) > 1 or not op.is_owner
+        hint_targets = op.hint_targets
+        kept = len(hint_targets) > 1 or not op.is_owner
         doubts, distant = self._detector.doubts, self._detector.links.distant
         message = self._message(op, "")
         for name in op.owners:
-            if name == me or (kept and homes.get(name) == name):
+            if name == me or (kept and hint_targets.get(name) == name):
                 continue
             op.uncovered[name] = None
             if name in distant:
@@ -134,7 +134,7 @@ class Fanout:
             else:
                 missing.append(name)
         if kept:
-            for name in homes:  # a fallback node, or this one, has a hint for them
+            for name in hint_targets:  # a fallback node, or this one, has a hint for them
                 op.uncovered.pop(name, None)
             missing = [name for name in missing if name in op.uncovered]
         if missing:
@@ -152,17 +152,19 @@ class Fanout:
         W is never met yet when a hint is sent. If that alone made it required, no limit would ever
         reject one, and hints for a node that stays down would fill the disks.
         """
-        asked = [name for name, home in op.waiting.items() if not home]
-        return op.quorum.within(op.homes.keys() | asked)
+        asked = [name for name, hint_target in op.waiting.items() if not hint_target]
+        return op.quorum.within(op.hint_targets.keys() | asked)
 
-    def send(self, op: Put, name: str, home: str, spare: bool = False) -> None:
-        """Send the object to a replica, or as a hint for `home`. A `spare` hint is optional."""
-        op.waiting[name] = home
+    def send(self, op: Put, name: str, hint_target: str, spare: bool = False) -> None:
+        """Send the object to a replica, or as a hint for `hint_target`. A `spare` hint is
+        optional.
+        """
+        op.waiting[name] = hint_target
         op.used[name] = None
-        op.expected_ms[home or name] = self._due_ms(op, name)
-        self.replies.ahead.append((name, self._message(op, home, spare)))
+        op.expected_ms[hint_target or name] = self._due_ms(op, name)
+        self.replies.ahead.append((name, self._message(op, hint_target, spare)))
 
-    def _message(self, op: Put, home: str, spare: bool = False) -> m.Replicate:
+    def _message(self, op: Put, hint_target: str, spare: bool = False) -> m.Replicate:
         register, needed = op.register, not (op.done or spare)
         return m.Replicate(
             op.req,
@@ -170,7 +172,7 @@ class Fanout:
             op.key,
             register.ver,
             register.phase,
-            home,
+            hint_target,
             1 if needed else 0,
             1 if op.flags & DURABLE else 0,
             op.actor,
@@ -184,7 +186,7 @@ class Fanout:
             op.uncovered |= op.spared
             op.spared.clear()
 
-    def cover(self, op: Put, homes: list[str], spare: bool = False) -> None:
+    def cover(self, op: Put, hint_targets: list[str], spare: bool = False) -> None:
         """Store hints for unresponsive replicas.
 
         `spare` means that W does not need them, so a fallback node may reject them.
@@ -193,23 +195,26 @@ class Fanout:
         nodes = [
             n for n in self._routing.stand_ins(op.partition) if n not in used and n not in op.owners
         ]
-        for home in self.by_need(op, homes):
+        for hint_target in self.by_need(op, hint_targets):
             if nodes:
-                self.send(op, nodes.pop(0), home, spare)
-            elif op.is_owner and home in op.uncovered:
+                self.send(op, nodes.pop(0), hint_target, spare)
+            elif op.is_owner and hint_target in op.uncovered:
                 # No fallback node is left, so store a hint that refers to the local row. It is on
                 # the same disk, and does not count twice.
-                self.copy.keep_for(op, home)
-                del op.uncovered[home]
+                self.copy.keep_for(op, hint_target)
+                del op.uncovered[hint_target]
         self._finish(op)
 
     @staticmethod
-    def by_need(op: Put, homes: list[str]) -> list[str]:
+    def by_need(op: Put, hint_targets: list[str]) -> list[str]:
         """Order replicas so that those in both replica sets get fallback nodes first."""
         lists = op.quorum.lists
         if len(lists) == 1:
-            return homes
-        return sorted(homes, key=lambda home: -sum(home in names for names, _, _ in lists))
+            return hint_targets
+        return sorted(
+            hint_targets,
+            key=lambda hint_target: -sum(hint_target in names for names, _, _ in lists),
+        )
 
     def retarget(self, op: Put) -> None:
         """Continue under the current ownership record, keeping acknowledgements (C4).
@@ -221,14 +226,18 @@ class Fanout:
         self._operations.close(op)
         op.aim(self._routing, self._config.w)
         owners = op.owners
-        op.homes = {owner: node for owner, node in op.homes.items() if owner in owners}
-        op.stand_ins = [[node, home] for node, home in op.stand_ins if home in owners]
-        op.acked = list(dict.fromkeys(op.homes.values()))
+        op.hint_targets = {
+            owner: node for owner, node in op.hint_targets.items() if owner in owners
+        }
+        op.stand_ins = [
+            [node, hint_target] for node, hint_target in op.stand_ins if hint_target in owners
+        ]
+        op.acked = list(dict.fromkeys(op.hint_targets.values()))
         op.waiting.clear()
         op.uncovered.clear()
         op.spared.clear()
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
-        if op.is_owner and self._me not in op.homes:
+        if op.is_owner and self._me not in op.hint_targets:
             # This node coordinated as a fallback and is now a replica, so it needs the row too.
             self._replica.merge(op.partition, op.skey, op.obj, op.gone)
             op.step = self._turn.step
@@ -241,12 +250,19 @@ class Fanout:
     def silent(self, op: Put, now_ms: int) -> int:
         """Use fallback nodes for replicas that have not responded."""
         self.cover_spared(op)
-        overdue = [home for home in op.uncovered if op.expected_ms.get(home, 0) <= now_ms]
+        overdue = [
+            hint_target
+            for hint_target in op.uncovered
+            if op.expected_ms.get(hint_target, 0) <= now_ms
+        ]
         if overdue or not op.uncovered:
             self._stats["owners_silent"] += 1
             op.expected_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
             self.cover(op, overdue)
-        return min([op.expected_ms.get(home, 0) for home in op.uncovered], default=op.deadline_ms)
+        return min(
+            [op.expected_ms.get(hint_target, 0) for hint_target in op.uncovered],
+            default=op.deadline_ms,
+        )
 
     def again(self, op: Put, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
@@ -261,31 +277,31 @@ class Fanout:
         """Count an acknowledgement once (C2), unless it reveals a local rollback."""
         if sender not in op.waiting:
             return
-        home = op.waiting.pop(sender)
+        hint_target = op.waiting.pop(sender)
         if message.status != STORED:
-            self._not_stored(op, sender, home, message.status)
+            self._not_stored(op, sender, hint_target, message.status)
             return
         if message.seen >= op.n > 0 and self._forgot(op, message.obj):
             return
         if message.obj:
             self._learn(op, message.obj)
-        op.uncovered.pop(home or sender, None)
+        op.uncovered.pop(hint_target or sender, None)
         if not op.done:
-            op.count(sender, home)
+            op.count(sender, hint_target)
         self.progress(op)
 
-    def _not_stored(self, op: Put, sender: str, home: str, status: int) -> None:
+    def _not_stored(self, op: Put, sender: str, hint_target: str, status: int) -> None:
         self._stats["not_stored"] += 1
         if status == HINT_REFUSED:
-            op.uncovered.pop(home, None)
-            self.copy.hints.leave(home)  # a fallback node runs no anti-entropy for it
+            op.uncovered.pop(hint_target, None)
+            self.copy.hints.leave(hint_target)  # a fallback node runs no anti-entropy for it
             if not op.done:
-                op.spared[home] = None
-                op.expected_ms.pop(home, None)
+                op.spared[hint_target] = None
+                op.expected_ms.pop(hint_target, None)
                 op.used.pop(sender, None)
             self._finish(op)
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:
-            self.cover(op, [home or sender])
+            self.cover(op, [hint_target or sender])
 
     def _learn(self, op: Put, returned: bytes) -> None:
         # The receiver had more versions. The client receives them, as it would from a read.
@@ -335,7 +351,7 @@ class Fanout:
             return True
         op.step = self._turn.step
         op.acked.clear()
-        op.homes.clear()
+        op.hint_targets.clear()
         op.stand_ins.clear()
         if op.is_owner:
             op.count(self._me, "")

@@ -72,6 +72,6 @@ class LocalCopy:
             )
         op.clock, op.obj, op.actor, op.n, op.gone = minted
 
-    def keep_for(self, op: Put, home: str) -> None:
+    def keep_for(self, op: Put, hint_target: str) -> None:
         """Store a hint that refers to the local row, when no fallback node is available."""
-        self.hints.keep_own(op.skey, home, self._turn.wall_ms, op.gone)
+        self.hints.keep_own(op.skey, hint_target, self._turn.wall_ms, op.gone)

@@ -45,7 +45,7 @@ class Put(Operation):
         "clock",
         "context",
         "gone",
-        "homes",
+        "hint_targets",
         "is_owner",
         "levels",
         "maybe",
@@ -101,7 +101,7 @@ class Put(Operation):
         self.asking = 0  # responses to the put id lookup that are still needed
         # The actors to remove from the context after that lookup; None until they are determined.
         self.purged: list[bytes] | None = None
-        self.homes: dict[str, str] = {}  # replica -> the node that acknowledged for it
+        self.hint_targets: dict[str, str] = {}  # replica -> the node that acknowledged for it
         self.stand_ins: list[list[str]] = []
         self.used: dict[str, None] = {}  # nodes that have been asked to store
         self.uncovered: dict[str, None] = {}  # replicas without the write or a hint
@@ -115,28 +115,28 @@ class Put(Operation):
         w, pw = self.levels
         self.quorum = of_write(default_w, register.write_sets, w, pw)
 
-    def count(self, node: str, home: str) -> None:
-        """Count `node` toward W, as a replica or as the fallback for `home`."""
-        owner = home or node
-        counted = self.homes.get(owner)
+    def count(self, node: str, hint_target: str) -> None:
+        """Count `node` toward W, as a replica or as the fallback for `hint_target`."""
+        owner = hint_target or node
+        counted = self.hint_targets.get(owner)
         if counted is None:
-            if home and not self.flags & SLOPPY:
+            if hint_target and not self.flags & SLOPPY:
                 return
-            self.homes[owner] = node
+            self.hint_targets[owner] = node
             if node not in self.acked:
                 self.acked.append(node)
-            if home:
-                self.stand_ins.append([node, home])
-        elif not home and counted != node:
-            self.homes[owner] = node
-            self.acked = list(dict.fromkeys(self.homes.values()))
+            if hint_target:
+                self.stand_ins.append([node, hint_target])
+        elif not hint_target and counted != node:
+            self.hint_targets[owner] = node
+            self.acked = list(dict.fromkeys(self.hint_targets.values()))
             self.stand_ins.remove([counted, owner])
 
     @property
     def met(self) -> bool:
         """Whether the write quorum has been reached."""
         quorum = self.quorum
-        return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.met(self.homes))
+        return len(self.acked) >= quorum.w and (quorum.is_simple or quorum.met(self.hint_targets))
 
     def silent(self, now_ms: int) -> int:
         """Handle a missing response and return the time of the next check."""

@@ -88,11 +88,11 @@ class Serving:
 
     def on_replicate(self, sender: str, message: m.Replicate, born_ms: int) -> None:
         """Store an object from another node, as a replica or as a hint."""
-        req, home, dead, obj = message.req, message.home, message.dead, message.obj
+        req, hint_target, dead, obj = message.req, message.home, message.dead, message.obj
         skey = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(skey)
         # F1. Hint deliveries and anti-entropy pushes (no request number) only merge.
-        counts = req and (message.durable != SYNCED_IF_KEPT or home)
+        counts = req and (message.durable != SYNCED_IF_KEPT or hint_target)
         if counts and self._routing.stale(sender, req, partition, message.ver, message.phase):
             return
         for put_id in dead:
@@ -103,13 +103,13 @@ class Serving:
             status = NOT_DURABLE
         elif not self._replica.has_room(obj):
             status = NO_SPACE
-        elif home and self._cluster.gone(self._me):
+        elif hint_target and self._cluster.gone(self._me):
             # A departing node cannot promise to keep a hint. If it is removed with DISCARD, it
             # drops hints that may have counted toward W.
             status = HINT_REFUSED if not message.needed else NO_SPACE
-        elif home:
+        elif hint_target:
             if self.copy.hints.take(
-                skey, home, obj, bool(message.needed), self._turn.wall_ms, dead
+                skey, hint_target, obj, bool(message.needed), self._turn.wall_ms, dead
             ):
                 for put_id in dead:
                     self._replica.ids.remember(put_id, partition)

@@ -41,7 +41,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.hints.hints import Hints, with_home
+from dynamo.core.hints.hints import Hints, with_hint_target
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import HintRow
 
@@ -60,7 +60,7 @@ OF_HINTS = 1 << 39
 class Sent(NamedTuple):
     """A hint in flight."""
 
-    home: str
+    hint_target: str
     skey: bytes
     obj: bytes
     due_ms: int  # when the delivery times out
@@ -116,9 +116,9 @@ class HintDelivery:
             self._seen = seen
             hints.astray = {
                 partition: b""
-                for home, partition_ids in hints.partition_counts.items()
+                for hint_target, partition_ids in hints.partition_counts.items()
                 for partition in partition_ids
-                if hints.is_wrong(home, partition)
+                if hints.is_wrong(hint_target, partition)
             }
 
     def _reroute(self) -> None:
@@ -147,15 +147,19 @@ class HintDelivery:
         return [name for name in found if name != self._cluster.name] if found else None
 
     def _pass_on(self, partition: int, skey: bytes, row: HintRow) -> None:
-        wrong = [home for home in row.homes if self._hints.is_wrong(home, partition)]
+        wrong = [
+            hint_target
+            for hint_target in row.hint_targets
+            if self._hints.is_wrong(hint_target, partition)
+        ]
         if not wrong:
             return
-        homes = [home for home in row.homes if home not in wrong]
-        for home in self._targets(partition) or ():
-            homes = with_home(homes, home)
+        hint_targets = [hint_target for hint_target in row.hint_targets if hint_target not in wrong]
+        for hint_target in self._targets(partition) or ():
+            hint_targets = with_hint_target(hint_targets, hint_target)
         if row.obj and self._cluster.name in self._table.writers(partition):
             self._replica.merge(partition, skey, row.obj, row.gone)
-        self._hints.owe(skey, row, homes)
+        self._hints.owe(skey, row, hint_targets)
         self.stats["hints_rerouted"] += len(wrong)
 
     def _absorb(self) -> None:
@@ -168,7 +172,7 @@ class HintDelivery:
             if row.obj:
                 self._replica.merge(partition_of_storage_key(skey), skey, row.obj, row.gone)
             hints.owe(skey, row, [])
-            self.stats["hints_rerouted"] += len(row.homes)
+            self.stats["hints_rerouted"] += len(row.hint_targets)
 
     # --- delivery -----------------------------------------------------------------------------
 
@@ -189,19 +193,19 @@ class HintDelivery:
         if hints.stirred:
             hints.stirred = False
             window = max(1, int(self._config.hint_batch / slowed))
-            for home, owed in list(hints.owed.items()):
-                if self._detector.state(home) == "up":
-                    self._send(home, owed, now_ms, window)
+            for hint_target, owed in list(hints.owed.items()):
+                if self._detector.state(hint_target) == "up":
+                    self._send(hint_target, owed, now_ms, window)
 
-    def _send(self, home: str, owed: dict[bytes, int], now_ms: int, window: int) -> None:
-        flying = {skey: len(obj) for to, skey, obj, _ in self._sent.values() if to == home}
+    def _send(self, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int) -> None:
+        flying = {skey: len(obj) for to, skey, obj, _ in self._sent.values() if to == hint_target}
         room, size = window - len(flying), sum(flying.values())
         if size >= self._config.hint_batch_bytes:
             return  # resumes after a response or a timeout
         for skey in list(islice(owed, self._config.hint_batch * 2)) if room > 0 else ():
-            if skey in flying or self._hints.is_wrong(home, partition_of_storage_key(skey)):
+            if skey in flying or self._hints.is_wrong(hint_target, partition_of_storage_key(skey)):
                 continue
-            sent = self._deliver(home, skey, now_ms)
+            sent = self._deliver(hint_target, skey, now_ms)
             if not sent:
                 # Nothing was sent, so no response will trigger the next delivery.
                 self._hints.stirred = self._replica.turn.awake = True
@@ -211,7 +215,7 @@ class HintDelivery:
             if room <= 0 or size >= self._config.hint_batch_bytes:
                 return
 
-    def _deliver(self, home: str, skey: bytes, now_ms: int) -> int:
+    def _deliver(self, hint_target: str, skey: bytes, now_ms: int) -> int:
         row = self._hints.row(skey)
         if row is None:  # just found to be corrupt
             return 0
@@ -230,11 +234,11 @@ class HintDelivery:
         wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
         wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
         register = self._table.registers[partition_of_storage_key(skey)]
-        self._sent[req] = Sent(home, skey, obj, now_ms + wait_ms)
-        self._hints.unchanged.add((home, skey))
+        self._sent[req] = Sent(hint_target, skey, obj, now_ms + wait_ms)
+        self._hints.unchanged.add((hint_target, skey))
         self._outbox.append(
             (
-                home,
+                hint_target,
                 m.Replicate(
                     req,
                     wait_ms,
@@ -254,19 +258,19 @@ class HintDelivery:
 
     def _end(self, req: int) -> bool:
         """End a delivery, and return whether its hint has not been written since it was sent."""
-        home, skey, _, _ = self._sent.pop(req)
-        unchanged = (home, skey) in self._hints.unchanged
-        self._hints.unchanged.discard((home, skey))
+        hint_target, skey, _, _ = self._sent.pop(req)
+        unchanged = (hint_target, skey) in self._hints.unchanged
+        self._hints.unchanged.discard((hint_target, skey))
         return unchanged
 
     def _give_up_lost(self, now_ms: int) -> None:
         # Deliveries expire in sending order, so those behind a large one wait slightly longer.
         while self._sent:
-            req, (home, skey, _, due_ms) = next(iter(self._sent.items()))
+            req, (hint_target, skey, _, due_ms) = next(iter(self._sent.items()))
             if due_ms > now_ms:
                 return
             self._end(req)
-            owed = self._hints.owed.get(home, {})
+            owed = self._hints.owed.get(hint_target, {})
             if skey in owed:  # move it to the back, since it may never succeed
                 owed[skey] = owed.pop(skey)
             self._hints.stirred = self._replica.turn.awake = True
@@ -276,7 +280,7 @@ class HintDelivery:
         """Handle a target's response to a hint delivery."""
         hints = self._hints
         sent = self._sent.get(message.req)
-        if sent is None or sent.home != sender:
+        if sent is None or sent.hint_target != sender:
             return
         if message.status != STORED:
             # Leave it in flight until it times out. Otherwise a target with a full disk would be
@@ -285,19 +289,19 @@ class HintDelivery:
             return
         unchanged = self._end(message.req)
         hints.stirred = self._replica.turn.awake = True
-        home, skey, obj, _ = sent
+        hint_target, skey, obj, _ = sent
         row = hints.row(skey)
-        if row is None or home not in row.homes:
+        if row is None or hint_target not in row.hint_targets:
             return
         if unchanged or obj == (row.obj or self._replica.obj(skey)):  # H1
-            hints.erase(home, skey, row)
+            hints.erase(hint_target, skey, row)
         else:
             self.stats["hints_outgrown"] += 1
 
     def drop_node(self, name: str) -> None:
         """Clear the deliveries in flight to a peer that has come back, so that they are resent."""
         self._hints.stirred = self._replica.turn.awake = True
-        for req in [req for req, sent in self._sent.items() if sent.home == name]:
+        for req in [req for req, sent in self._sent.items() if sent.hint_target == name]:
             self._end(req)
 
     def next_due_ms(self) -> int | None:

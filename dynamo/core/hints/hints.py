@@ -1,6 +1,6 @@
 """Stores hints: writes kept for a replica until it is reachable.
 
-Each key has at most one hint row, which holds the object and its target replicas (`homes`):
+Each key has at most one hint row, which holds the object and its target replicas (`hint_targets`):
 
     check 8 | msgpack [[home, ...], since_wall_ms, obj, [put id, ...]]
 
@@ -89,55 +89,63 @@ class Hints:
         for skey, record in list(store.scan(HINTS)):
             row = self.read(skey, record)
             if row is not None:
-                for home in row.homes:
-                    self._index(home, skey, row)
+                for hint_target in row.hint_targets:
+                    self._index(hint_target, skey, row)
 
     # --- storing
 
     def take(
         self,
         skey: bytes,
-        home: str,
+        hint_target: str,
         obj: bytes,
         needed: bool,
         wall_ms: int,
         dead: Iterable[bytes] = (),
     ) -> bool:
-        """Store a hint for `home`. Returns False if it is optional and exceeds the window or cap.
+        """Store a hint for `hint_target`. Returns False if it is optional and exceeds the window or cap.
 
         `dead` lists the put ids that `obj` superseded. They are delivered with it, so that the
         target recognises late retries.
         """
-        if not needed and self._closed(home, skey, wall_ms):
+        if not needed and self._closed(hint_target, skey, wall_ms):
             self.stats["hints_refused"] += 1
-            self.leave(home)
+            self.leave(hint_target)
             return False
-        homes, since, held, gone = self._standing_for(skey, wall_ms)
-        if homes:
-            self.stats["hints_merged" if home in homes else "hints_shared"] += 1
+        hint_targets, since, held, gone = self._standing_for(skey, wall_ms)
+        if hint_targets:
+            self.stats["hints_merged" if hint_target in hint_targets else "hints_shared"] += 1
         mine, theirs = dvv.decode(held), dvv.decode(obj)
         merged = dvv.merge(mine, theirs)
         lost: list[bytes] = []
         if not self._replica.notice_amnesia(HINT_PARTITION, mine, theirs):
             lost = self._replica.lose(skey, mine, merged)
         gone = _latest(gone, [*dead, *lost])
-        self.write(skey, HintRow(with_home(homes, home), since, dvv.encode(merged), gone))
+        self.write(
+            skey,
+            HintRow(with_hint_target(hint_targets, hint_target), since, dvv.encode(merged), gone),
+        )
         return True
 
-    def keep_own(self, skey: bytes, home: str, wall_ms: int, dead: Iterable[bytes] = ()) -> None:
-        """Store a hint for `home` that refers to the local row."""
-        if self._closed(home, skey, wall_ms):
+    def keep_own(
+        self, skey: bytes, hint_target: str, wall_ms: int, dead: Iterable[bytes] = ()
+    ) -> None:
+        """Store a hint for `hint_target` that refers to the local row."""
+        if self._closed(hint_target, skey, wall_ms):
             self.stats["hints_refused"] += 1
-            self.leave(home)
+            self.leave(hint_target)
             return
-        homes, since, held, gone = self.row(skey) or HintRow([], wall_ms, b"")
+        hint_targets, since, held, gone = self.row(skey) or HintRow([], wall_ms, b"")
         if held:
             # This node stored the hint as a fallback, before it became a replica. Merge in the
             # local row: the old object alone, sent with put ids that only the local row superseded,
             # would make the target hide those values without having their replacement.
             held = dvv.encode(dvv.merge(dvv.decode(held), dvv.decode(self._replica.obj(skey))))
         self.stats["hints_own"] += 1
-        self.write(skey, HintRow(with_home(homes, home), since, held, _latest(gone, dead)))
+        self.write(
+            skey,
+            HintRow(with_hint_target(hint_targets, hint_target), since, held, _latest(gone, dead)),
+        )
 
     def mint(
         self,
@@ -150,14 +158,14 @@ class Hints:
         apart: bool = False,
     ) -> Minted:
         """Store a client's write as a hint for all replicas, using a hint-space actor (D3)."""
-        homes, since, held, before = self._standing_for(skey, wall_ms)
+        hint_targets, since, held, before = self._standing_for(skey, wall_ms)
         clock = dvv.decode(held)
         new, actor, n = self._replica.mint(HINT_PARTITION, clock, context, value, update, apart)
         gone = self._replica.lose(skey, clock, new)
-        for home in owners:
-            homes = with_home(homes, home)
+        for hint_target in owners:
+            hint_targets = with_hint_target(hint_targets, hint_target)
         obj = dvv.encode(new)
-        self.write(skey, HintRow(homes, since, obj, _latest(before, gone)))
+        self.write(skey, HintRow(hint_targets, since, obj, _latest(before, gone)))
         return new, obj, actor, n, gone
 
     def peek(self, skey: bytes) -> bytes:
@@ -168,21 +176,21 @@ class Hints:
     def _standing_for(self, skey: bytes, wall_ms: int) -> HintRow:
         """Return a key's hint, resolving a reference to the local row into its object."""
         row = self.row(skey) or HintRow([], wall_ms, b"")
-        if row.homes and not row.obj:
-            return HintRow(row.homes, row.since_ms, self._replica.obj(skey), row.gone)
+        if row.hint_targets and not row.obj:
+            return HintRow(row.hint_targets, row.since_ms, self._replica.obj(skey), row.gone)
         return row
 
-    def leave(self, home: str) -> None:
-        """Schedule anti-entropy with `home` for a write that has no hint."""
-        self.needs_repair[home] = None
+    def leave(self, hint_target: str) -> None:
+        """Schedule anti-entropy with `hint_target` for a write that has no hint."""
+        self.needs_repair[hint_target] = None
         self.stirred = self._replica.turn.awake = True
 
-    def _closed(self, home: str, skey: bytes, wall_ms: int) -> bool:
-        if skey in self.owed.get(home, ()):
+    def _closed(self, hint_target: str, skey: bytes, wall_ms: int) -> bool:
+        if skey in self.owed.get(hint_target, ()):
             return False  # merging into an existing hint adds no row
-        if self._bytes.get(home, 0) >= self._config.hint_bytes_max:
+        if self._bytes.get(hint_target, 0) >= self._config.hint_bytes_max:
             return True
-        return wall_ms - self._oldest.get(home, wall_ms) > self._config.hint_window_ms
+        return wall_ms - self._oldest.get(hint_target, wall_ms) > self._config.hint_window_ms
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -204,74 +212,84 @@ class Hints:
         self._store.delete(HINTS, skey)
         self.stats["hints_corrupt"] += 1
         self.events.append(("hint corrupt", skey.hex()))
-        for home in [home for home, owed in self.owed.items() if skey in owed]:
-            self.leave(home)
-            self.drop(home, skey)
+        for hint_target in [hint_target for hint_target, owed in self.owed.items() if skey in owed]:
+            self.leave(hint_target)
+            self.drop(hint_target, skey)
 
     def lose(self, start: bytes, end: bytes | None) -> None:
         """Schedule anti-entropy for the targets of hints lost from a key range.
 
         Some keys may have been rewritten since, with fewer targets.
         """
-        for home, owed in list(self.owed.items()):
+        for hint_target, owed in list(self.owed.items()):
             for skey in [skey for skey in owed if start <= skey and (end is None or skey < end)]:
                 row = self.row(skey)
-                if row is None or home not in row.homes:
+                if row is None or hint_target not in row.hint_targets:
                     self.stats["hints_lost"] += 1
-                    self.leave(home)
-                    if skey in self.owed.get(home, ()):  # `row` drops a hint that it finds corrupt
-                        self.drop(home, skey)
+                    self.leave(hint_target)
+                    if skey in self.owed.get(
+                        hint_target, ()
+                    ):  # `row` drops a hint that it finds corrupt
+                        self.drop(hint_target, skey)
 
     def write(self, skey: bytes, row: HintRow) -> None:
         self._store.put(HINTS, skey, seal_record(skey, _encode(row)))
         if groups.is_grouped(skey_key(skey)):
             groups.mark_in_use(self._store, self._replica.turn)
         self._replica.trust.grown = True
-        for home in row.homes:
-            self._index(home, skey, row)
+        for hint_target in row.hint_targets:
+            self._index(hint_target, skey, row)
 
-    def _index(self, home: str, skey: bytes, row: HintRow) -> None:
-        self.unchanged.discard((home, skey))
-        owed = self.owed.setdefault(home, {})
+    def _index(self, hint_target: str, skey: bytes, row: HintRow) -> None:
+        self.unchanged.discard((hint_target, skey))
+        owed = self.owed.setdefault(hint_target, {})
         size = len(row.obj) + ROW_OVERHEAD_BYTES
         if skey not in owed:
             self.stats["hints_created"] += 1
             partition = partition_of_storage_key(skey)
-            partition_ids = self.partition_counts.setdefault(home, {})
+            partition_ids = self.partition_counts.setdefault(hint_target, {})
             partition_ids[partition] = partition_ids.get(partition, 0) + 1
-            if self.is_wrong(home, partition):
+            if self.is_wrong(hint_target, partition):
                 self.astray[partition] = b""
-        self._bytes[home] = self._bytes.get(home, 0) + size - owed.get(skey, 0)
+        self._bytes[hint_target] = self._bytes.get(hint_target, 0) + size - owed.get(skey, 0)
         owed[skey] = size
         self.stirred = self._replica.turn.awake = True
-        self._oldest[home] = min(self._oldest.get(home, row.since_ms), row.since_ms)
+        self._oldest[hint_target] = min(self._oldest.get(hint_target, row.since_ms), row.since_ms)
 
-    def erase(self, home: str, skey: bytes, row: HintRow) -> None:
-        homes = [other for other in row.homes if other != home]
-        if homes:
-            left = row._replace(homes=homes)
+    def erase(self, hint_target: str, skey: bytes, row: HintRow) -> None:
+        hint_targets = [other for other in row.hint_targets if other != hint_target]
+        if hint_targets:
+            left = row._replace(hint_targets=hint_targets)
             self._store.put(HINTS, skey, seal_record(skey, _encode(left)))
         else:
             self._store.delete(HINTS, skey)
-        self.drop(home, skey)
+        self.drop(hint_target, skey)
         self.stats["hints_delivered"] += 1
 
-    def drop(self, home: str, skey: bytes) -> None:
-        self._bytes[home] -= self.owed[home].pop(skey)
-        partition_ids, partition = self.partition_counts[home], partition_of_storage_key(skey)
+    def drop(self, hint_target: str, skey: bytes) -> None:
+        self._bytes[hint_target] -= self.owed[hint_target].pop(skey)
+        partition_ids, partition = (
+            self.partition_counts[hint_target],
+            partition_of_storage_key(skey),
+        )
         partition_ids[partition] -= 1
         if not partition_ids[partition]:
             del partition_ids[partition]
-        if not self.owed[home]:
-            del self.owed[home], self._bytes[home], self._oldest[home], self.partition_counts[home]
+        if not self.owed[hint_target]:
+            del (
+                self.owed[hint_target],
+                self._bytes[hint_target],
+                self._oldest[hint_target],
+                self.partition_counts[hint_target],
+            )
 
-    def is_wrong(self, home: str, partition: int) -> bool:
+    def is_wrong(self, hint_target: str, partition: int) -> bool:
         """Return whether a hint's target has stopped owning the partition (H5).
 
         A removed node remains the target while the ownership record lists it. Its hints count
         toward W and wait for its replacement.
         """
-        return home not in self._table.writers(partition)
+        return hint_target not in self._table.writers(partition)
 
     def page(self, start: bytes, end: bytes, rows: int, size: int) -> list[tuple[bytes, bytes]]:
         """One page of hint records from `start`, limited by count and size."""
@@ -283,15 +301,15 @@ class Hints:
                 break
         return found
 
-    def owe(self, skey: bytes, row: HintRow, homes: list[str]) -> None:
+    def owe(self, skey: bytes, row: HintRow, hint_targets: list[str]) -> None:
         """Replace a hint's list of targets."""
-        if homes:
-            self.write(skey, row._replace(homes=homes))
+        if hint_targets:
+            self.write(skey, row._replace(hint_targets=hint_targets))
         else:
             self._store.delete(HINTS, skey)
-        for home in row.homes:
-            if home not in homes:
-                self.drop(home, skey)
+        for hint_target in row.hint_targets:
+            if hint_target not in hint_targets:
+                self.drop(hint_target, skey)
 
     def owes(self, partition: int) -> bool:
         """Return whether any hints are pending for a partition."""
@@ -307,8 +325,10 @@ class Hints:
             if row.obj:  # otherwise it refers to the local row, which is also kept
                 keep(self._store, skey, seal_record(skey, row.obj))
             self._store.delete(HINTS, skey)
-            for home in [home for home, owed in self.owed.items() if skey in owed]:
-                self.drop(home, skey)
+            for hint_target in [
+                hint_target for hint_target, owed in self.owed.items() if skey in owed
+            ]:
+                self.drop(hint_target, skey)
                 self.stats["hints_discarded"] += 1
         return len(found)
 
@@ -321,33 +341,35 @@ class Hints:
 
     def counts(self) -> dict[str, int]:
         """The number of pending hints per target."""
-        return {home: len(owed) for home, owed in sorted(self.owed.items())}
+        return {hint_target: len(owed) for hint_target, owed in sorted(self.owed.items())}
 
     def sizes(self) -> dict[str, int]:
         """The size of pending hints per target, in bytes."""
-        return {home: self._bytes[home] for home in sorted(self.owed)}
+        return {hint_target: self._bytes[hint_target] for hint_target in sorted(self.owed)}
 
     def oldest(self) -> dict[str, int]:
         """A lower bound on the wall-clock time of each target's oldest hint, in ms."""
-        return {home: self._oldest[home] for home in sorted(self.owed)}
+        return {hint_target: self._oldest[hint_target] for hint_target in sorted(self.owed)}
 
     def check(self) -> None:
         """Assert that the index matches the stored hints (H4). Reads every hint row."""
         stored: dict[str, list[bytes]] = {}
         for skey, record in self._store.scan(HINTS):
             assert intact(skey, record), "hint record"
-            for home in decode_hint(record[CHECK_BYTES:]).homes:
-                stored.setdefault(home, []).append(skey)
-        indexed = {home: sorted(owed) for home, owed in self.owed.items() if owed}
-        assert indexed == {home: sorted(keys) for home, keys in stored.items()}, "H4"
-        for home, owed in self.owed.items():
+            for hint_target in decode_hint(record[CHECK_BYTES:]).hint_targets:
+                stored.setdefault(hint_target, []).append(skey)
+        indexed = {hint_target: sorted(owed) for hint_target, owed in self.owed.items() if owed}
+        assert indexed == {hint_target: sorted(keys) for hint_target, keys in stored.items()}, "H4"
+        for hint_target, owed in self.owed.items():
             partition_ids = Counter(partition_of_storage_key(skey) for skey in owed)
-            assert partition_ids == self.partition_counts[home], "H5: partitions with pending hints"
+            assert partition_ids == self.partition_counts[hint_target], (
+                "H5: partitions with pending hints"
+            )
 
 
 def _latest(gone: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys((*gone, *more)))[-GONE_MAX:]
 
 
-def with_home(homes: list[str], home: str) -> list[str]:
-    return homes if home in homes else sorted([*homes, home])
+def with_hint_target(hint_targets: list[str], hint_target: str) -> list[str]:
+    return hint_targets if hint_target in hint_targets else sorted([*hint_targets, hint_target])

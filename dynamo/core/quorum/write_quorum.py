@@ -23,15 +23,15 @@ class WriteQuorum:
         self.pw = max([pw for _, _, pw in self.lists])
         self.is_simple = len(self.lists) == 1 and not self.pw  # any W nodes are enough
 
-    def met(self, homes: Mapping[str, str]) -> bool:
-        """Return whether the quorum is met. `homes` maps each replica to the node that
+    def met(self, hint_targets: Mapping[str, str]) -> bool:
+        """Return whether the quorum is met. `hint_targets` maps each replica to the node that
         acknowledged.
 
         A disk counts once per set, even if it acts for two replicas (C2).
         """
         for names, w, pw in self.lists:
-            disks = {homes[name] for name in names if name in homes}
-            if len(disks) < w or sum([homes.get(name) == name for name in names]) < pw:
+            disks = {hint_targets[name] for name in names if name in hint_targets}
+            if len(disks) < w or sum([hint_targets.get(name) == name for name in names]) < pw:
                 return False
         return True
 

@@ -168,7 +168,7 @@ class Aside:
         )
         writers = self._cluster.table.writers(partition)
         others = [name for name in writers if name != self._duplicates.name]
-        if row is None or any(name not in row.homes for name in others):
+        if row is None or any(name not in row.hint_targets for name in others):
             return []
         obj = row.obj or replica.obj(skey)
         return [

@@ -42,7 +42,7 @@ def changed(old: bytes, new: bytes) -> int:
 class HintRow(NamedTuple):
     """A hint's targets, creation time, object and superseded put ids."""
 
-    homes: list[str]
+    hint_targets: list[str]
     since_ms: int  # wall-clock time
     obj: bytes
     gone: tuple[bytes, ...] = ()

@@ -122,11 +122,11 @@ def collected_while_a_hint_lives(plant: Patcher) -> None:
     send = HintDelivery._send
 
     def now_and_then(
-        self: HintDelivery, home: str, owed: dict[bytes, int], now_ms: int, window: int
+        self: HintDelivery, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int
     ) -> None:
         self._hints.stirred = self._replica.turn.awake = True
         if now_ms % 4_000 < 400:
-            send(self, home, owed, now_ms, window)
+            send(self, hint_target, owed, now_ms, window)
 
     plant.set(HintDelivery, "_send", now_and_then)
     plant.set(Hints, "owes", lambda self, partition: False)

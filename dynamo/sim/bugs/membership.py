@@ -133,7 +133,7 @@ def hints_of_a_removed_home_kept_for_it(plant: Patcher) -> None:
     real = HintDelivery._pass_on
 
     def pass_on(self: HintDelivery, partition: int, skey: bytes, row: HintRow) -> None:
-        if not any(map(self._cluster.gone, row.homes)):
+        if not any(map(self._cluster.gone, row.hint_targets)):
             real(self, partition, skey, row)
 
     plant.set(HintDelivery, "_pass_on", pass_on)

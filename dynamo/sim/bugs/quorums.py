@@ -66,15 +66,15 @@ def answer_of_a_stranger(plant: Patcher) -> None:
 def names_counted_and_not_disks(plant: Patcher) -> None:
     """A replica and the fallback node that handed off to it count as two."""
 
-    def count(self: Put, node: str, home: str) -> None:
+    def count(self: Put, node: str, hint_target: str) -> None:
         op = self
-        if node in op.acked or (home and not op.flags & m.SLOPPY):
+        if node in op.acked or (hint_target and not op.flags & m.SLOPPY):
             return
         op.acked.append(node)
-        if home:
-            op.stand_ins.append([node, home])
-        if not home or home not in op.homes:
-            op.homes[home or node] = node
+        if hint_target:
+            op.stand_ins.append([node, hint_target])
+        if not hint_target or hint_target not in op.hint_targets:
+            op.hint_targets[hint_target or node] = node
 
     plant.set(Put, "count", count)
 
@@ -96,9 +96,9 @@ def stand_in_counts_for_a_strict_put(plant: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
     real, aim = Put.count, Put.aim
 
-    def count(self: Put, node: str, home: str) -> None:
+    def count(self: Put, node: str, hint_target: str) -> None:
         flags, self.flags = self.flags, self.flags | m.SLOPPY
-        real(self, node, home)
+        real(self, node, hint_target)
         self.flags = flags
 
     def aim_for_anybody(self: Put, routing: Routing, default_w: int) -> None:

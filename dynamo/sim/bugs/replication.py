@@ -46,11 +46,11 @@ def hint_erased_on_send(plant: Patcher) -> None:
     """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
 
-    def deliver(self: HintDelivery, home: str, skey: bytes, now_ms: int) -> int:
-        size = real(self, home, skey, now_ms)
+    def deliver(self: HintDelivery, hint_target: str, skey: bytes, now_ms: int) -> int:
+        size = real(self, hint_target, skey, now_ms)
         row = self._hints.row(skey)
-        if row is not None and home in row[0]:
-            self._hints.erase(home, skey, row)
+        if row is not None and hint_target in row[0]:
+            self._hints.erase(hint_target, skey, row)
         return size
 
     plant.set(HintDelivery, "_deliver", deliver)
@@ -64,10 +64,10 @@ def hint_erased_though_it_grew(plant: Patcher) -> None:
         sent = self._sent.pop(message.req, None)
         if sent is None or sent[0] != sender:
             return
-        home, skey = sent[:2]
+        hint_target, skey = sent[:2]
         row = self._hints.row(skey)
-        if message.status == m.STORED and row is not None and home in row[0]:
-            self._hints.erase(home, skey, row)
+        if message.status == m.STORED and row is not None and hint_target in row[0]:
+            self._hints.erase(hint_target, skey, row)
 
     plant.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
 
@@ -112,8 +112,10 @@ def needed_hint_dropped_at_the_limit(plant: Patcher) -> None:
     """Past the hint window or size limit, even required hints are acknowledged and dropped."""
     real = Hints.take
 
-    def take(self: Hints, skey: bytes, home: str, obj: bytes, needed: bool, *rest: Any) -> bool:
-        real(self, skey, home, obj, False, *rest)
+    def take(
+        self: Hints, skey: bytes, hint_target: str, obj: bytes, needed: bool, *rest: Any
+    ) -> bool:
+        real(self, skey, hint_target, obj, False, *rest)
         return True
 
     plant.set(Hints, "take", take)
@@ -123,7 +125,7 @@ def needed_hint_dropped_at_the_limit(plant: Patcher) -> None:
 def hint_kept_as_an_own_row(plant: Patcher) -> None:
     """A fallback node stores a hint as its own row and never hands it off."""
 
-    def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
+    def take(self: Hints, skey: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
         self._replica.merge(partition_of_storage_key(skey), skey, obj)
         return True
 
@@ -137,11 +139,11 @@ def deletes_not_handed_off(plant: Patcher) -> None:
     """A fallback node discards tombstones."""
     real = Hints.take
 
-    def take(self: Hints, skey: bytes, home: str, obj: bytes, *rest: Any) -> bool:
+    def take(self: Hints, skey: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
         values = dvv.values_of(dvv.decode(obj))
         if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
             return True
-        return real(self, skey, home, obj, *rest)
+        return real(self, skey, hint_target, obj, *rest)
 
     plant.set(Hints, "take", take)
 
@@ -155,12 +157,12 @@ def hints_sent_all_at_once(plant: Patcher) -> None:
     """A returning replica is sent all its hints at once."""
 
     def send(
-        self: HintDelivery, home: str, owed: dict[bytes, int], now_ms: int, window: int
+        self: HintDelivery, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int
     ) -> None:
-        flying = {skey for to, skey, _, _ in self._sent.values() if to == home}
+        flying = {skey for to, skey, _, _ in self._sent.values() if to == hint_target}
         for skey in list(owed):
             if skey not in flying:
-                self._deliver(home, skey, now_ms)
+                self._deliver(hint_target, skey, now_ms)
 
     plant.set(HintDelivery, "_send", send)
 

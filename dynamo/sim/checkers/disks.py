@@ -88,8 +88,8 @@ def hints_of(world: World, skey: bytes) -> dict[str, tuple[list[str], bytes]]:
     for name, host in world.hosts.items():
         record = host.disk.peek(HINTS, skey)
         if record is not None and intact(skey, record):
-            homes, _, obj, _ = decode_hint(record[CHECK_BYTES:])
-            found[name] = (homes, obj)
+            hint_targets, _, obj, _ = decode_hint(record[CHECK_BYTES:])
+            found[name] = (hint_targets, obj)
     return found
 
 
@@ -360,8 +360,8 @@ class Hints(Checker):
             obj = None
             gone: list[str] = []
             if before is not None and intact(skey, before):
-                homes, _, obj, _ = decode_hint(before[CHECK_BYTES:])
-                gone = [home for home in homes if home not in left]
+                hint_targets, _, obj, _ = decode_hint(before[CHECK_BYTES:])
+                gone = [hint_target for hint_target in hint_targets if hint_target not in left]
                 if gone and not _set_aside(first, skey):
                     own = self._deliverable(host, skey, host.disk.peek(OBJECTS, skey))
                     if obj or own:
@@ -375,13 +375,13 @@ class Hints(Checker):
 
     def _judge(self, host: Host, skey: bytes, gone: list[str], owed: bytes) -> None:
         since_ms = self._since_ms.get((host.name, skey), 0)
-        for home in gone:
-            target = self.world.hosts[home]
-            if self._rerouted(host, skey, home, owed):
+        for hint_target in gone:
+            target = self.world.hosts[hint_target]
+            if self._rerouted(host, skey, hint_target, owed):
                 continue
-            if target.lost_ms >= since_ms or self.world.clones.serve(home):
+            if target.lost_ms >= since_ms or self.world.clones.serve(hint_target):
                 continue  # it may have acknowledged, and lost its disk since
-            if self._passed_on(skey, home, owed):
+            if self._passed_on(skey, hint_target, owed):
                 continue
             record = target.disk.peek(OBJECTS, skey)
             why = "does not have the key"
@@ -389,10 +389,12 @@ class Hints(Checker):
                 why = fallen(clock_of(owed), clock_of(record[CHECK_BYTES:]))
             if why:
                 self.oracle.accuse(
-                    "I9", skey_key(skey), f"{host.name} erases its hint for {home}, which {why}"
+                    "I9",
+                    skey_key(skey),
+                    f"{host.name} erases its hint for {hint_target}, which {why}",
                 )
 
-    def _passed_on(self, skey: bytes, home: str, owed: bytes) -> bool:
+    def _passed_on(self, skey: bytes, hint_target: str, owed: bytes) -> bool:
         """Return whether the hint's target is a former owner and all current owners have the data.
 
         The target may have stored the hint, handed off the partition and dropped the row while its
@@ -400,9 +402,11 @@ class Hints(Checker):
         """
         owners = self.world.table.writers(partition_of_storage_key(skey))
         clock = clock_of(owed)
-        return home not in owners and all(holds(self.world, name, skey, clock) for name in owners)
+        return hint_target not in owners and all(
+            holds(self.world, name, skey, clock) for name in owners
+        )
 
-    def _rerouted(self, host: Host, skey: bytes, home: str, owed: bytes) -> bool:
+    def _rerouted(self, host: Host, skey: bytes, hint_target: str, owed: bytes) -> bool:
         """Return whether the target is a former owner and each current one has the data or a hint.
 
         A non-member converts its hints to rows and offers them to all owners.
@@ -415,10 +419,10 @@ class Hints(Checker):
             return True
         writers = cluster.table.writers(partition_of_storage_key(skey))
         owners = [name for name in writers if not cluster.gone(name)]
-        if home in owners:
+        if hint_target in owners:
             return False
         record = host.disk.peek(HINTS, skey)
-        left = decode_hint(record[CHECK_BYTES:]).homes if record else []
+        left = decode_hint(record[CHECK_BYTES:]).hint_targets if record else []
         clock = clock_of(owed)
         return all(name in left or holds(world, name, skey, clock) for name in owners)
 

@@ -106,7 +106,11 @@ def _restless(world: World, host: Host, names: Sequence[str]) -> tuple[str, str]
         return "I5", f"{name} is not ready"
     if node.replica.trees.unknown:
         return "I5", f"{name} is still building its Merkle trees"
-    hints = {home: count for home, count in node.hints.counts().items() if home in names}
+    hints = {
+        hint_target: count
+        for hint_target, count in node.hints.counts().items()
+        if hint_target in names
+    }
     if hints:
         return "I9", f"{name} keeps hints {hints}"
     for peer, state in node.detector.states().items():

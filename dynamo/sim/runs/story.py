@@ -113,9 +113,9 @@ class _Teller:
             _, rows, hints = self.world.broken
         for name, obj in rows.items() if skey else ():
             lines.append(f"         {name:16} {self._clock(obj)}")
-        for name, (homes, obj) in hints.items() if skey else ():
+        for name, (hint_targets, obj) in hints.items() if skey else ():
             kept = self._clock(obj) if obj else "a hint that refers to its own row"
-            lines.append(f"         {name:16} for {listed(homes)}: {kept}")
+            lines.append(f"         {name:16} for {listed(hint_targets)}: {kept}")
         writes = [self.world.oracle.writes[uid] for uid in self._met]
         lines += writes_in_words(self.world, sorted(writes, key=lambda write: write.begun_ms))
         return [*lines, *self.names.legend()]
@@ -183,7 +183,7 @@ class _Teller:
         if isinstance(answer, m.GetOk):
             return f"shows {listed(values) or 'nothing'}, from {listed(answer.acked)}"
         beside = f"; it holds {listed(values)}" if values else ""
-        kept = [f"{name} for {home}" for name, home in answer.stand_ins]
+        kept = [f"{name} for {hint_target}" for name, hint_target in answer.stand_ins]
         stand_ins = f", with fallback nodes {listed(kept)}" if kept else ""
         return f"says it is stored, by {listed(answer.acked)}{stand_ins}{beside}"
 

@@ -26,7 +26,7 @@ def test_a_locked_out_node_is_down_until_it_is_upgraded():
     hand, old = downgraded()
     assert states(hand, old) == {"down"}
     response = hand.put(hand.owners()[0], w=m.ALL)
-    assert [home for _, home in response.stand_ins] == [old]
+    assert [hint_target for _, hint_target in response.stand_ins] == [old]
     hand.heal()
     hand.upgrade(old)
     assert states(hand, old) == {"up"}

@@ -82,10 +82,10 @@ class Still(Hand):
         kinds = {*REQUESTS, m.Register} - {m.Ping, m.Pong}
         return [msg for to, msg in answers if to == src and type(msg) in kinds]
 
-    def replicate(self, register: Ownership, req: int = 7, durable: int = 0, home: str = ""):
+    def replicate(self, register: Ownership, req: int = 7, durable: int = 0, hint_target: str = ""):
         obj = self.stores[self.a].get(OBJECTS, self.skey())[8:]
         ver, phase = register[:2]
-        return m.Replicate(req, 500, self.full(), ver, phase, home, 1, durable, b"", [], obj)
+        return m.Replicate(req, 500, self.full(), ver, phase, hint_target, 1, durable, b"", [], obj)
 
 
 def ok(answer: m.Message | None) -> bool:
@@ -205,7 +205,7 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
         m.AskId(7, 500, hand.full(), ver, phase, value_id("v")),
         m.Forward(7, frames.pack(put), ver, phase),
         hand.replicate(register),
-        hand.replicate(register, home=hand.c),
+        hand.replicate(register, hint_target=hand.c),
     ):
         answers = hand.ask(hand.b, message, hand.a)
         if here == there:
@@ -433,9 +433,9 @@ def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
     real = Fanout.retarget
 
     def keep(self, op):
-        homes, acked = dict(op.homes), list(op.acked)
+        hint_targets, acked = dict(op.hint_targets), list(op.acked)
         real(self, op)
-        op.homes |= homes
+        op.hint_targets |= hint_targets
         op.acked = list(dict.fromkeys([*acked, *op.acked]))
 
     monkeypatch.setattr(Fanout, "retarget", keep)
@@ -474,11 +474,11 @@ def test_fallback_acknowledgement_does_not_count_as_a_replicas():
     op.again(hand.c)
     hand.flying += late
     hand.run(3)
-    assert op.homes == {hand.a: hand.a, hand.b: hand.b}
+    assert op.hint_targets == {hand.a: hand.a, hand.b: hand.b}
     assert hand.answer() is None
     hand.release()
     hand.run(5)
-    assert op.homes[hand.d] == hand.d
+    assert op.hint_targets[hand.d] == hand.d
     assert hand.values(hand.d) == ["v"]
 
 
@@ -495,7 +495,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
     assert op.acked == [hand.d]
     hand.nodes[hand.d].cluster.adopt(hand.partition(), hand.r1)
     op.again(next(iter(op.waiting)))
-    assert op.homes == {hand.a: hand.d, hand.d: hand.d}
+    assert op.hint_targets == {hand.a: hand.d, hand.d: hand.d}
     assert op.acked == [hand.d]
     op.count(hand.c, "")
     assert not op.met, "W disks in total, but the two replicas in (a, b, d) share one"
@@ -530,7 +530,7 @@ def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
     (op,) = hand.nodes[hand.a].operations.pending.values()
     assert answer is None
     assert op.register == hand.r1
-    assert op.homes == {hand.a: hand.a}
+    assert op.hint_targets == {hand.a: hand.a}
     assert hand.nodes[hand.a].stats["questions_retargeted"] == 1
     hand.release()
     hand.run(4)
@@ -617,7 +617,7 @@ def test_fallbacks_store_hints_for_replicas_of_either_list():
     hand.run(600)
     answer = hand.put(hand.a, "v", w=3)
     assert ok(answer)
-    assert sorted(home for _, home in answer.stand_ins) == sorted([hand.c, hand.d])
+    assert sorted(hint_target for _, hint_target in answer.stand_ins) == sorted([hand.c, hand.d])
     assert len(set(answer.acked)) == 4
     strict = hand.put(hand.a, "w", w=3, flags=0, mode=m.BLIND)
     assert (strict.code, strict.maybe_applied) == (m.UNAVAILABLE, 0)
@@ -648,7 +648,7 @@ def test_put_with_all_replicas_down_is_hinted_for_both_lists():
     hand.run(600)
     answer = hand.put(hand.rest[0], "v")
     assert ok(answer)
-    assert hand.nodes[hand.rest[0]].hints.row(hand.skey()).homes == sorted(
+    assert hand.nodes[hand.rest[0]].hints.row(hand.skey()).hint_targets == sorted(
         [hand.a, hand.b, hand.c, hand.d]
     )
     assert hand.get(hand.rest[0], r=1).values, "a sloppy read finds the hint"
@@ -925,7 +925,7 @@ def test_removed_node_does_not_accept_hints():
     hand.put(hand.a, "v")
     (member, removed) = hand.rest
     assert hand.nodes[removed].cluster.take("w/" + removed, (2, REMOVED, 1, 0))
-    hint = hand.replicate(hand.r0, home=hand.c)
+    hint = hand.replicate(hand.r0, hint_target=hand.c)
     for name, status in ((member, m.STORED), (removed, m.NO_SPACE)):
         (answer,) = hand.ask(name, hint)
         assert (type(answer), answer.req, answer.status) == (m.ReplicateOk, 7, status)

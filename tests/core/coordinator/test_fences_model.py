@@ -39,7 +39,7 @@ class Write:
     def __init__(self, model: Model, number: int, register: Ownership) -> None:
         self.model = model
         self.number = number
-        self.homes: dict[str, str] = {}
+        self.hint_targets: dict[str, str] = {}
         self.aim(register)
 
     def aim(self, register: Ownership) -> None:
@@ -47,15 +47,15 @@ class Write:
         lists = self.model.write_sets(register)
         self.owners = tuple(dict.fromkeys(name for names in lists for name in names))
         self.quorum = of_write(self.model.config.w, lists, 0, 0)
-        self.homes = {name: name for name in self.homes if name in self.owners}
+        self.hint_targets = {name: name for name in self.hint_targets if name in self.owners}
 
     def take(self, name: str) -> bool:
         """Store the write on one replica. Return whether the quorum is met."""
         replica = self.model.replicas[name]
         replica.number = max(replica.number, self.number)
         if name in self.owners:
-            self.homes[name] = name
-        return self.quorum.met(self.homes)
+            self.hint_targets[name] = name
+        return self.quorum.met(self.hint_targets)
 
 
 class Read:

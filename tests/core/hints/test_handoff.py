@@ -22,27 +22,27 @@ def spare_of(hand: Hand) -> str:
 def away(nodes: int = 4, **config) -> tuple[Hand, str, str]:
     """Return a ring with the last replica of "k" marked down, that replica and its fallback."""
     hand = Hand(nodes=nodes, exchange_ms=1_000_000, **config)
-    home = hand.owners()[2]
-    hand.kill(home)
+    hint_target = hand.owners()[2]
+    hand.kill(hint_target)
     hand.run(500)
-    return hand, home, spare_of(hand)
+    return hand, hint_target, spare_of(hand)
 
 
 def test_hint_is_delivered_when_its_target_returns():
     """Dynamo §4.6."""
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     hand.put(hand.owners()[0], "v1")
-    assert hand.nodes[spare].hints.counts() == {home: 1}
-    hand.start(home)
+    assert hand.nodes[spare].hints.counts() == {hint_target: 1}
+    hand.start(hint_target)
     hand.lose = lambda src, dst, message: isinstance(message, (m.Keys, m.Roots))
     hand.run(150)
-    assert hand.values(home) == ["v1"]
+    assert hand.values(hint_target) == ["v1"]
     assert hand.hints(spare) == 0
     assert hand.nodes[spare].hints.counts() == {}
 
 
 def test_repeated_writes_to_a_key_share_one_hint():
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     for value in ("v1", "v2", "v3"):
         hand.put(hand.owners()[0], value)
     assert hand.hints(spare) == 1
@@ -52,8 +52,8 @@ def test_repeated_writes_to_a_key_share_one_hint():
 def test_refused_hints_trigger_anti_entropy_only_when_the_target_returns():
     """Over the limit, every write's hint is refused and the target is left to anti-entropy."""
     hand = Hand(nodes=3, exchange_ms=1_000_000, hint_bytes_max=1)
-    home = hand.owners()[2]
-    hand.kill(home)
+    hint_target = hand.owners()[2]
+    hand.kill(hint_target)
     hand.run(500)
     coordinator = hand.owners()[0]
     before = len(hand.sent)
@@ -66,35 +66,37 @@ def test_refused_hints_trigger_anti_entropy_only_when_the_target_returns():
         return [(src, dst) for src, dst, message in sent if isinstance(message, (m.State, m.Roots))]
 
     assert rounds() == [], "no anti-entropy while the target is down"
-    hand.start(home)
+    hand.start(hint_target)
     hand.run(1_000)
-    assert hand.values(home, "k7") == ["v7"]
-    assert rounds().count((coordinator, home)) <= 4
+    assert hand.values(hint_target, "k7") == ["v7"]
+    assert rounds().count((coordinator, hint_target)) <= 4
 
 
 def test_no_hints_are_stored_after_the_hint_window():
     """H2: with two replicas up, no hint is needed, although it is sent before W is met."""
-    hand, home, spare = away(hint_window_ms=100)
+    hand, hint_target, spare = away(hint_window_ms=100)
     a, b = hand.owners()[:2]
-    keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, home}][:4]
+    keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, hint_target}][:4]
     hand.put(hand.owners(keys[0])[0], "early", key=keys[0])
     hand.run(200)
     for key in keys[1:]:
         answer = hand.put(a, f"late {key}", key=key)
         assert (type(answer), sorted(answer.acked)) == (m.PutOk, sorted([a, b]))
-    assert hand.nodes[spare].hints.counts() == {home: 1}
+    assert hand.nodes[spare].hints.counts() == {hint_target: 1}
     assert hand.nodes[spare].stats["hints_refused"] == 3
     assert not hand.nodes[a].operations.pending
-    hand.start(home)
+    hand.start(hint_target)
     hand.run(1_000)
-    assert [hand.values(home, key) for key in keys[1:]] == [[f"late {key}"] for key in keys[1:]]
+    assert [hand.values(hint_target, key) for key in keys[1:]] == [
+        [f"late {key}"] for key in keys[1:]
+    ]
 
 
 def test_refused_hint_is_requested_again_if_needed_for_w():
     """H2: the second replica stops responding, so the only fallback must now store the hint."""
-    hand, home, spare = away(hint_window_ms=100)
+    hand, hint_target, spare = away(hint_window_ms=100)
     a, b = hand.owners()[:2]
-    keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, home}][:2]
+    keys = [key for key in map(str, range(200)) if set(hand.owners(key)) == {a, b, hint_target}][:2]
     hand.put(a, "early", key=keys[0])
     hand.run(200)
     hand.lose = lambda src, dst, message: dst == b
@@ -104,9 +106,9 @@ def test_refused_hint_is_requested_again_if_needed_for_w():
 
 
 def lost_acknowledgement() -> tuple[Hand, str]:
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     hand.put(hand.owners()[0], "v1")
-    hand.start(home)
+    hand.start(hint_target)
     hand.lose = lambda src, dst, message: src == spare and isinstance(message, m.Replicate)
     hand.run(150)
     return hand, spare
@@ -119,9 +121,9 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
 
     deliver = HintDelivery._deliver
 
-    def erase_on_send(self, home, skey, now_ms):
-        size = deliver(self, home, skey, now_ms)
-        self._hints.erase(home, skey, self._hints.row(skey))
+    def erase_on_send(self, hint_target, skey, now_ms):
+        size = deliver(self, hint_target, skey, now_ms)
+        self._hints.erase(hint_target, skey, self._hints.row(skey))
         return size
 
     monkeypatch.setattr(HintDelivery, "_deliver", erase_on_send)
@@ -132,70 +134,70 @@ def test_hint_is_deleted_only_after_its_target_acknowledges(monkeypatch):
 def own_hint_in_flight() -> tuple[Hand, str, str]:
     """Return a ring that holds back the acknowledgement of a hint, its holder and its target."""
     hand = Hand(nodes=3, exchange_ms=1_000_000)
-    a, _, home = hand.owners()
-    hand.kill(home)
+    a, _, hint_target = hand.owners()
+    hand.kill(hint_target)
     hand.run(500)
     hand.put(a, "v1", mode=m.BLIND)
     hand.hold = lambda src, dst, message: (
         isinstance(message, m.ReplicateOk) and bool(message.req & OF_HINTS)
     )
-    hand.start(home)
+    hand.start(hint_target)
     hand.run(150)
     assert (hand.hints(a), len(hand.held)) == (1, 1)
-    return hand, a, home
+    return hand, a, hint_target
 
 
 def test_hint_for_the_local_row_is_deleted_although_later_puts_changed_that_row():
     """H1: otherwise a key that is written once per round trip would keep its hint."""
-    hand, a, home = own_hint_in_flight()
+    hand, a, hint_target = own_hint_in_flight()
     hand.put(a, "v2", mode=m.BLIND)
     hand.release()
     hand.run(1)
-    assert (hand.hints(a), hand.values(home)) == (0, ["v1", "v2"])
+    assert (hand.hints(a), hand.values(hint_target)) == (0, ["v1", "v2"])
 
 
 def test_hint_for_the_local_row_is_sent_again_if_a_later_put_needed_it():
     """H1: the second put writes an identical hint."""
-    hand, a, home = own_hint_in_flight()
-    hand.lose = lambda src, dst, message: dst == home and not isinstance(message, m.Ping)
+    hand, a, hint_target = own_hint_in_flight()
+    hand.lose = lambda src, dst, message: dst == hint_target and not isinstance(message, m.Ping)
     hand.put(a, "v2", mode=m.BLIND, ms=200)
     hand.release()
     hand.run(1)
-    assert (hand.hints(a), hand.values(home)) == (1, ["v1"])
+    assert (hand.hints(a), hand.values(hint_target)) == (1, ["v1"])
 
 
 def test_hint_updated_during_delivery_is_sent_again():
     """H1: the acknowledgement covers the version that was sent, not the current one."""
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     a = hand.owners()[0]
     hand.put(a, "v1")
-    hand.start(home)
+    hand.start(hint_target)
     hand.hold = lambda src, dst, message: (
-        (src, dst) == (home, spare) and (isinstance(message, m.ReplicateOk))
+        (src, dst) == (hint_target, spare) and (isinstance(message, m.ReplicateOk))
     )
     hand.run(150)
     skey = hand.skey()
-    hand.nodes[spare].hints.take(skey, home, hand.nodes[a].replica.obj(skey), True, 0)
-    hand.lose = lambda src, dst, message: (src, dst) == (a, home)
+    hand.nodes[spare].hints.take(skey, hint_target, hand.nodes[a].replica.obj(skey), True, 0)
+    hand.lose = lambda src, dst, message: (src, dst) == (a, hint_target)
     hand.put(a, "v2", ms=170)
     hand.release()
     hand.run(2)
     assert hand.hints(spare) == 1
     hand.run(150)
     assert hand.hints(spare) == 0
-    assert hand.values(home) == ["v2"]
+    assert hand.values(hint_target) == ["v2"]
 
 
 def test_hints_are_delivered_after_the_fallback_restarts():
     """H4: riak_core#154, fallback data that nobody handed off after a restart."""
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     hand.put(hand.owners()[0], "v1")
     hand.kill(spare)
     hand.start(spare)
-    assert hand.nodes[spare].hints.counts() == {home: 1}
-    hand.start(home)
+    assert hand.nodes[spare].hints.counts() == {hint_target: 1}
+    hand.start(hint_target)
     hand.run(200)
-    assert hand.values(home) == ["v1"]
+    assert hand.values(hint_target) == ["v1"]
     assert hand.hints(spare) == 0
 
 
@@ -217,7 +219,7 @@ def test_coordinator_keeps_a_hint_marker_when_there_is_no_fallback():
 
 def test_hint_limit_does_not_apply_to_hints_needed_for_w():
     """H2: a write that met its quorum never fails because a hint could not be kept."""
-    hand, home, spare = away(hint_bytes_max=1)
+    hand, hint_target, spare = away(hint_bytes_max=1)
     a, b = hand.owners()[:2]
     first = hand.put(a, "v1")  # fills the cap
     assert isinstance(first, m.PutOk)
@@ -240,16 +242,16 @@ def test_hint_limit_does_not_apply_to_hints_needed_for_w():
 
 def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():
     """Otherwise a node that reads from it would drop the value without getting the successor."""
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     a, b = hand.owners()[:2]
     hand.put(a, "old", ms=30)
     old = hand.get(a)
     hand.isolate(b)  # which keeps the old value
     hand.put(a, "new", mode=m.CAUSAL, context=old.context, ms=400)
-    hand.start(home)
+    hand.start(hint_target)
     hand.run(400)
     assert hand.hints(spare) == 0
-    hand.isolate(a, home)
+    hand.isolate(a, hint_target)
     hand.run(300)
     hand.put(b, "beside", mode=m.BLIND, ms=700)
     assert hand.hints(spare) == 1
@@ -258,21 +260,25 @@ def test_fallback_keeps_a_value_whose_successor_it_has_handed_off():
 
 
 def test_the_window_counts_from_the_oldest_undelivered_hint():
-    hand, home, spare = away(hint_window_ms=100)
+    hand, hint_target, spare = away(hint_window_ms=100)
     hints = hand.nodes[spare].hints
     skeys = [hand.skey(f"x{i}") for i in range(3)]
     obj = b"\x91\x93\xc4\x0cAAAAAAAAAAAA\x01\x90"
-    assert hints.take(skeys[0], home, obj, False, 1000)
-    assert hints.take(skeys[1], home, obj, False, 1100)
-    assert not hints.take(skeys[2], home, obj, False, 1101)
-    assert hints.take(skeys[0], home, obj, False, 9999), "merging into an existing hint adds no row"
-    assert hints.take(skeys[2], home, obj, True, 9999), "a hint needed for W is kept at any age"
+    assert hints.take(skeys[0], hint_target, obj, False, 1000)
+    assert hints.take(skeys[1], hint_target, obj, False, 1100)
+    assert not hints.take(skeys[2], hint_target, obj, False, 1101)
+    assert hints.take(skeys[0], hint_target, obj, False, 9999), (
+        "merging into an existing hint adds no row"
+    )
+    assert hints.take(skeys[2], hint_target, obj, True, 9999), (
+        "a hint needed for W is kept at any age"
+    )
 
 
 def test_corrupt_hint_is_dropped_and_the_others_are_delivered():
     """One bad record must not stop delivery."""
-    hand, home, spare = away()
-    keys = [key for key in ("k", *map(str, range(99))) if home in hand.owners(key)]
+    hand, hint_target, spare = away()
+    keys = [key for key in ("k", *map(str, range(99))) if hint_target in hand.owners(key)]
     keys = [key for key in keys if spare not in hand.owners(key)][:5]
     for key in keys:
         hand.put(hand.owners(key)[0], "v1", key=key)
@@ -280,75 +286,77 @@ def test_corrupt_hint_is_dropped_and_the_others_are_delivered():
     bad, record = next(iter(store.scan(HINTS)))
     store.put(HINTS, bad, record[:-1] + b"?")
     store.commit()
-    hand.start(home)
+    hand.start(hint_target)
     hand.settle()
     assert hand.hints(spare) == 0
     assert hand.nodes[spare].stats["hints_corrupt"] == 1
-    assert [hand.values(home, key) for key in keys] == [["v1"]] * len(keys), (
+    assert [hand.values(hint_target, key) for key in keys] == [["v1"]] * len(keys), (
         "repaired by anti-entropy"
     )
 
 
 def test_corrupt_hint_does_not_occupy_the_only_delivery_slot():
     """Regression: with nothing in flight, the remaining hints were never sent."""
-    hand, home, spare = away(hint_batch=1)
-    keys = [key for key in ("k", *map(str, range(99))) if home in hand.owners(key)]
+    hand, hint_target, spare = away(hint_batch=1)
+    keys = [key for key in ("k", *map(str, range(99))) if hint_target in hand.owners(key)]
     keys = [key for key in keys if spare not in hand.owners(key)][:5]
     for key in keys:
         hand.put(hand.owners(key)[0], "v1", key=key)
     store = hand.stores[spare]
-    first = next(iter(hand.nodes[spare].hints.owed[home]))
+    first = next(iter(hand.nodes[spare].hints.owed[hint_target]))
     store.put(HINTS, first, store.get(HINTS, first)[:-1] + b"?")
     store.commit()
-    hand.start(home)
+    hand.start(hint_target)
     hand.lose = lambda src, dst, message: isinstance(message, (m.Keys, m.Roots))
     hand.run(300)
     assert hand.nodes[spare].stats["hints_corrupt"] == 1
     assert hand.hints(spare) == 0
-    assert sum(hand.values(home, key) == ["v1"] for key in keys) == len(keys) - 1
+    assert sum(hand.values(hint_target, key) == ["v1"] for key in keys) == len(keys) - 1
 
 
 def test_delivery_to_a_full_disk_backs_off_and_resumes():
     """Regression: a refused hint was resent immediately, keeping both nodes busy."""
-    hand, home, spare = away(background_timeout_ms=400)
+    hand, hint_target, spare = away(background_timeout_ms=400)
     hand.put(hand.owners()[0], "large " * 100, put_id="v1")
-    hand.start(home)
-    hand.stores[home].disk_full = True
+    hand.start(hint_target)
+    hand.stores[hint_target].disk_full = True
     hand.lose = lambda src, dst, message: isinstance(message, (m.Keys, m.Roots))
     before = len(hand.sent)
     hand.run(2_000)
     sent = hand.sent[before:]
-    refusals = [entry for entry in sent if isinstance(entry[2], m.ReplicateOk) and entry[0] == home]
+    refusals = [
+        entry for entry in sent if isinstance(entry[2], m.ReplicateOk) and entry[0] == hint_target
+    ]
     assert {entry[2].status for entry in refusals} == {m.NO_SPACE}
     assert 4 <= len(refusals) <= 6, "one attempt every 400 ms"
     assert hand.nodes[spare].stats["hints_put_off"] == len(refusals)
     assert hand.hints(spare) == 1, "the hint is still pending"
-    hand.stores[home].disk_full = False
+    hand.stores[hint_target].disk_full = False
     hand.run(450)
-    assert hand.values(home) == ["large " * 100]
+    assert hand.values(hint_target) == ["large " * 100]
     assert hand.hints(spare) == 0
 
 
 @pytest.mark.parametrize(("slowed", "at_once"), [(1.0, 4), (2.0, 2), (16.0, 1)])
 def test_delivery_window_shrinks_under_client_load(monkeypatch, slowed, at_once):
     monkeypatch.setattr(Pace, "slowed", slowed)
-    hand, home, spare = away(hint_batch=4)
+    hand, hint_target, spare = away(hint_batch=4)
     keys = [str(i) for i in range(300)]
-    keys = [k for k in keys if home in hand.owners(k) and spare not in hand.owners(k)][:40]
+    keys = [k for k in keys if hint_target in hand.owners(k) and spare not in hand.owners(k)][:40]
     for key in keys:
         hand.put(
-            hand.owners(key)[0] if hand.owners(key)[0] != home else hand.owners(key)[1],
+            hand.owners(key)[0] if hand.owners(key)[0] != hint_target else hand.owners(key)[1],
             "v",
             key=key,
             ms=3,
         )
     hand.run(10)
-    assert hand.nodes[spare].hints.counts()[home] >= 40
-    hand.start(home)
-    hand.hold = lambda src, dst, message: src == home and isinstance(message, m.ReplicateOk)
+    assert hand.nodes[spare].hints.counts()[hint_target] >= 40
+    hand.start(hint_target)
+    hand.hold = lambda src, dst, message: src == hint_target and isinstance(message, m.ReplicateOk)
     hand.sent.clear()
     hand.run(200)
-    sent = [msg for src, dst, msg in hand.sent if (src, dst) == (spare, home)]
+    sent = [msg for src, dst, msg in hand.sent if (src, dst) == (spare, hint_target)]
     assert len([1 for msg in sent if isinstance(msg, m.Replicate)]) == at_once
     hand.release()
     hand.run(200)
@@ -411,17 +419,17 @@ def balanced(hand: Hand, name: str) -> bool:
 @pytest.fixture
 def astray(monkeypatch):
     """Five nodes; "k" was written with one replica down. Return (ring, target, fallback, other)."""
-    hand, home, _ = away(nodes=5)
+    hand, hint_target, _ = away(nodes=5)
     monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
     hand.put(hand.owners()[0], "v1")
     spare = next(name for name in hand.nodes if hand.hints(name))
     other = next(name for name in hand.nodes if name not in (*hand.owners(), spare))
-    return hand, home, spare, other
+    return hand, hint_target, spare, other
 
 
 def test_hint_for_a_replaced_target_goes_to_all_current_replicas(astray):
     """riak_core#154: the target never returned, and its replacement never got the write."""
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     a, b, _ = hand.owners()
     give(hand, (a, b, other))
     hand.run(20)
@@ -434,27 +442,29 @@ def test_hint_for_a_replaced_target_goes_to_all_current_replicas(astray):
 
 
 def test_rerouted_hint_is_not_sent_to_its_former_target(astray):
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     a, b, _ = hand.owners()
     give(hand, (a, b, other))
     hand.lose = lambda src, dst, message: dst == other and isinstance(message, m.Replicate)
     hand.run(20)
     assert hand.nodes[spare].hints.counts() == {other: 1}, "a and b have acknowledged it"
     hand.sent.clear()
-    hand.start(home)
+    hand.start(hint_target)
     hand.run(150)
-    assert not [1 for src, dst, msg in hand.sent if dst == home and isinstance(msg, m.Replicate)]
+    assert not [
+        1 for src, dst, msg in hand.sent if dst == hint_target and isinstance(msg, m.Replicate)
+    ]
     assert balanced(hand, spare)
 
 
 def test_hint_for_a_removed_node_waits_for_its_replacement(astray):
     """H5 regression: it went to the remaining replicas, which already had it, leaving a write
     acknowledged by three nodes on two disks."""
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     a, b, _ = hand.owners()
-    remove(hand, home)
+    remove(hand, hint_target)
     hand.run(50)
-    assert hand.nodes[spare].hints.counts() == {home: 1}, "the register still lists the node"
+    assert hand.nodes[spare].hints.counts() == {hint_target: 1}, "the register still lists the node"
     give(hand, (a, b, other))
     hand.run(2_100)
     assert hand.hints(spare) == 0
@@ -463,16 +473,16 @@ def test_hint_for_a_removed_node_waits_for_its_replacement(astray):
 
 
 def test_hint_is_not_rerouted_while_its_target_is_still_a_replica(astray):
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     a, b, _ = hand.owners()
-    give(hand, (home, b, other))
+    give(hand, (hint_target, b, other))
     hand.run(50)
-    assert hand.nodes[spare].hints.counts() == {home: 1}
+    assert hand.nodes[spare].hints.counts() == {hint_target: 1}
     assert hand.nodes[spare].stats["hints_rerouted"] == 0
 
 
 def test_hint_rerouted_during_a_move_goes_to_old_and_new_replicas(astray):
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     a, b, _ = hand.owners()
     moving = ring.proposal(1, ring.COPYING, (a, b), (a, other))
     for node in hand.nodes.values():
@@ -546,21 +556,21 @@ def test_hint_marker_added_to_an_older_hint_delivers_the_local_row():
     """Regression: a fallback became a replica, overwrote the hinted value and added a marker. The
     old hint was delivered alone, with its own id marked superseded, so a strict read returned
     neither the old value nor the new one."""
-    hand, home, spare = away()
+    hand, hint_target, spare = away()
     a = hand.owners()[0]
     hand.put(a, "v1")
     node = hand.nodes[spare]
-    assert node.hints.counts() == {home: 1}
+    assert node.hints.counts() == {hint_target: 1}
     partition, skey = hand.partition(), hand.skey()
     old = node.replica.obj(skey)
     value = (b"%16d" % 2, 0, 0, 0, b"v2")
     clock = dvv.decode(hand.nodes[a].replica.obj(skey))
     _, obj, *_, gone = node.replica.put(partition, skey, old, clock, dvv.context_of(clock), value)
     assert gone
-    node.hints.keep_own(skey, home, 0, gone)
-    hand.start(home)
+    node.hints.keep_own(skey, hint_target, 0, gone)
+    hand.start(hint_target)
     hand.run(20)
-    assert hand.values(home) == ["v2"]
+    assert hand.values(hint_target) == ["v2"]
 
 
 def test_hint_added_to_a_marker_includes_the_local_row():
@@ -580,7 +590,7 @@ def test_hint_added_to_a_marker_includes_the_local_row():
 
 
 def test_fallback_that_becomes_a_replica_applies_its_hint_locally(astray):
-    hand, home, spare, _ = astray
+    hand, hint_target, spare, _ = astray
     a, b, _ = hand.owners()
     give(hand, (spare, a))
     hand.run(20)
@@ -591,7 +601,7 @@ def test_fallback_that_becomes_a_replica_applies_its_hint_locally(astray):
 
 
 def test_fallback_that_becomes_the_only_replica_applies_and_deletes_its_hint(astray):
-    hand, home, spare, _ = astray
+    hand, hint_target, spare, _ = astray
     give(hand, (spare,))
     hand.run(2)
     assert hand.values(spare) == ["v1"]
@@ -601,13 +611,13 @@ def test_fallback_that_becomes_the_only_replica_applies_and_deletes_its_hint(ast
 
 def test_hint_is_kept_while_all_replicas_are_removed(astray):
     """The hint waits until the partition has new owners, and then goes to them."""
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     owners = hand.owners()
     for name in owners:
         remove(hand, name)
         hand.nodes.pop(name, None)
     hand.run(20)
-    assert hand.nodes[spare].hints.counts() == {home: 1}
+    assert hand.nodes[spare].hints.counts() == {hint_target: 1}
     assert hand.nodes[spare].hint_delivery.next_due_ms() is None, "no delivery is scheduled"
     give(hand, (other,))
     hand.run(20)
@@ -617,7 +627,7 @@ def test_hint_is_kept_while_all_replicas_are_removed(astray):
 
 def test_hints_are_rerouted_after_a_restart(astray):
     """H4, H5: stored hints are checked against the current ownership."""
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     a, b, _ = hand.owners()
     hand.kill(spare)
     give(hand, (a, b, other))
@@ -628,13 +638,13 @@ def test_hints_are_rerouted_after_a_restart(astray):
 
 
 def test_rerouting_is_bounded_per_step(astray):
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].hint_delivery
     obj = hints.peek(hand.skey())
     keys = [f"x{i}" for i in range(3_000)]
     keys = [key for key in keys if hand.partition(key) == hand.partition()][: 3 * REROUTE_ROWS]
     for key in keys:
-        hints.take(hand.skey(key), home, obj, True, 0)
+        hints.take(hand.skey(key), hint_target, obj, True, 0)
     hand.hold = lambda src, dst, message: src == spare
     give(hand, (other,))
     counts = []
@@ -653,11 +663,11 @@ def test_rerouting_is_bounded_per_step(astray):
 
 
 def test_corrupt_hint_does_not_block_rerouting(astray):
-    hand, home, spare, other = astray
+    hand, hint_target, spare, other = astray
     hints, store = hand.nodes[spare].hints, hand.stores[spare]
     obj = hints.peek(hand.skey())
     key = next(f"x{i}" for i in range(99) if hand.partition(f"x{i}") == hand.partition())
-    hints.take(hand.skey(key), home, obj, True, 0)
+    hints.take(hand.skey(key), hint_target, obj, True, 0)
     store.put(HINTS, hand.skey(), store.get(HINTS, hand.skey())[:-1] + b"?")
     store.commit()
     give(hand, (other,))

@@ -18,7 +18,7 @@ from tests.support.removed_node import NEW, OLD, Parted, away
 pytestmark = pytest.mark.thorough
 
 
-def check_home(hand: Parted) -> None:
+def check_handed_over(hand: Parted) -> None:
     via = hand.rest[-1]
     assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
     assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], (
@@ -33,7 +33,7 @@ def check_home(hand: Parted) -> None:
 def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], w: int):
     hand = away(cut, w)
     hand.reunite()
-    check_home(hand)
+    check_handed_over(hand)
     for name in cut:
         assert hand.listed(name) == []
         assert list(hand.stores[name].scan(OBJECTS)) == [], "all rows were handed over"
@@ -47,8 +47,8 @@ def test_losing_the_deletion_log_does_not_resurrect_keys():
     hand.reunite()
     via = hand.rest[-1]
     assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
-    home = [key for key in NEW if hand.read(via, key) == ["new"]]
-    assert {*home, *hand.listed("n5")} >= {*NEW}, "acknowledged writes were lost"
+    served = [key for key in NEW if hand.read(via, key) == ["new"]]
+    assert {*served, *hand.listed("n5")} >= {*NEW}, "acknowledged writes were lost"
     assert hand.listed("n5"), "keys that may have been deleted are quarantined"
 
 
@@ -59,7 +59,7 @@ def test_writes_are_recovered_after_both_sides_restart():
         hand.start(name)
         hand.run(600)
     hand.reunite()
-    check_home(hand)
+    check_handed_over(hand)
 
 
 def test_recovery_survives_restarts_of_the_returning_node():
@@ -72,7 +72,7 @@ def test_recovery_survives_restarts_of_the_returning_node():
         hand.kill("n5")
         hand.start("n5")
     hand.reunite()
-    check_home(hand)
+    check_handed_over(hand)
 
 
 def test_recovery_tolerates_lost_and_duplicated_responses():
@@ -83,7 +83,7 @@ def test_recovery_tolerates_lost_and_duplicated_responses():
         hand.flying += [entry for entry in hand.flying if isinstance(entry[2], m.DeletedAre)]
         hand.run(1)
     hand.reunite()
-    check_home(hand)
+    check_handed_over(hand)
 
 
 def test_key_rewritten_after_its_delete_is_recovered():

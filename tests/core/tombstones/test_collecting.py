@@ -183,8 +183,8 @@ def test_late_tombstone_does_not_delete_a_recreated_key():
     hand.put(first, "new")
     src, _, message = late[-1]
     register = hand.nodes[first].table.registers[hand.partition()]
-    home = replace(message, ver=register.ver, phase=register.phase, home="")
-    hand.flying.append((src, away, home))  # delivered long after its deadline
+    unhinted = replace(message, ver=register.ver, phase=register.phase, home="")
+    hand.flying.append((src, away, unhinted))  # delivered long after its deadline
     hand.run(20)
     hand.settle()
     assert hand.read(away) == ["new"]
