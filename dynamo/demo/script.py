@@ -267,7 +267,7 @@ def _told(counts: Counts) -> dict[str, int]:
 def _kept(side: Side) -> str:
     """Describe which nodes stored one side's write."""
     keep = [
-        f"by {name} for {side.stand_ins[name]}" if name in side.stand_ins else f"by {name}"
+        f"by {name} for {side.fallbacks[name]}" if name in side.fallbacks else f"by {name}"
         for name in side.acked_by
     ]
     return f"   (stored {listed(keep)})"

@@ -51,7 +51,7 @@ class Side(NamedTuple):
     via: str
     value: list[str]
     acked_by: list[str]
-    stand_ins: dict[str, str]
+    fallbacks: dict[str, str]
 
 
 class Stage:

@@ -1151,18 +1151,18 @@ def test_update_counts_as_doubled_only_if_two_nodes_may_have_applied_it(
     assert doubled(op) is twice
 
 
-@pytest.mark.parametrize("stand_ins", [[], [["n1", "n2"]]])
+@pytest.mark.parametrize("fallbacks", [[], [["n1", "n2"]]])
 def test_retried_update_counts_as_doubled_if_its_node_became_a_fallback(
-    stand_ins: list[Any],
+    fallbacks: list[Any],
 ) -> None:
     desk = Desk()
     op = update(desk)
     desk.wait(300)
     (_, message) = tries(desk)[-1]
     assert message.attempt == 1, "the second try, at the same node"
-    desk.answer(A1, replace(desk.ok(message), stand_ins=stand_ins))
+    desk.answer(A1, replace(desk.ok(message), stand_ins=fallbacks))
     assert desk.ended() == [op]
-    assert doubled(op) is bool(stand_ins)
+    assert doubled(op) is bool(fallbacks)
 
 
 def test_interrupted_update_resumes_on_the_same_node_in_a_new_engine() -> None:

@@ -37,8 +37,8 @@ def test_trace_shows_failover_and_hints_when_a_replica_dies() -> None:
         ]
         ring.advance(3)  # until it is marked as down
         written = kv.put("k", 2, w=3, explain=True)
-        (stand_in,) = written.stand_ins
-        assert f"{b} asks {stand_in} to store a hint for {a}" in steps(written.trace)
+        (fallback,) = written.stand_ins
+        assert f"{b} asks {fallback} to store a hint for {a}" in steps(written.trace)
         assert written.acked_by[0] == b
         with pytest.raises(dynamo.QuorumUnavailable) as caught:
             kv.delete("k", pw=3, explain=True)

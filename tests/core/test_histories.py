@@ -40,7 +40,7 @@ def kinds(*wanted: int):
 # --- dots, actors, contexts --------------------------------------------------------------------
 
 
-def stand_in_twice() -> Hand:
+def fallback_twice() -> Hand:
     """A fallback coordinates v1, hands it off and deletes the hint; then it coordinates v2."""
     hand = Hand(nodes=4)
     owners = hand.owners()
@@ -59,11 +59,11 @@ def stand_in_twice() -> Hand:
 
 def test_fallback_uses_a_new_actor_after_deleting_its_hint(monkeypatch):
     """D3: v2 must not claim to have seen v1."""
-    hand = stand_in_twice()
+    hand = fallback_twice()
     assert hand.read(hand.owners()[0]) == ["v1", "v2"]
 
     one_actor(monkeypatch)
-    hand = stand_in_twice()
+    hand = fallback_twice()
     assert len(hand.read(hand.owners()[0])) == 1, "the bug loses one of two acknowledged writes"
 
 
@@ -759,7 +759,7 @@ def test_late_attempt_does_not_undo_a_delete(monkeypatch):
     assert deleted_and_late() == ["x"]
 
 
-def stand_in_with_an_old_context() -> list[str]:
+def fallback_with_an_old_context() -> list[str]:
     """After handoff, a fallback coordinates a put whose context has only its first dot."""
     lost = []
     for key in (f"k{i}" for i in range(8)):
@@ -785,10 +785,10 @@ def stand_in_with_an_old_context() -> list[str]:
 
 def test_actor_known_only_from_a_context_is_not_reused(monkeypatch):
     """D3: reusing it would give two writes the same dot, and one would be lost."""
-    assert stand_in_with_an_old_context() == []
+    assert fallback_with_an_old_context() == []
 
     monkeypatch.setattr(Replica, "notice_foresight", lambda *args: None)
-    assert stand_in_with_an_old_context() != []
+    assert fallback_with_an_old_context() != []
 
 
 def read_beside_a_dying_owner() -> Hand:

@@ -161,7 +161,7 @@ def _copies(view: KeyView) -> Any:
     for holding in view.holdings:
         if not holding.role and not holding.answered:
             continue
-        if not holding.role and not _would_stand_in(view, holding):
+        if not holding.role and not _would_be_fallback(view, holding):
             continue
         state = holding.state.upper() if holding.state == "down" else holding.state
         rows.append(
@@ -183,7 +183,7 @@ def role(holding: Holding) -> str:
     return f"hint {holding.role}" if holding.role else "next fallback"
 
 
-def _would_stand_in(view: KeyView, holding: Holding) -> bool:
+def _would_be_fallback(view: KeyView, holding: Holding) -> bool:
     """Whether this node is the first live fallback while a replica is down."""
     if all(view.states[name] != "down" for name in view.owners):
         return False

@@ -337,13 +337,13 @@ def _write(
 
 
 def _result(
-    key: Key, token: str | None, acked_by: list[str], stand_ins: dict[str, str]
+    key: Key, token: str | None, acked_by: list[str], fallbacks: dict[str, str]
 ) -> dict[str, Any]:
     return {
         "key": show.key_json(key),
         "context": token,
         "acked_by": acked_by,
-        "stand_ins": stand_ins,
+        "stand_ins": fallbacks,
     }
 
 

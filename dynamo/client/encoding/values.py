@@ -195,7 +195,7 @@ _SPECIAL: dict[type, Callable[[Any, int], tuple[int, bytes]]] = {
 
 # --- other classes ----------------------------------------------------------------------------
 
-_STAND_INS = (datetime, date, time, timedelta, UUID)
+_SUBCLASSABLE = (datetime, date, time, timedelta, UUID)
 
 # Suggested replacements for unsupported classes and their subclasses. Keyed by name, because most
 # of these modules are never imported.
@@ -250,7 +250,7 @@ def _equal(value: Any) -> Any:
         plain = value.item()
         if type(plain) in _KEYS:  # item() does not convert a longdouble
             return plain
-    if isinstance(value, _STAND_INS) and value == value:  # excludes pandas NaT
+    if isinstance(value, _SUBCLASSABLE) and value == value:  # excludes pandas NaT
         plain = _stood_for(value)
         if plain == value:  # a Timestamp may have nanoseconds
             return plain
@@ -268,7 +268,7 @@ def _equal(value: Any) -> Any:
 def _stood_for(value: Any) -> Any:
     """Convert an instance of a date, time or UUID subclass to its standard library base."""
     # Find the base in the MRO, because freezegun rebinds the names in this module.
-    base: Any = next(base for base in type(value).__mro__ if base in _STAND_INS)
+    base: Any = next(base for base in type(value).__mro__ if base in _SUBCLASSABLE)
     if isinstance(value, UUID):
         return base(int=value.int)
     if isinstance(value, timedelta):

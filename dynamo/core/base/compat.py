@@ -29,6 +29,6 @@ delegate(Requests, "operations", "pending bytes_held enter wake close run next_d
 delegate(Requests, "operations", "remaining_ms turn_ms")
 delegate(Requests, "replies", "outbox ahead reply fail")
 delegate(Requests, "visibility", "secret keeps_newest shown told sealed")
-delegate(Requests, "routing", "me table detector unheard stand_ins stale")
+delegate(Requests, "routing", "me table detector unheard fallbacks stale")
 delegate(Requests, "replica", "stats turn")
 delegate(Requests, "turn", "now_ms wall_ms step")

@@ -193,7 +193,7 @@ class Fanout:
         """
         used = op.used
         nodes = [
-            n for n in self._routing.stand_ins(op.partition) if n not in used and n not in op.owners
+            n for n in self._routing.fallbacks(op.partition) if n not in used and n not in op.owners
         ]
         for hint_target in self.by_need(op, hint_targets):
             if nodes:
@@ -229,8 +229,8 @@ class Fanout:
         op.hint_targets = {
             owner: node for owner, node in op.hint_targets.items() if owner in owners
         }
-        op.stand_ins = [
-            [node, hint_target] for node, hint_target in op.stand_ins if hint_target in owners
+        op.fallbacks = [
+            [node, hint_target] for node, hint_target in op.fallbacks if hint_target in owners
         ]
         op.acked = list(dict.fromkeys(op.hint_targets.values()))
         op.waiting.clear()
@@ -352,7 +352,7 @@ class Fanout:
         op.step = self._turn.step
         op.acked.clear()
         op.hint_targets.clear()
-        op.stand_ins.clear()
+        op.fallbacks.clear()
         if op.is_owner:
             op.count(self._me, "")
         op.waiting.clear()
@@ -410,7 +410,7 @@ class Fanout:
                 self._visibility.sealed(op.key, op.clock),
                 values,
                 acked,
-                op.stand_ins[:],
+                op.fallbacks[:],
                 own,
             ),
             op.step,

@@ -41,13 +41,13 @@ class Forward(Operation):
         "_config",
         "_detector",
         "_heard",
+        "_is_fallback",
         "_left",
         "_me",
         "_once",
         "_operations",
         "_patient_ms",
         "_replies",
-        "_stand_in",
         "_stats",
         "_table",
         "_tried",
@@ -69,7 +69,7 @@ class Forward(Operation):
         skey: bytes,
         deadline_ms: int,
         register: Ownership,
-        stand_in: Callable[[int], None],
+        fallback: Callable[[int], None],
     ) -> None:
         size = len(asked.value) if isinstance(asked, m.Put) else 0
         super().__init__(client, asked.req, asked.key, skey, register, (), deadline_ms, 0, size)
@@ -85,7 +85,7 @@ class Forward(Operation):
         self._tried = 0
         self._heard: dict[str, None] = {}  # nodes that responded to this request number
         self._patient_ms = 0  # wait for the latest replica until then, whatever timer fires
-        self._stand_in = stand_in
+        self._is_fallback = fallback
         self.is_put = isinstance(asked, m.Put)
         self.maybe = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
@@ -145,7 +145,7 @@ class Forward(Operation):
             return due_ms
         self.done = True
         self._operations.close(self)
-        self._stand_in(attempt)
+        self._is_fallback(attempt)
         return self.deadline_ms
 
     def again(self, peer: str) -> None:
@@ -224,9 +224,9 @@ class Forwarding:
         skey: bytes,
         deadline_ms: int,
         register: Ownership,
-        stand_in: Callable[[int], None],
+        fallback: Callable[[int], None],
     ) -> None:
-        """Forward a request. If no replica responds, call `stand_in` with the attempt count."""
+        """Forward a request. If no replica responds, call `fallback` with the attempt count."""
         op = Forward(
             self._config,
             self._routing,
@@ -239,7 +239,7 @@ class Forwarding:
             skey,
             deadline_ms,
             register,
-            stand_in,
+            fallback,
         )
         op.silent(self._turn.now_ms)
 

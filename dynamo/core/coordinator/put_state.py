@@ -44,6 +44,7 @@ class Put(Operation):
         "asking",
         "clock",
         "context",
+        "fallbacks",
         "gone",
         "hint_targets",
         "is_owner",
@@ -58,7 +59,6 @@ class Put(Operation):
         "quorum",
         "spared",
         "stage",
-        "stand_ins",
         "uncovered",
         "update",
         "used",
@@ -102,7 +102,7 @@ class Put(Operation):
         # The actors to remove from the context after that lookup; None until they are determined.
         self.purged: list[bytes] | None = None
         self.hint_targets: dict[str, str] = {}  # replica -> the node that acknowledged for it
-        self.stand_ins: list[list[str]] = []
+        self.fallbacks: list[list[str]] = []
         self.used: dict[str, None] = {}  # nodes that have been asked to store
         self.uncovered: dict[str, None] = {}  # replicas without the write or a hint
         self.spared: dict[str, None] = {}  # replicas whose optional hint was rejected
@@ -126,11 +126,11 @@ class Put(Operation):
             if node not in self.acked:
                 self.acked.append(node)
             if hint_target:
-                self.stand_ins.append([node, hint_target])
+                self.fallbacks.append([node, hint_target])
         elif not hint_target and counted != node:
             self.hint_targets[owner] = node
             self.acked = list(dict.fromkeys(self.hint_targets.values()))
-            self.stand_ins.remove([counted, owner])
+            self.fallbacks.remove([counted, owner])
 
     @property
     def met(self) -> bool:

@@ -216,7 +216,7 @@ class Reads:
             self._coordinate(op)
         else:
             self._forwarding.pass_on(
-                client, asked, skey, deadline_ms, register, lambda attempt: self._stand_in(op)
+                client, asked, skey, deadline_ms, register, lambda attempt: self._ask_fallback(op)
             )
 
     def _aim(self, op: Get) -> None:
@@ -257,7 +257,7 @@ class Reads:
             if op.flags & SLOPPY:
                 op.acked.append(self._me)
 
-    def _stand_in(self, op: Get) -> None:
+    def _ask_fallback(self, op: Get) -> None:
         """Coordinate from hints as a fallback node, because no replica responded."""
         self._aim(op)
         try:
@@ -266,7 +266,7 @@ class Reads:
                 return
             self._look_at_hints(op)
             # Replicas come last: they failed to coordinate, but may still return their rows.
-            op.left = self._routing.stand_ins(op.partition) if op.flags & SLOPPY else []
+            op.left = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
             op.left += self._detector.in_order(self._table.others(op.partition, self._me))
             self._reach(op)
         except Refused as refusal:  # `start` has returned, so no caller handles it
@@ -315,7 +315,7 @@ class Reads:
         op.step = self._turn.step
         if op.flags & SLOPPY and len(op.acked) + len(op.left) < op.r:
             op.left += [
-                name for name in self._routing.stand_ins(op.partition) if name not in op.left
+                name for name in self._routing.fallbacks(op.partition) if name not in op.left
             ]
         # An unsynced replica, including this node, will be synced soon.
         own = [self._me] if op.owner else op.acked
@@ -430,7 +430,7 @@ class Reads:
                 self.ask(op, name)
         if op.flags & SLOPPY and all(name in op.owners for name in op.waiting):
             op.left = [
-                name for name in self._routing.stand_ins(op.partition) if name not in op.answers
+                name for name in self._routing.fallbacks(op.partition) if name not in op.answers
             ]
             if op.left:
                 self.ask(op, op.left.pop(0))
@@ -479,7 +479,7 @@ class Reads:
         """
         if not op.left and op.flags & SLOPPY:
             op.left = [
-                name for name in self._routing.stand_ins(op.partition) if name not in op.answers
+                name for name in self._routing.fallbacks(op.partition) if name not in op.answers
             ]
         if op.left:
             self.ask(op, op.left.pop(0))

@@ -37,7 +37,7 @@ class Routing:
         """The error for a partition whose ownership this node does not know yet."""
         return Refused(NOT_READY, f"{self.me} does not yet know this key's replicas")
 
-    def stand_ins(self, partition: int) -> list[str]:
+    def fallbacks(self, partition: int) -> list[str]:
         """The reachable fallback nodes, best first, excluding this node."""
         found = self.table.fallbacks(partition, self.detector.usable)
         return self.detector.in_order([name for name in found if name != self.me])

@@ -178,8 +178,8 @@ class Writes:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.lose_ids(op.partition)
-            stand_in = partial(self._stand_in, op)
-            self._forwarding.pass_on(client, checked, skey, deadline_ms, register, stand_in)
+            fallback = partial(self._coordinate_as_fallback, op)
+            self._forwarding.pass_on(client, checked, skey, deadline_ms, register, fallback)
 
     def _begun_ms(self, asked: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -281,7 +281,7 @@ class Writes:
         # Reject before storing anything, so that maybe_applied is certainly False.
         usable = self._detector.usable
         missing = self._fanout.by_need(op, [name for name in op.owners if not usable(name)])
-        spare = self._routing.stand_ins(op.partition) if op.flags & SLOPPY else []
+        spare = self._routing.fallbacks(op.partition) if op.flags & SLOPPY else []
         kept = dict(zip(missing, spare, strict=False))
         for names, w, pw in op.quorum.lists:
             up = [name for name in names if usable(name)]
@@ -392,7 +392,7 @@ class Writes:
         others = [name for name in op.register.readers if name != self._me]
         nodes = self._detector.in_order(others)
         if not op.is_owner:
-            nodes += self._routing.stand_ins(op.partition)
+            nodes += self._routing.fallbacks(op.partition)
         if not self._ask_all(op, nodes, op.is_owner and self._knows(op)):
             self._mint(op)
 
@@ -536,7 +536,7 @@ class Writes:
 
     # --- coordinating as a fallback node --------------------------------------------------------
 
-    def _stand_in(self, op: Put, attempt: int) -> None:
+    def _coordinate_as_fallback(self, op: Put, attempt: int) -> None:
         """Coordinate as a fallback node, because no replica responded."""
         op.maybe = attempt > 0
         self._be_latest(op, attempt)
@@ -546,8 +546,8 @@ class Writes:
                 self._check_reachable(op)
                 self._ask_or_mint(op, attempt)
                 return
-            others = self._routing.stand_ins(op.partition)
-            self._check_stand_ins(op, [self._me, *others])
+            others = self._routing.fallbacks(op.partition)
+            self._check_fallbacks(op, [self._me, *others])
         except Refused as refusal:
             self._refuse(op, refusal)
             return
@@ -563,7 +563,7 @@ class Writes:
         if not op.flags & SLOPPY or op.quorum.pw:
             raise unavailable("a put without a sloppy quorum", 1, 0, [])
 
-    def _check_stand_ins(self, op: Put, nodes: list[str]) -> None:
+    def _check_fallbacks(self, op: Put, nodes: list[str]) -> None:
         self._check_is_sloppy(op)
         kept = self._fanout.by_need(op, list(op.owners))[: len(nodes)]
         if not op.quorum.within(kept):

@@ -72,7 +72,7 @@ def names_counted_and_not_disks(plant: Patcher) -> None:
             return
         op.acked.append(node)
         if hint_target:
-            op.stand_ins.append([node, hint_target])
+            op.fallbacks.append([node, hint_target])
         if not hint_target or hint_target not in op.hint_targets:
             op.hint_targets[hint_target or node] = node
 

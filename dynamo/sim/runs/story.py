@@ -184,8 +184,8 @@ class _Teller:
             return f"shows {listed(values) or 'nothing'}, from {listed(answer.acked)}"
         beside = f"; it holds {listed(values)}" if values else ""
         kept = [f"{name} for {hint_target}" for name, hint_target in answer.stand_ins]
-        stand_ins = f", with fallback nodes {listed(kept)}" if kept else ""
-        return f"says it is stored, by {listed(answer.acked)}{stand_ins}{beside}"
+        fallbacks = f", with fallback nodes {listed(kept)}" if kept else ""
+        return f"says it is stored, by {listed(answer.acked)}{fallbacks}{beside}"
 
     def _among_nodes(self, source: str, message: Any) -> str:
         if isinstance(message, (m.Replicate, m.Fetch, m.AskId)):

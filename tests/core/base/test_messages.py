@@ -39,8 +39,8 @@ def test_legacy_tuple_style_message_api_still_works():
     (put,) = m.decode_frame(raw, TAG, m.FROM_CLIENT)[3]
     assert (put[0], put[3], put[-1], put[:2]) == (m.PUT, b"\x01bk", b"\0v", asked[:2])
     assert tuple(put) == asked
-    kind, req, *_, acked, stand_ins, _ = m.PutOk(1, b"", [], ["n1"], [], b"")
-    assert (kind, req, acked, stand_ins) == (m.PUT_OK, 1, ["n1"], [])
+    kind, req, *_, acked, fallbacks, _ = m.PutOk(1, b"", [], ["n1"], [], b"")
+    assert (kind, req, acked, fallbacks) == (m.PUT_OK, 1, ["n1"], [])
     assert (m.PUT, m.PUT_OK, m.REPLICATE_OK, m.DELETED_ARE) == (1, 16, 33, 76)
     with pytest.raises(AttributeError, match="PUT_AWAY"):
         _ = m.PUT_AWAY
