@@ -30,7 +30,7 @@ Queries do not depend on the commit. Neither does replicating a new put, because
 acknowledges for itself. These messages are sent *ahead*, during the disk sync, which cuts put
 latency by a third. If the power fails during that sync, a peer may hold dot (a,7) while this node
 restarts at 6. Reusing (a,7) would make a merge drop a live value, so the store reports this case
-(`outrun`) and the node switches to new actors (see `identity`).
+(`may_have_lost_unsynced`) and the node switches to new actors (see `identity`).
 
 An invalid message is counted and dropped; it must never stop a node. A failed commit propagates to
 the caller, which must exit because memory is now ahead of the disk.
@@ -181,16 +181,16 @@ class Node:
         self.lineage = Lineage(self.cluster, self.gossip, has_data)
         self.bootstrap = Bootstrap(config, self.cluster, self.lineage, outbox, rng, bootstrap)
         self.configured: reports.Identity = {}  # status fields that the server supplies
-        self._serve(store)
+        self._build_coordinator(store)
         self.watching = Watching(config, self.cluster, self.replica, self.replies, life)
-        self._look_after(store, rng, ident, life)
-        self._look_inward(cluster, store, now_ms)
+        self._build_background(store, rng, ident, life)
+        self._build_admin(cluster, store, now_ms)
         self._client_handlers = for_clients(self)
         self._peer_handlers = for_peers(self)
         # Persist this boot's identity and counter before doing anything else.
         store.commit(sync=True)
 
-    def _serve(self, store: Store) -> None:
+    def _build_coordinator(self, store: Store) -> None:
         """Create the components that handle client requests, here and for other coordinators."""
         config, cluster, replica, routing = self.config, self.cluster, self.replica, self.routing
         operations, replies, visibility = self.operations, self.replies, self.visibility
@@ -241,7 +241,7 @@ class Node:
             config, cluster, replica, routing, operations, replies, self.dispatch, pages
         )
 
-    def _look_after(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
+    def _build_background(self, store: Store, rng: random.Random, ident: int, life: int) -> None:
         """Create the background components for rows and for the ring."""
         cluster, replica, hints, detector = self.cluster, self.replica, self.hints, self.detector
         config, name, now_ms, outbox = self.config, self.name, self._now_ms, self._outbox
@@ -302,7 +302,7 @@ class Node:
             config, cluster, replica, detector, outbox, hints, self.marks, self.aside, life
         )
 
-    def _look_inward(self, cluster: Cluster, store: Store, now_ms: int) -> None:
+    def _build_admin(self, cluster: Cluster, store: Store, now_ms: int) -> None:
         """Create the administrative components, and the list of background timers."""
         config, replica, hints, detector = self.config, self.replica, self.hints, self.detector
         replica.begin_step(now_ms)
@@ -381,10 +381,10 @@ class Node:
 
     def commit(self) -> list[tuple[Any, Message]]:
         """Commit the step that `prepare` started, and return the remaining messages to send."""
-        if self.replica.torn:
+        if self.replica.has_lost_rows:
             self._mend()
         self._store.commit(sync=self._sync)  # N1
-        if self.replica.torn:  # the commit found corruption, so the next step is due now
+        if self.replica.has_lost_rows:  # the commit found corruption, so the next step is due now
             self._background_due_ms = self._now_ms
         outbox = self._take(self.replies.ahead) + self._take(self._outbox)
         return self.duplicates.allowed(outbox) if self.duplicates.silent else outbox
@@ -419,11 +419,11 @@ class Node:
         turn.wall_ms = detector.ring_time(now_ms, wall_ms)
         turn.step += 1
         replica.begin_step(now_ms)
-        if replica.torn:
+        if replica.has_lost_rows:
             self._mend()
         if inbox:
             self._handle(inbox, now_ms)
-        if self._followed != self.cluster.people + self.table.changes:
+        if self._followed != self.cluster.membership_version + self.table.changes:
             self._follow(now_ms)
         self.operations.run()
         # A silent node gets no responses, which says nothing about its peers.
@@ -433,7 +433,7 @@ class Node:
             self._run_due(now_ms)
         if replica.watched:
             self.watching.run()
-        if detector.doubts:
+        if detector.peers_not_up:
             replica.ids.hold_ids()
         if now_ms >= replica.ids.forget_due_ms:
             replica.ids.forget_ids()
@@ -475,7 +475,7 @@ class Node:
                 if sender is not heard:
                     heard = sender
                     self.detector.heard(sender, now_ms)
-                    member = sender in self.cluster.inside and sender != self.name
+                    member = sender in self.cluster.member_names and sender != self.name
                 if not member and (sender == self.name or kind not in FROM_STRANGER):
                     self._refuse(sender)
                     continue
@@ -497,7 +497,7 @@ class Node:
                 except Malformed as error:
                     self.stats["malformed"] += 1
                     self.events.append(("malformed", kind.__name__, str(error)))
-        self.pace.feel(waited_ms, now_ms)
+        self.pace.record_queue_delay(waited_ms, now_ms)
 
     def _refuse(self, sender: str) -> None:
         """Reject a message that a non-member is not allowed to send."""
@@ -554,10 +554,10 @@ class Node:
         return bool(
             self.cluster.moved
             or self.detector.came_up
-            or self.replica.identity.stirred
-            or self.hints.stirred
-            or self.exchange.peer_progress.stirred
-            or self.moves.driver.stirred
+            or self.replica.identity.has_work
+            or self.hints.has_work
+            or self.exchange.peer_progress.has_work
+            or self.moves.driver.has_work
         )
 
     def _tend_rows(self, now_ms: int) -> None:
@@ -592,12 +592,12 @@ class Node:
         self.detector.follow(peers, now_ms, absent)
         self.duplicates.follow()
         self.lineage.follow()
-        self._followed = self.cluster.people + self.table.changes  # both only grow
+        self._followed = self.cluster.membership_version + self.table.changes  # both only grow
         self.turn.awake = True
 
     def next_due_ms(self) -> int:
         """When the next step is due if no message arrives."""
-        if self._followed != self.cluster.people + self.table.changes:
+        if self._followed != self.cluster.membership_version + self.table.changes:
             return self._now_ms
         due = self._background_due_ms
         silent = self.duplicates.silent
@@ -621,7 +621,7 @@ class Node:
 
     def close(self) -> None:
         """Make everything durable before the store is closed; no step may follow."""
-        if self.replica.torn:
+        if self.replica.has_lost_rows:
             self.gaps.run()
         self.recount.save()
         self._store.commit(sync=True)

@@ -127,7 +127,7 @@ class LogEvents:
 
     def _look(self) -> dict[str, tuple[int, str]]:
         cluster = self._cluster
-        self._people = cluster.people
+        self._people = cluster.membership_version
         return {
             name: (cluster.status(name), f"{record.host}:{record.peer_port}")
             for name, record in cluster.records.items()
@@ -137,7 +137,7 @@ class LogEvents:
         """Yield a log line for each change."""
         if self._cluster.closed is not self._closed:
             yield from self._open_or_closed()
-        if self._cluster.people == self._people:
+        if self._cluster.membership_version == self._people:
             return
         known, self._known = self._known, self._look()
         for name, (status, place) in self._known.items():

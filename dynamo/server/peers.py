@@ -99,7 +99,9 @@ class Peers:
         self._stats = stats
         self._suspicion_ms = suspicion_ms
         self._look_ms = 0  # when to check for unresponsive peers again
-        self._followed = -1  # `cluster.people` when the queues and names were last updated
+        self._followed = (
+            -1
+        )  # `cluster.membership_version` when the queues and names were last updated
         self._queues: dict[str, PeerQueue] = {}
         self._places: dict[str, Address] = {}  # the address of each queue
         self._names: dict[str, str] = {}  # "host:port" -> the node at that address
@@ -117,9 +119,9 @@ class Peers:
 
     def follow(self) -> None:
         """Update the queues and names if the cluster state has changed."""
-        if self._followed == self._cluster.people:
+        if self._followed == self._cluster.membership_version:
             return
-        self._followed = self._cluster.people
+        self._followed = self._cluster.membership_version
         wanted = self._addresses()
         for name in [name for name in self._queues if name not in wanted]:
             self._close(self._queues.pop(name))

@@ -52,7 +52,7 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self.unclean = False
-        self.outrun = False
+        self.may_have_lost_unsynced = False
         self.undeleted = False
         self.fresh = True
         self.disk_full = False

@@ -143,10 +143,10 @@ class RocksStore:
         run = self._run = Run(self._path, self.durability, last, created)
         run.unclean = run.unclean or self._log_was_cut or self._has_lost_own()
         run.undeleted = run.undeleted or self._repaired
-        self.fresh, self.unclean, self.outrun = run.fresh, run.unclean, run.outrun
+        self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
         # Flags that no commit has acted on yet.
-        self._pending = self.fresh or self.unclean or self.outrun or self.undeleted
+        self._pending = self.fresh or self.unclean or self.may_have_lost_unsynced or self.undeleted
         own = {_RUN: run.row(clean=False, pending=self._pending)}
         if self.get(spaces.META, _IDENTITY[1:]) is None:
             grouped = self.get(spaces.META, groups.IN_USE) is not None

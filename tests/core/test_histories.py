@@ -76,7 +76,7 @@ def one_actor(monkeypatch) -> None:
         return clock, actor, n
 
     monkeypatch.setattr(Replica, "mint", mint)
-    monkeypatch.setattr(Replica, "notice_amnesia", lambda *args: None)
+    monkeypatch.setattr(Replica, "retire_if_peer_ahead", lambda *args: None)
     monkeypatch.setattr(Replica, "seen", lambda *args: 0)
 
 
@@ -130,7 +130,7 @@ def test_put_is_reissued_when_an_acknowledgement_reveals_amnesia(monkeypatch):
         assert hand.values(name) == ["v1", "v2", "v3", "v4"]
 
     monkeypatch.setattr(Replica, "seen", lambda *args: 0)
-    monkeypatch.setattr(Replica, "notice_amnesia", lambda *args: None)
+    monkeypatch.setattr(Replica, "retire_if_peer_ahead", lambda *args: None)
     hand, answer = rolled_back()
     assert isinstance(answer, m.PutOk)
     hand.settle()
@@ -180,7 +180,7 @@ def power_fails_during_a_commit() -> Hand:
     ahead = node.prepare(hand.now, [(b"client", lost, hand.now)])
     assert {type(message) for _, message in ahead} == {m.Replicate}, "no response before the commit"
     hand.kill(a)
-    store.outrun = True
+    store.may_have_lost_unsynced = True
     hand.flying += [(a, dst, message) for dst, message in ahead if dst == b]
     hand.run(5)
     hand.isolate(b)
@@ -684,7 +684,9 @@ def test_put_ids_are_kept_while_a_node_is_down(monkeypatch):
     hand.settle()
     assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
     hand.run(2500)
-    assert not any(node.replica.dead for node in hand.nodes.values()), "the ids then expire"
+    assert not any(node.replica.superseded_ids for node in hand.nodes.values()), (
+        "the ids then expire"
+    )
 
     monkeypatch.setattr(PutIds, "hold_ids", lambda self: None)
     hints_without_ids(monkeypatch)
@@ -749,7 +751,7 @@ def test_late_attempt_does_not_undo_a_delete(monkeypatch):
         hand.delete(b, "d", mode=m.CAUSAL, context=context, ms=60)
         hand.heal()
         hand.settle()
-        hand.nodes[a].replica.dead.clear()
+        hand.nodes[a].replica.superseded_ids.clear()
         hand.put(a, "x", again=False)
         hand.settle()
         return hand.read(a)
@@ -787,7 +789,7 @@ def test_actor_known_only_from_a_context_is_not_reused(monkeypatch):
     """D3: reusing it would give two writes the same dot, and one would be lost."""
     assert fallback_with_an_old_context() == []
 
-    monkeypatch.setattr(Replica, "notice_foresight", lambda *args: None)
+    monkeypatch.setattr(Replica, "retire_if_context_ahead", lambda *args: None)
     assert fallback_with_an_old_context() != []
 
 

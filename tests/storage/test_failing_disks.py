@@ -141,7 +141,7 @@ def kill_ahead_of_a_sync(path: Path, meanwhile: Any = None, script: str = AHEAD)
 def found_after(path: Path) -> tuple[bool, bool, list[bytes]]:
     store = reopen(path)
     try:
-        return store.outrun, store.unclean, [key for key, _ in store.scan(OBJECTS)]
+        return store.may_have_lost_unsynced, store.unclean, [key for key, _ in store.scan(OBJECTS)]
     finally:
         store.close()
 
@@ -188,7 +188,7 @@ def test_failure_is_noted_off_the_disk_until_the_store_records_it(
     assert len(list(tmp_path.glob(failures.PREFIX + "*"))) == 1
     for _ in range(2):  # nothing is committed, so the second open reports it again
         store = reopen(tmp_path / "n1")
-        assert (store.outrun, store.unclean) == (True, False)
+        assert (store.may_have_lost_unsynced, store.unclean) == (True, False)
         assert not list(tmp_path.glob(failures.PREFIX + "*"))
         store.close(clean=False)
 
@@ -328,7 +328,7 @@ def test_store_survives_a_disk_filling_up_during_compaction(
     check_rows(store, 800)
     store.close(clean=False)
     store = reopen(disk.data)
-    assert (store.outrun, store.unclean) == (False, False)
+    assert (store.may_have_lost_unsynced, store.unclean) == (False, False)
     check_rows(store, 800)
     store.close()
 
@@ -440,7 +440,7 @@ def test_io_error_during_compaction_fails_the_store_without_losing_commits(
     assert trouble.startswith(BROKEN)
     store = reopen(place / "data")
     check_rows(store, int(confirmed))
-    assert store.outrun
+    assert store.may_have_lost_unsynced
     store.close()
 
 

@@ -664,20 +664,22 @@ def test_unsynced_write_is_suspect_only_after_a_reboot(
 ) -> None:
     a_broken_run(tmp_path / "n1")
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert (store.outrun, len(rows(store, OBJECTS))) == (False, 1), "only the process crashed"
+    assert (store.may_have_lost_unsynced, len(rows(store, OBJECTS))) == (False, 1), (
+        "only the process crashed"
+    )
     store.close(clean=False)
 
     monkeypatch.setattr(runs, "system", lambda: "another start of the machine")
     for clean in (False, True):
         store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-        assert (store.outrun, store.unclean) == (True, False)
+        assert (store.may_have_lost_unsynced, store.unclean) == (True, False)
         store.close(clean=clean)  # without a write, the flag persists
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     store.put(META, b"actors", b"renamed")
     store.commit()
     store.close(clean=False)
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert not store.outrun
+    assert not store.may_have_lost_unsynced
     store.close()
 
 
@@ -685,10 +687,10 @@ def test_unsynced_write_is_suspect_after_a_disk_failure(tmp_path: Path) -> None:
     a_broken_run(tmp_path / "n1")
     (tmp_path / "n1" / runs.FAILED).touch()
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert store.outrun
+    assert store.may_have_lost_unsynced
     store.close(clean=False)
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
-    assert store.outrun, "the flag has moved from the file to the run record"
+    assert store.may_have_lost_unsynced, "the flag has moved from the file to the run record"
     store.close()
 
 

@@ -214,9 +214,9 @@ class Exchange:
 
     def run(self, now_ms: int) -> None:
         """Start the rounds that are due and advance the tree walks."""
-        if not self.peer_progress.stirred and now_ms < self._due_ms:
+        if not self.peer_progress.has_work and now_ms < self._due_ms:
             return
-        self.peer_progress.stirred = False
+        self.peer_progress.has_work = False
         self.schedule.tend(now_ms)
         # Compare one peer per step, the most overdue, because each takes up to a millisecond.
         up = [name for name in self._peers if self._detector.state(name) == "up"]

@@ -133,7 +133,7 @@ class Gaps:
         """Record lost rows, so that the rest of the step does not treat them as absent."""
         replica = self._replica
         self._heard.append((space, start, end))
-        replica.torn = True
+        replica.has_lost_rows = True
         if space in (OBJECTS, HINTS, IDS):
             replica.ids.miss_ids()
         if space == OBJECTS or (self._starting and space in (QUARANTINE, TREES)):
@@ -237,7 +237,7 @@ class Gaps:
             for name in self._exchange.peer_progress.peers:
                 self._hints.leave(name)
             self.settle()
-        self._replica.torn = False
+        self._replica.has_lost_rows = False
 
     def tend(self) -> None:
         """Update the loss counts and find the partitions that have been repaired."""

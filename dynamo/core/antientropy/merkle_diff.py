@@ -272,7 +272,7 @@ class MerkleDiff:
             raise Malformed("KEYS_ARE wants a key from another partition")
         obj = self._replica.obj(skey)
         if obj and obj != theirs:
-            clock, known = dvv.decode(obj), self._replica.dead
+            clock, known = dvv.decode(obj), self._replica.superseded_ids
             dead = [put_id for put_id in dvv.ids_of(clock) if put_id in known]
             if walk.stays:
                 held = dvv.context_of(dvv.decode(theirs))

@@ -67,7 +67,7 @@ def partners(register: Ownership) -> tuple[str, ...]:
 class PeerProgress:
     """The sync state of every peer that shares a partition with this node."""
 
-    __slots__ = ("_me", "_trees", "_turn", "peers", "stirred")
+    __slots__ = ("_me", "_trees", "_turn", "has_work", "peers")
 
     def __init__(self, me: str, trees: Trees, turn: Turn) -> None:
         self._turn = turn
@@ -76,11 +76,11 @@ class PeerProgress:
         self.peers: dict[str, Peer] = {}
         # True if something changed since `exchange` last checked for work. Most steps have none,
         # and need only test this flag.
-        self.stirred = True
+        self.has_work = True
 
     def stir(self) -> None:
         """Signal that there may be new work."""
-        self.stirred = self._turn.awake = True
+        self.has_work = self._turn.awake = True
 
     def follow(self, partition: int, before: Ownership, register: Ownership, now_ms: int) -> None:
         """Apply a change to a partition's replica set."""

@@ -92,7 +92,7 @@ class Pace:
     def set_rate(self, bytes_per_s: int) -> None:
         self._bucket.rate = bytes_per_s
 
-    def feel(self, wait_ms: int, now_ms: int) -> None:
+    def record_queue_delay(self, wait_ms: int, now_ms: int) -> None:
         """Record this step's longest client queuing delay, or -1 if there were no requests."""
         if wait_ms >= 0:
             self._asked_ms = now_ms

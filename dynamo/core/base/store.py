@@ -26,7 +26,7 @@ class Store(Protocol):
     fresh: bool
     # Reported in the same way: all acknowledged writes are present, but data that `write` passed to
     # the operating system may be missing after a power or disk failure.
-    outrun: bool
+    may_have_lost_unsynced: bool
     # Likewise: deleted rows may have reappeared, because tables were lost.
     undeleted: bool
 

@@ -112,17 +112,17 @@ class ClusterState:
         "events",
         "goals",
         "hash",
-        "inside",
         "keys",
         "keys_seen",
         "last_place",
         "lives",
         "me",
+        "member_names",
+        "membership_version",
         "moved",
         "name",
         "newly_collected",
         "news",
-        "people",
         "properties",
         "records",
         "stable_hash",
@@ -185,7 +185,7 @@ class ClusterState:
         # Partitions whose register or goal changed; `moves` clears it.
         self.moved: dict[int, None] = {}
         self.newly_collected: dict[int, None] = {}  # newly collected partitions; `marks` clears it
-        self.people = 0  # incremented when a node joins, leaves or changes its address
+        self.membership_version = 0  # incremented when a node joins, leaves or changes its address
         # Why requests are refused, as (code, text): None while this node serves.
         self.closed: tuple[int, str] | None = None
         self.draining = False  # an operator is about to stop this node
@@ -198,7 +198,7 @@ class ClusterState:
         # Non-members that still own partitions, because an aborted join is not fully undone.
         self._returning: frozenset[str] = frozenset()
         self._unsettled = False  # such a node gained or lost a partition
-        self.inside: frozenset[str] = frozenset()  # the members of the ring
+        self.member_names: frozenset[str] = frozenset()  # the members of the ring
         self.confirmed = store.get(RING, b"confirmed") is not None
         # Departed names under which a node with an empty disk is running -> when it was last heard.
         self.applicants: dict[str, int] = {}
@@ -287,7 +287,7 @@ class ClusterState:
         self.confirmed = True
         # Makes `moves` check all partitions again. A node that lost its disk learns of its
         # partitions before it is confirmed, and may be the only node that can drive them.
-        self.people += 1
+        self.membership_version += 1
         self.store.put(RING, b"confirmed", b"")
         self.store.put(RING, fixed_settings.KEY, fixed_settings.encode(self._config))
 
@@ -383,11 +383,11 @@ class ClusterState:
             if partition_ids and self.status(name) == OUT
         )
         inside = [name for name in sorted({*self.wishes, *self._returning}) if self.belongs(name)]
-        self.inside = frozenset(inside)
+        self.member_names = frozenset(inside)
         found = [member for member in map(self.member, inside) if member is not None]
         if found != list(self.table.members.values()):
             self.table.set_members(found)
-        self.people += 1
+        self.membership_version += 1
         self.closed = self._why_closed()
 
     def _why_closed(self) -> tuple[int, str] | None:

@@ -107,10 +107,10 @@ class FailureDetector:
         "_turn",
         "came_up",
         "clocks",
-        "doubts",
         "links",
         "locked_out",
         "muted",
+        "peers_not_up",
         "stats",
         "wall_ms",
     )
@@ -153,7 +153,7 @@ class FailureDetector:
         self.locked_out: list[str] = []
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
-        self.doubts = 0  # number of peers that are not UP; 0 allows a fast path
+        self.peers_not_up = 0  # number of peers that are not UP; 0 allows a fast path
         self.follow(peers, now_ms)
 
     # --- monitored peers ----------------------------------------------------------------------
@@ -168,7 +168,7 @@ class FailureDetector:
         wanted = dict.fromkeys(peers)
         for name in [name for name in self._peers if name not in wanted]:
             if self._peers.pop(name).state is not UP:
-                self.doubts -= 1
+                self.peers_not_up -= 1
         self.links.keep(wanted)
         self.came_up = [name for name in self.came_up if name in wanted]
         self.locked_out = [name for name in self.locked_out if name in wanted]
@@ -176,11 +176,11 @@ class FailureDetector:
         new = [name for name in wanted if name not in self._peers and name != self._me]
         for i, name in enumerate(new):
             peer = self._peers[name] = _Peer(now_ms)
-            self.doubts += 1
+            self.peers_not_up += 1
             peer.probe_due_ms = now_ms + max(0, i + 1 - PROBES_MAX) * self._pace_ms
             self._slot_ms = max(self._slot_ms, peer.probe_due_ms)
             self._set_timer(name, peer, peer.probe_due_ms)
-        self.doubts += absent - self._absent
+        self.peers_not_up += absent - self._absent
         self._absent = absent
 
     # --- peer states --------------------------------------------------------------------------
@@ -198,7 +198,7 @@ class FailureDetector:
 
     def in_order(self, names: list[str]) -> list[str]:
         """Return the UP nodes followed by the SUSPECT ones, omitting DOWN nodes."""
-        if not self.doubts:
+        if not self.peers_not_up:
             return names
         up, suspect = [], []
         for name in names:
@@ -251,7 +251,7 @@ class FailureDetector:
         peer.probed_ms = -1
         if peer.state is not UP:
             peer.state = UP
-            self.doubts -= 1
+            self.peers_not_up -= 1
             self.came_up.append(name)
             self._turn.awake = True
             if not self.muted:
@@ -270,7 +270,7 @@ class FailureDetector:
         if 0 <= peer.mute_ms <= now_ms - self._timeout_ms(name):
             self.locked_out.append(name)
             if peer.state is UP:
-                self.doubts += 1
+                self.peers_not_up += 1
             if peer.state is not DOWN:
                 peer.state = DOWN
                 self._events.append(("down", name))
@@ -427,7 +427,7 @@ class FailureDetector:
         peer.state = SUSPECT
         # In a large ring its next turn may be far off, and one probe is no evidence.
         peer.probe_due_ms = min(peer.probe_due_ms, peer.sent_ms + self._config.probe_ms)
-        self.doubts += 1
+        self.peers_not_up += 1
         if not self.muted:
             self._events.append(("suspect", name))
 

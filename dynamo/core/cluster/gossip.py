@@ -214,7 +214,7 @@ class Gossip:
             wait_ms *= GONE_ROUNDS
         # Jitter keeps the nodes' rounds from synchronising and hitting one node at once.
         self._due_ms = now_ms + max(1, wait_ms * self._rng.randrange(75, 126) // 100)
-        if self._discovers and (self._detector.doubts or not self.rounds % DOUBTED_EVERY):
+        if self._discovers and (self._detector.peers_not_up or not self.rounds % DOUBTED_EVERY):
             for seed in self.unreached_seeds():  # a peer may have moved there
                 self._speak(seed)
         choice = self._rng.randrange(DOUBTED_EVERY)
@@ -228,8 +228,8 @@ class Gossip:
             self._speak(self._rng.choice(self._seeds))
 
     def _known_peers(self) -> list[str]:
-        if self._people != self._cluster.people:
-            self._people = self._cluster.people
+        if self._people != self._cluster.membership_version:
+            self._people = self._cluster.membership_version
             self._peers = self._cluster.peers()
         return self._peers
 
@@ -238,7 +238,7 @@ class Gossip:
         peers = self._known_peers()
         if not peers:
             return ""
-        if up or self._detector.doubts:
+        if up or self._detector.peers_not_up:
             for _ in range(4):  # the first attempt usually succeeds
                 name = self._rng.choice(peers)
                 if (self._detector.state(name) is UP) == up:
@@ -294,7 +294,7 @@ class Gossip:
 
     def _some_up(self, count: int) -> list[str]:
         peers = self._known_peers()
-        if self._detector.doubts:
+        if self._detector.peers_not_up:
             peers = [name for name in peers if self._detector.state(name) is UP]
         return peers if len(peers) <= count else self._rng.sample(peers, count)
 

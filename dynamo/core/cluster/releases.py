@@ -69,13 +69,15 @@ class Releases:
         """Return the members that do not support `level`."""
         known, cluster = self._levels, self._cluster
         return sorted(
-            [x for x in cluster.inside if known.get(x, LEVEL) < level and x != cluster.name]
+            [x for x in cluster.member_names if known.get(x, LEVEL) < level and x != cluster.name]
         )
 
     def unreported(self) -> list[str]:
         """Return the other members that have never reported their level to this node."""
         cluster = self._cluster
-        return sorted([x for x in cluster.inside if x not in self._levels and x != cluster.name])
+        return sorted(
+            [x for x in cluster.member_names if x not in self._levels and x != cluster.name]
+        )
 
     def lack(self, level: int, what: str) -> str:
         """Return a sentence that says why the ring does not support `what` yet, or ""."""

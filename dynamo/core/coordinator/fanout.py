@@ -119,7 +119,7 @@ class Fanout:
         missing = []
         hint_targets = op.hint_targets
         kept = len(hint_targets) > 1 or not op.is_owner
-        doubts, distant = self._detector.doubts, self._detector.links.distant
+        doubts, distant = self._detector.peers_not_up, self._detector.links.distant
         message = self._message(op, "")
         for name in op.owners:
             if name == me or (kept and hint_targets.get(name) == name):
@@ -308,7 +308,7 @@ class Fanout:
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.take_in(op, returned)
-        op.clock = dvv.shed(dvv.merge(op.clock, theirs), self._replica.dead)
+        op.clock = dvv.shed(dvv.merge(op.clock, theirs), self._replica.superseded_ids)
 
     def _forgot(self, op: Put, returned: bytes) -> bool:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.

@@ -40,7 +40,7 @@ class LocalCopy:
         """The record to return for another node's read."""
         if self._me in self._table.owners(partition):
             record = self._replica.record(skey)
-            return Held(record, self._replica.tells(partition, skey, record))
+            return Held(record, self._replica.counts_toward_r(partition, skey, record))
         if self._me in self._table.writers(partition):
             return Held(self._replica.record(skey), False)
         obj = self.hints.peek(skey)

@@ -154,7 +154,7 @@ class Ranges:
         """Return this node's page, or None if its omissions do not count toward R (R4)."""
         partition = partition_of_storage_key(head)
         page = self._pages.read(head, span)
-        if self._replica.torn:  # the store dropped unreadable rows during that read
+        if self._replica.has_lost_rows:  # the store dropped unreadable rows during that read
             self._replica.mend()
         counts = self._me in self._table.owners(partition) and self._replica.identity.counts(
             partition

@@ -232,7 +232,7 @@ class Reads:
             record = self._replica.record(op.skey)
             op.local, op.check = record[CHECK_BYTES:], record[:CHECK_BYTES]
             op.answers[self._me] = op.local
-            if self._replica.tells(op.partition, op.skey, op.local):
+            if self._replica.counts_toward_r(op.partition, op.skey, op.local):
                 op.acked.append(self._me)
         else:
             self._look_at_hints(op)
@@ -413,7 +413,7 @@ class Reads:
         if me in op.acked or not op.owner or op.register is not table.registers[op.partition]:
             return False
         held = replica.obj(op.skey)
-        if not replica.tells(op.partition, op.skey, held):
+        if not replica.counts_toward_r(op.partition, op.skey, held):
             return False
         op.answers[me] = held  # `local` is kept, because SAME responses refer to it
         op.acked.append(me)
@@ -584,7 +584,7 @@ class Reads:
         """Send the merged result to the client."""
         op.done = True
         op.repairing = False
-        dead = self._replica.dead
+        dead = self._replica.superseded_ids
         if dead and not dead.keys().isdisjoint(dvv.ids_of(op.result)):
             # The row or hint has changed since it was read. Superseded ids are hidden (D5), so
             # their replacements must be included, or the key would appear to be missing (I6).

@@ -54,7 +54,7 @@ class Relay:
         if target in ("", cluster.name):
             return False
         is_scan = isinstance(message, m.Scan)
-        if target not in cluster.inside:  # it may have just left, or be about to join
+        if target not in cluster.member_names:  # it may have just left, or be about to join
             code = INVALID if is_scan else m.UNAVAILABLE
             self.fail(client, message.req, code, f"{target[:64]!r} is not a member")
         elif not is_scan and self._releases.level(target) < RELAYED_STATUS:

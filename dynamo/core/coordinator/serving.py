@@ -151,7 +151,7 @@ class Serving:
         if self._routing.stale(sender, message.req, partition, message.ver, message.phase):
             return
         obj = self.copy.obj(skey, self._me in self._table.writers(partition))
-        known = message.put_id in self._replica.dead or message.put_id in dvv.ids_of(
+        known = message.put_id in self._replica.superseded_ids or message.put_id in dvv.ids_of(
             dvv.decode(obj)
         )
         self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj)))
@@ -168,7 +168,7 @@ class Serving:
         if self._me not in readers or asked.pr:
             return False
         record = replica.record(skey)
-        if not replica.tells(partition, skey, record):
+        if not replica.counts_toward_r(partition, skey, record):
             return False
         needed = level(asked.r, self._config.r, len(readers))
         part = (register.ver << 2 | register.phase) << 8 | needed

@@ -29,12 +29,12 @@ class Visibility:
 
     def shown(self, clock: dvv.Clock) -> list[dvv.Value]:
         """The values of a clock that are currently live."""
-        return dvv.live(clock, self._turn.wall_ms, self._replica.dead)
+        return dvv.live(clock, self._turn.wall_ms, self._replica.superseded_ids)
 
     def told(self, clock: dvv.Clock, newest: bool) -> list[dvv.Value]:
         """The live values, reduced to the last write if `newest` is set."""
         if newest:
-            return last_write(clock, self._turn.wall_ms, self._replica.dead)
+            return last_write(clock, self._turn.wall_ms, self._replica.superseded_ids)
         return self.shown(clock)
 
     def sealed(self, key: bytes, clock: dvv.Clock) -> bytes:

@@ -162,13 +162,17 @@ class Writes:
             raise self._routing.unheard()
         checked = self._doubt_if_late(asked, deadline_ms)
         op = self._operation(client, checked, deadline_ms, skey, register)
-        if op.once and checked.attempt and self._is_beyond(op, self._begun_ms(asked, deadline_ms)):
+        if (
+            op.once
+            and checked.attempt
+            and self._outcome_unknown(op, self._begun_ms(asked, deadline_ms))
+        ):
             op.maybe = True
             self._refuse(
                 op, Refused(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
         elif op.is_owner:
-            if self._detector.doubts:
+            if self._detector.peers_not_up:
                 self._check_reachable(op)
             self._ask_or_mint(op, checked.attempt)
         elif forwarded:
@@ -200,12 +204,12 @@ class Writes:
         self._stats["late_puts"] += 1
         return replace(asked, attempt=1)
 
-    def _is_beyond(self, op: Put, begun_ms: int) -> bool:
+    def _outcome_unknown(self, op: Put, begun_ms: int) -> bool:
         """Whether another attempt of an update may have been applied without this node knowing."""
         replica = self._replica
         if not op.is_owner:
             return True
-        if op.value[dvv.PUT_ID] in replica.dead or self._copy.holds(op):
+        if op.value[dvv.PUT_ID] in replica.superseded_ids or self._copy.holds(op):
             return False
         if op.value[dvv.PUT_ID] in dvv.ids_of(dvv.decode(self._copy.obj(op.skey, is_owner=False))):
             return True  # it was the fallback for the first attempt, and is now a replica
@@ -301,7 +305,7 @@ class Writes:
         """
         self._operations.enter(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.newest:
-            self._be_latest(op, attempt)
+            self._use_last_write_wins(op, attempt)
         repeated = attempt > 0 and not op.once
         if repeated or op.mode == AUTO:
             known = self._knows(op)
@@ -312,7 +316,7 @@ class Writes:
         self._mint(op)
 
     @staticmethod
-    def _be_latest(op: Put, attempt: int) -> None:
+    def _use_last_write_wins(op: Put, attempt: int) -> None:
         """In a last-write-wins bucket, make a plain put replace all stored values."""
         is_backdated = isinstance(op.update, Backdated)
         if op.newest and not is_backdated and not op.value[dvv.FLAGS] & dvv.MERGES:
@@ -482,7 +486,7 @@ class Writes:
 
     def _is_applied(self, op: Put, clock: dvv.Clock) -> bool:
         put_id = op.value[dvv.PUT_ID]
-        return put_id in self._replica.dead or dvv.has_id(clock, put_id)
+        return put_id in self._replica.superseded_ids or dvv.has_id(clock, put_id)
 
     def _context(self, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after responding with CONFLICT."""
@@ -539,7 +543,7 @@ class Writes:
     def _coordinate_as_fallback(self, op: Put, attempt: int) -> None:
         """Coordinate as a fallback node, because no replica responded."""
         op.maybe = attempt > 0
-        self._be_latest(op, attempt)
+        self._use_last_write_wins(op, attempt)
         op.aim(self._routing, self._config.w)
         try:
             if op.is_owner:  # it has just become a replica

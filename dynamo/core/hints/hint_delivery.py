@@ -111,7 +111,7 @@ class HintDelivery:
 
     def _find_astray(self) -> None:
         hints = self._hints
-        seen = (self._table.changes, self._cluster.people)
+        seen = (self._table.changes, self._cluster.membership_version)
         if seen != self._seen:
             self._seen = seen
             hints.astray = {
@@ -159,7 +159,7 @@ class HintDelivery:
             hint_targets = with_hint_target(hint_targets, hint_target)
         if row.obj and self._cluster.name in self._table.writers(partition):
             self._replica.merge(partition, skey, row.obj, row.gone)
-        self._hints.owe(skey, row, hint_targets)
+        self._hints.set_targets(skey, row, hint_targets)
         self.stats["hints_rerouted"] += len(wrong)
 
     def _absorb(self) -> None:
@@ -171,7 +171,7 @@ class HintDelivery:
                 continue
             if row.obj:
                 self._replica.merge(partition_of_storage_key(skey), skey, row.obj, row.gone)
-            hints.owe(skey, row, [])
+            hints.set_targets(skey, row, [])
             self.stats["hints_rerouted"] += len(row.hint_targets)
 
     # --- delivery -----------------------------------------------------------------------------
@@ -190,8 +190,8 @@ class HintDelivery:
             self._find_astray()
             if hints.astray:
                 self._reroute()
-        if hints.stirred:
-            hints.stirred = False
+        if hints.has_work:
+            hints.has_work = False
             window = max(1, int(self._config.hint_batch / slowed))
             for hint_target, owed in list(hints.owed.items()):
                 if self._detector.state(hint_target) == "up":
@@ -208,7 +208,7 @@ class HintDelivery:
             sent = self._deliver(hint_target, skey, now_ms)
             if not sent:
                 # Nothing was sent, so no response will trigger the next delivery.
-                self._hints.stirred = self._replica.turn.awake = True
+                self._hints.has_work = self._replica.turn.awake = True
                 continue
             size += sent
             room -= 1
@@ -223,7 +223,7 @@ class HintDelivery:
         if not obj:
             # If the local row was lost and restored, it may no longer supersede these puts.
             obj = self._replica.obj(skey)
-            gone = tuple(put_id for put_id in gone if put_id in self._replica.dead)
+            gone = tuple(put_id for put_id in gone if put_id in self._replica.superseded_ids)
         if not obj:
             # The local row that the hint refers to was quarantined as corrupt. The target would
             # acknowledge an empty object, and the hint would be deleted without any repair.
@@ -273,7 +273,7 @@ class HintDelivery:
             owed = self._hints.owed.get(hint_target, {})
             if skey in owed:  # move it to the back, since it may never succeed
                 owed[skey] = owed.pop(skey)
-            self._hints.stirred = self._replica.turn.awake = True
+            self._hints.has_work = self._replica.turn.awake = True
             self.stats["hints_unanswered"] += 1
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
@@ -288,7 +288,7 @@ class HintDelivery:
             self.stats["hints_put_off"] += 1
             return
         unchanged = self._end(message.req)
-        hints.stirred = self._replica.turn.awake = True
+        hints.has_work = self._replica.turn.awake = True
         hint_target, skey, obj, _ = sent
         row = hints.row(skey)
         if row is None or hint_target not in row.hint_targets:
@@ -300,7 +300,7 @@ class HintDelivery:
 
     def drop_node(self, name: str) -> None:
         """Clear the deliveries in flight to a peer that has come back, so that they are resent."""
-        self._hints.stirred = self._replica.turn.awake = True
+        self._hints.has_work = self._replica.turn.awake = True
         for req in [req for req, sent in self._sent.items() if sent.hint_target == name]:
             self._end(req)
 

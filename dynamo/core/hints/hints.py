@@ -56,11 +56,11 @@ class Hints:
         "_table",
         "astray",
         "events",
+        "has_work",
         "needs_repair",
         "owed",
         "partition_counts",
         "stats",
-        "stirred",
         "unchanged",
     )
 
@@ -85,7 +85,7 @@ class Hints:
         self.astray: dict[int, bytes] = {}
         # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
         # none of these and skip delivery.
-        self.stirred = self._replica.turn.awake = True
+        self.has_work = self._replica.turn.awake = True
         for skey, record in list(store.scan(HINTS)):
             row = self.read(skey, record)
             if row is not None:
@@ -118,7 +118,7 @@ class Hints:
         mine, theirs = dvv.decode(held), dvv.decode(obj)
         merged = dvv.merge(mine, theirs)
         lost: list[bytes] = []
-        if not self._replica.notice_amnesia(HINT_PARTITION, mine, theirs):
+        if not self._replica.retire_if_peer_ahead(HINT_PARTITION, mine, theirs):
             lost = self._replica.lose(skey, mine, merged)
         gone = _latest(gone, [*dead, *lost])
         self.write(
@@ -183,7 +183,7 @@ class Hints:
     def leave(self, hint_target: str) -> None:
         """Schedule anti-entropy with `hint_target` for a write that has no hint."""
         self.needs_repair[hint_target] = None
-        self.stirred = self._replica.turn.awake = True
+        self.has_work = self._replica.turn.awake = True
 
     def _closed(self, hint_target: str, skey: bytes, wall_ms: int) -> bool:
         if skey in self.owed.get(hint_target, ()):
@@ -253,7 +253,7 @@ class Hints:
                 self.astray[partition] = b""
         self._bytes[hint_target] = self._bytes.get(hint_target, 0) + size - owed.get(skey, 0)
         owed[skey] = size
-        self.stirred = self._replica.turn.awake = True
+        self.has_work = self._replica.turn.awake = True
         self._oldest[hint_target] = min(self._oldest.get(hint_target, row.since_ms), row.since_ms)
 
     def erase(self, hint_target: str, skey: bytes, row: HintRow) -> None:
@@ -301,7 +301,7 @@ class Hints:
                 break
         return found
 
-    def owe(self, skey: bytes, row: HintRow, hint_targets: list[str]) -> None:
+    def set_targets(self, skey: bytes, row: HintRow, hint_targets: list[str]) -> None:
         """Replace a hint's list of targets."""
         if hint_targets:
             self.write(skey, row._replace(hint_targets=hint_targets))
@@ -311,7 +311,7 @@ class Hints:
             if hint_target not in hint_targets:
                 self.drop(hint_target, skey)
 
-    def owes(self, partition: int) -> bool:
+    def has_pending(self, partition: int) -> bool:
         """Return whether any hints are pending for a partition."""
         return any(partition in partition_ids for partition_ids in self.partition_counts.values())
 

@@ -131,9 +131,9 @@ class Driver:
         "_seq",
         "_table",
         "active",
+        "has_work",
         "now_ms",
         "stats",
-        "stirred",
         "waiting",
     )
 
@@ -162,7 +162,7 @@ class Driver:
         self._seq = life | 1 << 38
         self.stats = cluster.stats
         self.now_ms = now_ms
-        self.stirred = True  # `moves` must look for work again
+        self.has_work = True  # `moves` must look for work again
         # partition -> (replicas last proposed, consecutive proposals of them, time)
         self._begun: dict[int, tuple[tuple[str, ...], int, int]] = {}
         self.active: dict[int, Move] = {}
@@ -232,7 +232,7 @@ class Driver:
         move.due_ms = self.now_ms + self._pause_ms(move.tries)
         move.tries += 1
         self.waiting[move.partition] = move
-        self.stirred = self._cluster.turn.awake = True
+        self.has_work = self._cluster.turn.awake = True
         self.stats["moves_tried_again"] += 1
 
     def _pause_ms(self, tries: int) -> int:
@@ -252,7 +252,7 @@ class Driver:
         move.clear(self._seq, self.now_ms)
         move.enter(stage)
         move.due_ms = due_ms
-        self.stirred = self._cluster.turn.awake = True
+        self.has_work = self._cluster.turn.awake = True
 
     def _teach(self, name: str, partition: int, register: Ownership, req: int = 0) -> None:
         """Send an ownership record, preceded by its goal.

@@ -175,7 +175,7 @@ class Moves:
 
     def run(self, now_ms: int) -> None:
         """Process ownership changes and run the due tasks."""
-        if self._people != self._cluster.people:
+        if self._people != self._cluster.membership_version:
             self._follow_people()
         while self._cluster.moved:
             for partition in list(self._cluster.moved):
@@ -183,9 +183,9 @@ class Moves:
                 self._exchange.follow(partition, now_ms)
                 self._review(partition)
         done = self._exchange.copies.done
-        if now_ms < self._due_ms and not done and not self.driver.stirred:
+        if now_ms < self._due_ms and not done and not self.driver.has_work:
             return
-        self.driver.stirred = False
+        self.driver.has_work = False
         if now_ms >= self._watch_ms:
             self._watch_ms = now_ms + WATCH_MS
             for partition in list(self._watched):
@@ -205,7 +205,7 @@ class Moves:
 
         A joining node may receive its goals before the desired status that makes it a member.
         """
-        self._people = self._cluster.people
+        self._people = self._cluster.membership_version
         wishes = self._cluster.wishes
         standing = (
             self._cluster.confirmed,
@@ -245,7 +245,7 @@ class Moves:
         if (
             self._cluster.moved
             or self._exchange.copies.done
-            or self._people != self._cluster.people
+            or self._people != self._cluster.membership_version
         ):
             return self.now_ms
         return self._due_ms

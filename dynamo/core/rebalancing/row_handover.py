@@ -187,7 +187,7 @@ class RowHandover:
         """Find rows that this node does not own and offer them to their replicas."""
         self._now_ms = now_ms
         cluster, table = self._cluster, self._cluster.table
-        seen = table.changes + cluster.people  # both only grow
+        seen = table.changes + cluster.membership_version  # both only grow
         if now_ms < self._due_ms and seen == self._seen:
             return
         if now_ms >= self._look_due_ms and self._dropped[0]:
@@ -237,7 +237,7 @@ class RowHandover:
             self.stats["rows_discarded"] += self._replica.keys
             self._replica.discard()
             self._hints.discard()
-            self._marks.stirred = True
+            self._marks.has_work = True
 
     def _walk(self, req: int) -> _Walk | None:
         """Return the walk that a request belongs to, or None if the walk has restarted since."""
@@ -301,7 +301,7 @@ class RowHandover:
         partition = orphan.partition
         if any(op.partition == partition for op in self._operations.pending.values()):  # O3
             orphan.why = "an operation on the partition is in flight"
-        elif self._hints.owes(partition):
+        elif self._hints.has_pending(partition):
             orphan.why = "the partition's hints must be delivered first"
         else:
             self._drop(orphan, now_ms)

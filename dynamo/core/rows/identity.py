@@ -65,11 +65,11 @@ class Identity:
         "_synced",
         "boot",
         "events",
+        "has_work",
         "is_new",
         "lapsed",
         "retired_actors",
         "stats",
-        "stirred",
         "trust",
         "turn",
     )
@@ -93,7 +93,7 @@ class Identity:
         self._rng = rng
         self._prefixes: dict[int, bytes] = {}
         self._doubted: dict[int, None] = {}  # partitions that became unsynced in this step
-        self.stirred = False  # `_doubted` has entries, or `trust.grown` has just become true
+        self.has_work = False  # `_doubted` has entries, or `trust.grown` has just become true
         self.trust = Trust()
         self.lapsed: dict[bytes, None] = {}  # prefixes of actors whose rows were lost from disk
         self.retired_actors = RetiredActors(store)
@@ -114,7 +114,7 @@ class Identity:
         self.is_new = not self._incarnation and self._store.durability != "memory"
         if not self._incarnation or self._store.unclean:
             self.renew()
-        elif self._store.outrun or self._store.undeleted:
+        elif self._store.may_have_lost_unsynced or self._store.undeleted:
             self.rename()
         self._synced = bytearray(get(META, b"synced") or bytes(whole))
         assert len(self._synced) == whole, "the number of partitions is fixed for a store's life"
@@ -205,7 +205,7 @@ class Identity:
         """Mark a partition unsynced in memory. `set_synced` persists the flag."""
         self._synced[partition >> 3] &= ~(1 << (partition & 7))
         self._doubted[partition] = None
-        self.stirred = self.turn.awake = True
+        self.has_work = self.turn.awake = True
 
     @property
     def synced_partitions(self) -> bytes:
@@ -238,7 +238,7 @@ class Identity:
 
     def take_doubted(self) -> list[int]:
         """The partitions that became unsynced since the last call."""
-        self.stirred = False
+        self.has_work = False
         doubted = list(self._doubted)
         self._doubted.clear()
         return doubted

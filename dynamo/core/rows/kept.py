@@ -39,7 +39,7 @@ def keep(store: Store, skey: bytes, record: bytes) -> bool:
     return held is None
 
 
-def beyond(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:
+def without_covered(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:
     """`clock` without the values that `known` covers.
 
     The counters are unchanged, so the result cannot supersede values that it has not seen.
@@ -48,12 +48,12 @@ def beyond(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:
     return [(actor, n, values[: max(0, n - seen.get(actor, 0))]) for actor, n, values in clock]
 
 
-def lives(clock: dvv.Clock) -> bool:
+def has_live_value(clock: dvv.Clock) -> bool:
     """Return whether any value is not a tombstone."""
     return any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(clock))
 
 
-def beneath(clock: dvv.Clock) -> dvv.Clock:
+def superseded_part(clock: dvv.Clock) -> dvv.Clock:
     """The superseded or deleted part of `clock`: each entry without its newest live values."""
     found = []
     for actor, n, values in clock:

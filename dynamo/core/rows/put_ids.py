@@ -32,7 +32,7 @@ TOLD_MAX = 50_000  # maximum ids per response to a new replica; each partition's
 
 
 class PutIds:
-    """A store's superseded put ids, which are kept in `dead`."""
+    """A store's superseded put ids, which are kept in `superseded_ids`."""
 
     __slots__ = (
         "_by_partition",
@@ -47,9 +47,9 @@ class PutIds:
         "_read_object",
         "_store",
         "_terms",
-        "dead",
         "forget_due_ms",
         "stats",
+        "superseded_ids",
     )
 
     def __init__(
@@ -66,7 +66,7 @@ class PutIds:
         self.stats = stats
         self._now = 0
         # put id -> expiry time << ARC_BITS | partition
-        self.dead: dict[bytes, int] = {}
+        self.superseded_ids: dict[bytes, int] = {}
         # The same ids grouped by expiry time, oldest first. May include ids already dropped.
         self._terms: deque[tuple[int, list[bytes]]] = deque()
         # Partition -> its ids, oldest first, possibly including dropped ones. Built on demand.
@@ -100,7 +100,7 @@ class PutIds:
         self._ghosts = {key[len(GHOST) :]: skey for key, skey in ghosts}
 
     def _note(self, put_id: bytes, partition: int, due_ms: int) -> None:
-        self.dead[put_id] = due_ms << PARTITION_BITS | partition
+        self.superseded_ids[put_id] = due_ms << PARTITION_BITS | partition
         terms = self._terms
         if terms and terms[-1][0] == due_ms:
             terms[-1][1].append(put_id)
@@ -144,7 +144,7 @@ class PutIds:
         The ids are valid only while that row exists. If it is lost before it replicates, the value
         it replaced is the latest again and must be kept.
         """
-        dead = self.dead
+        dead = self.superseded_ids
         for put_id in put_ids:
             if put_id not in dead:
                 self._note(put_id, partition, self._now + self._memory_ms)
@@ -158,7 +158,7 @@ class PutIds:
         A full pass takes 50 ms and a restarted node asks twice a second, so the grouping is cached
         and updated incrementally.
         """
-        dead, most = self.dead, TOLD_MAX // max(1, len(partition_ids))
+        dead, most = self.superseded_ids, TOLD_MAX // max(1, len(partition_ids))
         by_partition = self._by_partition
         if by_partition is None:
             by_partition = self._by_partition = {}
@@ -176,7 +176,7 @@ class PutIds:
 
     def revive(self, put_id: bytes) -> None:
         """Unmark a put that only appeared superseded because a dot was reused."""
-        if self.dead.pop(put_id, None) is not None:
+        if self.superseded_ids.pop(put_id, None) is not None:
             self.stats["ids_revived"] += 1
             self._store.delete(IDS, put_id)
 
@@ -211,12 +211,12 @@ class PutIds:
         def is_lost(put_id: bytes) -> bool:
             return start <= put_id and (end is None or put_id < end) and put_id not in left
 
-        for put_id in filter(is_lost, self.dead):
-            self._loose[put_id] = self.dead[put_id] & PARTITION_MASK
+        for put_id in filter(is_lost, self.superseded_ids):
+            self._loose[put_id] = self.superseded_ids[put_id] & PARTITION_MASK
         for put_id, skey in self._ghosts.items():
             if is_lost(put_id) and self._has_row(skey):
                 self._loose.pop(put_id, None)
-                if put_id not in self.dead:
+                if put_id not in self.superseded_ids:
                     self._note(put_id, partition_of_storage_key(skey), self._now + self._memory_ms)
                 self._store.put(IDS, put_id, skey_prefix(skey) + skey)
 
@@ -226,7 +226,7 @@ class PutIds:
 
     def forget_ids(self) -> None:
         """Drop put ids that have expired or exceed `ids_max`. Call at `forget_due_ms`."""
-        dead, now = self.dead, self._now
+        dead, now = self.superseded_ids, self._now
         surplus = len(dead) - self._config.ids_max
         left = max(FORGOTTEN_MIN, len(dead) * FORGET_EVERY_MS // self._memory_ms, surplus)
         self.forget_due_ms = now + self._memory_ms
@@ -268,7 +268,7 @@ class PutIds:
         if len(dead) > self._config.ids_max:
             self.forget_due_ms = 0  # the excess consists of ids that rows still hold
 
-    def haunt(self, put_id: bytes, skey: bytes) -> None:
+    def retain_while_stored(self, put_id: bytes, skey: bytes) -> None:
         """Retain a superseded put id for as long as a row contains it, to keep it hidden."""
         if self._ghosts.get(put_id) != skey:
             self._ghosts[put_id] = skey
@@ -284,7 +284,7 @@ class PutIds:
 
     def next_due_ms(self) -> int | None:
         """Return when the next batch of ids expires, or None if there are none."""
-        if not self.dead:
+        if not self.superseded_ids:
             return None
         due_ms = max(self._terms[0][0], self._hold_ids_ms)
         return max(due_ms + FORGET_LATE_MS, self.forget_due_ms)

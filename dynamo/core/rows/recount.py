@@ -124,7 +124,7 @@ class Recount:
         if self._trees.growing.get(partition) is not growth:
             return len(rows)  # the scan found lost rows, which restarted the rebuild
         if partition in self._expiry_index.blank:
-            self._expiry_index.renew(rows, self._replica.dead, now_ms)
+            self._expiry_index.renew(rows, self._replica.superseded_ids, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
         if (
             self._trees.grow(partition, ((skey, counted(record)) for skey, record in rows), at)

@@ -48,16 +48,16 @@ class Replica:
         "_now",
         "_rng",
         "_store",
-        "dead",
         "events",
         "expiry_index",
+        "has_lost_rows",
         "identity",
         "ids",
         "mend",
         "missing",
         "net_bytes",
         "stats",
-        "torn",
+        "superseded_ids",
         "trees",
         "trust",
         "turn",
@@ -84,11 +84,13 @@ class Replica:
         self.watched = False  # whether a client is watching any key on this node
         self.written: list[bytes] = []  # if so, the storage keys written in this step
         self.ids = PutIds(config, store, stats, self.obj)
-        self.dead = self.ids.dead  # the same dict: every read and merge consults it
+        self.superseded_ids = (
+            self.ids.superseded_ids
+        )  # the same dict: every read and merge consults it
         self.identity = Identity(config, store, rng, events, stats, turn, self.ids)
         self.trust = self.identity.trust
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
-        self.torn = False  # the disk has lost rows, and `mend` must process the loss
+        self.has_lost_rows = False  # the disk has lost rows, and `mend` must process the loss
         self.mend: Callable[[], None] = lambda: None  # see `gaps`
         self._find_fading()
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
@@ -111,7 +113,7 @@ class Replica:
         self._now = now_ms
         self.ids.begin_step(now_ms)
 
-    def tells(self, partition: int, skey: bytes, held: bytes) -> bool:
+    def counts_toward_r(self, partition: int, skey: bytes, held: bytes) -> bool:
         """Whether `held` counts toward R. The absence of a quarantined row does not."""
         return self.identity.counts(partition) and (held != b"" or skey not in self.missing)
 
@@ -121,7 +123,7 @@ class Replica:
         """The stored record, or b"". Corruption quarantines it and marks the partition unsynced."""
         record: bytes | None = self._store.get(OBJECTS, skey)
         if record is None:
-            if self.torn:
+            if self.has_lost_rows:
                 self.mend()
             return b""
         if digest(record[CHECK_BYTES:], seed(skey))[:CHECK_BYTES] == record[:CHECK_BYTES]:
@@ -182,7 +184,7 @@ class Replica:
         if self.watched:
             self.written.append(skey)
         if not self.trust.grown:
-            self.trust.grown = self.identity.stirred = self.turn.awake = True
+            self.trust.grown = self.identity.has_work = self.turn.awake = True
         if self.missing and self.missing.pop(skey, self) is None:
             self._store.delete(QUARANTINE, skey)
         if old:
@@ -278,7 +280,7 @@ class Replica:
         if update is not None:
             context = update.over(clock)
         if context:
-            self.notice_foresight(partition, clock, context)
+            self.retire_if_context_ahead(partition, clock, context)
         prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
         taken = {a for a, n, values in clock if apart and values and context.get(a, 0) < n}
         for actor in (*dvv.context_of(clock), *context, purged_actor):
@@ -324,7 +326,7 @@ class Replica:
             if clock:
                 new, gone = self.settle(skey, clock, new)
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
-            self.expiry_index.note(skey, new, self.dead, self._now)
+            self.expiry_index.note(skey, new, self.superseded_ids, self._now)
         return new, self._write(skey, old, dvv.encode(new)), actor, n, gone
 
     def _follow(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
@@ -346,7 +348,7 @@ class Replica:
         """Merge an object from another node, and return the resulting row.
 
         Idempotent and commutative: late, repeated and reordered objects need no special case.
-        `dead` lists put ids that the sender knows to be superseded. Raises `Malformed`.
+        `superseded_ids` lists put ids that the sender knows to be superseded. Raises `Malformed`.
         """
         return self.accept(partition, skey, obj, dead, b"")[0]
 
@@ -369,7 +371,7 @@ class Replica:
                 self.ids.remember_all(dead, partition, skey)
             if mine:
                 for lost in mine[at][dvv.VALUES]:
-                    if lost[dvv.PUT_ID] not in self.dead:
+                    if lost[dvv.PUT_ID] not in self.superseded_ids:
                         self.ids.remember_all((lost[dvv.PUT_ID],), partition, skey)
             value = theirs[at][dvv.VALUES][0]
             if (
@@ -377,7 +379,7 @@ class Replica:
                 or value[dvv.EXPIRES_MS]
                 or self.expiry_index.partitions
             ):
-                self.expiry_index.note(skey, theirs, self.dead, self._now)
+                self.expiry_index.note(skey, theirs, self.superseded_ids, self._now)
             return self._write(skey, old, dvv.encode(theirs)), 0
         if actor and mine:
             seen = self.seen(mine, theirs, actor)
@@ -386,11 +388,11 @@ class Replica:
                 return held, seen
         self.ids.remember_all(dead, partition, skey)
         merged = dvv.merge(mine, theirs)
-        if not self.notice_amnesia(partition, mine, theirs):
+        if not self.retire_if_peer_ahead(partition, mine, theirs):
             merged, _ = self.settle(skey, mine, merged)
         if merged == mine:
             return held, 0
-        self.expiry_index.note(skey, merged, self.dead, self._now)
+        self.expiry_index.note(skey, merged, self.superseded_ids, self._now)
         return self._write(skey, old, dvv.encode(merged)), 0
 
     def _successor(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
@@ -412,14 +414,14 @@ class Replica:
         actor, n, values = theirs[at]
         if (
             len(values) != 1
-            or values[0][dvv.PUT_ID] in self.dead
+            or values[0][dvv.PUT_ID] in self.superseded_ids
             or actor.startswith(self.identity.prefix(partition))
             or (mine and (mine[at][dvv.ACTOR] != actor or mine[at][dvv.COUNTER] >= n))
         ):
             return -1
         return at
 
-    def notice_amnesia(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
+    def retire_if_peer_ahead(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
         """Retire the partition's actors if `theirs` is ahead for one. Return whether it was.
 
         The merge may then drop a value with a reused dot. Its put must not be recorded as
@@ -437,7 +439,9 @@ class Replica:
                 return True
         return False
 
-    def notice_foresight(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> None:
+    def retire_if_context_ahead(
+        self, partition: int, clock: dvv.Clock, context: dvv.Context
+    ) -> None:
         """Retire the partition's actors if a client's context is ahead of `clock` for one.
 
         For example, a fallback node writes (s1,1) to (s1,3), delivers the hint and deletes it. A
@@ -482,7 +486,7 @@ class Replica:
         A retry may be superseded before the first attempt arrives.
         """
         gone = self.lose(skey, mine, merged)
-        if self.dead and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
+        if self.superseded_ids and merged and (len(merged) > 1 or len(merged[0][dvv.VALUES]) > 1):
             ids = dvv.ids_of(merged)
             if len(ids) > 1:  # the last value is kept, even if superseded
                 merged = self._shed(skey, merged, ids)
@@ -502,14 +506,14 @@ class Replica:
         # Drop the second dot of a superseded put if the format allows. Otherwise, hide it from
         # readers (`live`) and keep its id while the row holds it. Do neither if no other value is
         # left: if the superseding row was lost here, this may be the last copy.
-        dead = [put_id for put_id in ids if put_id in self.dead]
+        dead = [put_id for put_id in ids if put_id in self.superseded_ids]
         if dead and len(dead) < len(ids):
             self.stats["ids_met_again"] += 1
-            clock = dvv.shed(clock, self.dead)
+            clock = dvv.shed(clock, self.superseded_ids)
             for put_id in dvv.ids_of(clock):
-                if put_id in self.dead:
+                if put_id in self.superseded_ids:
                     self.stats["ids_hidden"] += 1
-                    self.ids.haunt(put_id, skey)
+                    self.ids.retain_while_stored(put_id, skey)
         return clock
 
     def seen(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> int:
@@ -527,7 +531,7 @@ class Replica:
             return 0
         put_id = values[0][dvv.PUT_ID]
         held = next(v for a, _, v in mine if a == actor)
-        if put_id in self.dead or put_id in dvv.ids_of(mine) or (prior == n and not held):
+        if put_id in self.superseded_ids or put_id in dvv.ids_of(mine) or (prior == n and not held):
             return 0
         return prior
 

@@ -96,13 +96,21 @@ Proof = tuple[Ownership, int, int]  # a clean partition's ownership record, swee
 class _Sweep:
     """A query to all members, with the pending responses and the blocked partitions."""
 
-    __slots__ = ("asked", "due_ms", "kept", "number", "partition_ids", "people", "waiting")
+    __slots__ = (
+        "asked",
+        "due_ms",
+        "kept",
+        "membership_version",
+        "number",
+        "partition_ids",
+        "waiting",
+    )
 
     def __init__(
         self, number: int, people: int, partition_ids: dict[int, Proof], waiting: list[str]
     ) -> None:
         self.number = number
-        self.people = people
+        self.membership_version = people
         self.partition_ids = partition_ids
         # The partitions, epochs and marks in SWEEP's wire format.
         self.asked = [
@@ -287,7 +295,7 @@ class TombstoneGC:
 
     def _ask(self, sweep: _Sweep, now_ms: int) -> None:
         """Send a sweep to the members that have not responded, or conclude it if all have."""
-        if sweep.people != self._people():
+        if sweep.membership_version != self._people():
             self._sweep = None  # membership changed: start again
             self._clean.clear()
         elif not sweep.waiting:
@@ -295,7 +303,7 @@ class TombstoneGC:
         elif now_ms >= sweep.due_ms:
             wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
             sweep.due_ms = now_ms + wait_ms
-            question = m.Sweep(sweep.number, wait_ms, sweep.people, sweep.asked)
+            question = m.Sweep(sweep.number, wait_ms, sweep.membership_version, sweep.asked)
             for name in sweep.waiting:
                 if self._detector.usable(name):
                     self._outbox.append((name, question))
@@ -372,7 +380,7 @@ class TombstoneGC:
         register = self._cluster.table.registers[partition]
         if register.epoch != (ver, phase) or register.next:
             return MOVING
-        if self._hints.owes(partition):
+        if self._hints.has_pending(partition):
             return HINTED
         if self._cluster.name in register.cur:
             return 0 if self._replica.identity.counts(partition) else UNSYNCED
@@ -484,7 +492,7 @@ class TombstoneGC:
             and not register.next
             and self._cluster.name in register.cur
             and self._replica.identity.counts(partition)
-            and not self._hints.owes(partition)
+            and not self._hints.has_pending(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )
 

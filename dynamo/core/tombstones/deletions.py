@@ -29,7 +29,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
-from dynamo.core.rows.kept import beneath
+from dynamo.core.rows.kept import superseded_part
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
@@ -112,7 +112,7 @@ class Deletions:
 
     def _inside(self) -> frozenset[str]:
         cluster = self._cluster
-        return cluster.inside if cluster.confirmed else frozenset()
+        return cluster.member_names if cluster.confirmed else frozenset()
 
     def _count(self) -> None:
         self._partitions = 0
@@ -124,7 +124,10 @@ class Deletions:
     def follow(self) -> None:
         """Track newly removed nodes and partitions that this node has stopped owning."""
         cluster = self._cluster
-        seen = cluster.people + cluster.table.changes, self._replica.identity.synced_partitions
+        seen = (
+            cluster.membership_version + cluster.table.changes,
+            self._replica.identity.synced_partitions,
+        )
         if seen == self._seen:
             return
         self._seen = seen
@@ -261,7 +264,7 @@ class Deletions:
             over = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))
             before = dvv.decode(erased or b"")
             deleted = NOT_TOLD if erased == b"" else DELETED if over or erased else NOT_DELETED
-            known, gone = (dvv.merge(_bare(clock), before) for clock in (row, beneath(row)))
+            known, gone = (dvv.merge(_bare(clock), before) for clock in (row, superseded_part(row)))
             yield [skey, deleted, dvv.encode(known), dvv.encode(gone)]
 
     def kept(self) -> dict[str, reports.RemovedHolder]:

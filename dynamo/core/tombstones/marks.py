@@ -65,8 +65,8 @@ class Marks:
         "_replica",
         "_settled",
         "_store",
+        "has_work",
         "missed",
-        "stirred",
     )
 
     def __init__(
@@ -94,7 +94,7 @@ class Marks:
             self._forget_all()
         self._settled = False  # collections from before this boot have been checked
         self._gone = False
-        self.stirred = False  # rows were quarantined or discarded
+        self.has_work = False  # rows were quarantined or discarded
         # On a removed node: partition -> mark of the latest collection that it missed. These
         # partitions are not offered until `returning` has checked them.
         self.missed: dict[int, int] = {}
@@ -201,6 +201,6 @@ class Marks:
     def _set_aside(self, partition: int) -> None:
         rows, hints = self._replica.set_aside(partition), self._hints.set_aside(partition)
         if rows or hints:
-            self.stirred = True
+            self.has_work = True
             self._replica.stats["rows_set_aside"] += rows
             self._replica.events.append(("set aside", partition, rows, hints))

@@ -26,7 +26,7 @@ from dynamo.core.base.store import Store
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.kept import beyond, clock_of, keep, lives
+from dynamo.core.rows.kept import clock_of, has_live_value, keep, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import Duplicates
 from dynamo.core.tombstones.marks import Marks
@@ -90,8 +90,8 @@ class Aside:
 
     def run(self, now_ms: int) -> None:
         """Count the kept rows and drop those that the cluster already has."""
-        if self._marks.stirred:
-            self._marks.stirred = False
+        if self._marks.has_work:
+            self._marks.has_work = False
             self._begin(now_ms)
         if self._due_ms is None or now_ms < self._due_ms:
             return
@@ -120,10 +120,10 @@ class Aside:
         if owner and not self._replica.identity.counts(partition):
             self._waits = True
             return True
-        return lives(self._unknown(skey, record))
+        return has_live_value(self._unknown(skey, record))
 
     def _unknown(self, skey: bytes, record: bytes) -> dvv.Clock:
-        return beyond(clock_of(skey, record), dvv.decode(self._replica.obj(skey)))
+        return without_covered(clock_of(skey, record), dvv.decode(self._replica.obj(skey)))
 
     def next_due_ms(self) -> int | None:
         """When `run` is next due, or None once all rows are checked."""

@@ -32,7 +32,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.kept import beneath, beyond, lives
+from dynamo.core.rows.kept import has_live_value, superseded_part, without_covered
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import DELETED, NOT_DELETED, NOT_TOLD, REPORT_MS
 from dynamo.core.tombstones.marks import MARK_MAX, Marks
@@ -201,7 +201,7 @@ class Returning:
         return (
             bool(register.cur)
             and not register.next
-            and not self._hints.owes(partition)  # hints are converted to rows first
+            and not self._hints.has_pending(partition)  # hints are converted to rows first
             and all(self._detector.state(name) == UP for name in register.cur)
         )
 
@@ -224,7 +224,9 @@ class Returning:
                 at = rows[-1][0] + b"\0"
                 self._at = (partition, missed[partition], at)
                 keys = {
-                    skey: None for skey, record in rows if lives(dvv.decode(record[CHECK_BYTES:]))
+                    skey: None
+                    for skey, record in rows
+                    if has_live_value(dvv.decode(record[CHECK_BYTES:]))
                 }
                 if keys:
                     self._seq += 1
@@ -279,8 +281,8 @@ class Returning:
             seen = deleted == DELETED and _has(mine, gone)
             if page.knows and (seen or deleted == NOT_DELETED):
                 continue
-            left = beyond(mine, known)
-            if lives(left):
+            left = without_covered(mine, known)
+            if has_live_value(left):
                 # Unless the key was deleted, keep the whole row. If values that the replicas still
                 # hold were removed, a restore would supersede them.
                 self._aside.put(skey, record, left if deleted else mine)
@@ -292,8 +294,8 @@ class Returning:
 
     def _leave_tombstones(self, skey: bytes, clock: dvv.Clock) -> None:
         """Keep a quarantined row's tombstones in service, so that its deletes still replicate."""
-        rest = beneath(clock)
-        if dvv.values_of(rest) and not lives(rest):
+        rest = superseded_part(clock)
+        if dvv.values_of(rest) and not has_live_value(rest):
             self._replica.merge(partition_of_storage_key(skey), skey, dvv.encode(rest))
 
 

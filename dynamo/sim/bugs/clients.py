@@ -139,7 +139,9 @@ def contexts_not_checked(plant: Patcher) -> None:
 @mistake("an expired value must not be returned", "I3", near=near(mortal=0.5))
 def expired_shown(plant: Patcher) -> None:
     """An expired value is returned for as long as its row exists."""
-    plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.dead))
+    plant.set(
+        Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.superseded_ids)
+    )
 
 
 @mistake(

@@ -105,7 +105,7 @@ def collected_while_an_owner_is_away(plant: Patcher) -> None:
     plant.set(TombstoneGC, "_go_on", _go_on)
     plant.set(TombstoneGC, "_stands", _stands)
     # Either of these would prevent the failure.
-    plant.set(Hints, "owes", lambda self, partition: False)
+    plant.set(Hints, "has_pending", lambda self, partition: False)
     plant.set(Marks, "_set_aside", lambda self, partition: None)
 
 
@@ -124,12 +124,12 @@ def collected_while_a_hint_lives(plant: Patcher) -> None:
     def now_and_then(
         self: HintDelivery, hint_target: str, owed: dict[bytes, int], now_ms: int, window: int
     ) -> None:
-        self._hints.stirred = self._replica.turn.awake = True
+        self._hints.has_work = self._replica.turn.awake = True
         if now_ms % 4_000 < 400:
             send(self, hint_target, owed, now_ms, window)
 
     plant.set(HintDelivery, "_send", now_and_then)
-    plant.set(Hints, "owes", lambda self, partition: False)
+    plant.set(Hints, "has_pending", lambda self, partition: False)
 
 
 @mistake("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)

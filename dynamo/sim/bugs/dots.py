@@ -124,7 +124,7 @@ def power_cut_unnoticed(plant: Patcher) -> None:
     real = Identity._open
 
     def opened(self: Identity) -> None:
-        self._store.outrun = False
+        self._store.may_have_lost_unsynced = False
         real(self)
 
     plant.set(Identity, "_open", opened)
@@ -171,7 +171,7 @@ def _with_same_bytes(real: Any, where: Any) -> Any:
 
 
 def _never_notice_amnesia(plant: Patcher) -> None:
-    plant.set(Replica, "notice_amnesia", lambda self, partition, mine, theirs: False)
+    plant.set(Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False)
     plant.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
 
 

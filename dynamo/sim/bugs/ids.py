@@ -59,7 +59,7 @@ def ids_compared_and_not_dots(plant: Patcher) -> None:
         gone = [put_id for put_id in dvv.ids_of(mine) if put_id not in kept]
         for put_id in gone:
             self.ids.remember(put_id, partition_of_storage_key(skey))
-        if self.dead and len(kept) > 1:
+        if self.superseded_ids and len(kept) > 1:
             merged = self._shed(skey, merged, kept)
         return merged, gone
 

@@ -237,7 +237,7 @@ def superseded_hidden_and_nothing_shown(plant: Patcher) -> None:
     def answer(self: Reads, op: Get) -> None:
         op.done = True
         op.repairing = False
-        wall_ms, dead = self._turn.wall_ms, self._replica.dead
+        wall_ms, dead = self._turn.wall_ms, self._replica.superseded_ids
         shown = [value for value in dvv.live(op.result, wall_ms) if value[dvv.PUT_ID] not in dead]
         values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
         context = self._visibility.sealed(op.key, op.result)

@@ -63,7 +63,7 @@ class _Nowhere:
 class _AllUp:
     """A failure detector that reports every peer as up."""
 
-    doubts = 0
+    peers_not_up = 0
 
     def state(self, name: str) -> str:
         return UP

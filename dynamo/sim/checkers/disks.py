@@ -271,12 +271,12 @@ class Rows(Checker):
     def _collected(self, host: Host, skey: bytes, mine: dvv.Clock) -> bool:
         """Return whether the row has no live value. No disk may still have what it supersedes."""
         world, node = self.world, host.node
-        if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.dead):
+        if node is None or dvv.live(mine, node.turn.wall_ms, node.replica.superseded_ids):
             return False
         world.mark("rows collected")
         world.acks.note_collected(skey, mine)
         for name, other in world.hosts.items():
-            if other.forsaken or not world.census.inside(name):
+            if other.forsaken or not world.census.member_names(name):
                 continue
             for obj in other.disk.held(skey):
                 left = dvv.lost_ids(clock_of(obj), mine)
@@ -486,7 +486,7 @@ class Bounds(Checker):
             or len(hint_delivery._sent) > config.hint_batch * peers
             or _walks(exchange) > config.exchange_arcs * peers
             or len(exchange.asked) > QUESTIONS_KEPT * peers
-            or len(replica.dead) > config.ids_max + len(replica.ids._ghosts)
+            or len(replica.superseded_ids) > config.ids_max + len(replica.ids._ghosts)
             or len(node.events) > EVENTS_MAX
         ):
             self.oracle.accuse(
@@ -495,7 +495,7 @@ class Bounds(Checker):
                 f"{host.name} is over a limit: {len(operations.pending)} operations of "
                 f"{operations.bytes_held} bytes, {len(hint_delivery._sent)} hints on the wire, "
                 f"{_walks(exchange)} walks, {len(exchange.asked)} questions, "
-                f"{len(replica.dead)} ids, {len(node.events)} events",
+                f"{len(replica.superseded_ids)} ids, {len(node.events)} events",
             )
 
     def is_idle(self) -> bool:

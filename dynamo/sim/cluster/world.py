@@ -466,7 +466,7 @@ class World:
     def check_rows(self, host: Host) -> None:
         """Assert the node's row invariants, unless its disk has undetected corruption."""
         node = host.node
-        if node is not None and not node.replica.torn and not host.disk.still_rotten():
+        if node is not None and not node.replica.has_lost_rows and not host.disk.still_rotten():
             node.check_rows()
 
     def _send(

@@ -223,7 +223,7 @@ def _partition_doubted(real: Real, roll: Roll) -> Real:
             partition = now_ms % self._config.partitions
             self.identity.set_synced(partition, False)
             self.identity._doubted[partition] = None
-            self.identity.stirred = self.turn.awake = True
+            self.identity.has_work = self.turn.awake = True
 
     return begin_step
 
@@ -245,7 +245,7 @@ def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
     def on_replicate_ok(self: HintDelivery, sender: str, message: m.ReplicateOk) -> None:
         if message.req in self._sent and roll():
             del self._sent[message.req]
-            self._hints.stirred = self._replica.turn.awake = True
+            self._hints.has_work = self._replica.turn.awake = True
         else:
             real(self, sender, message)
 

@@ -75,7 +75,7 @@ class Limits:
         return all(
             (node := hosts[other].node) is not None
             and node.ready
-            and not node.replica.torn
+            and not node.replica.has_lost_rows
             and not node.gaps.partition_ids
             and not hosts[other].disk.still_rotten()
             for other in touched

@@ -81,13 +81,13 @@ class Disk(MemoryStore):
             super().commit(sync)
             return
         if self.doomed:
-            self.outrun = True
+            self.may_have_lost_unsynced = True
             self._tell(self._undo, False)
             raise PowerCut
         if self.fsync_fails:
             self._fail_to_sync()
         # The node's response to these flags is now on disk.
-        self.unclean = self.outrun = self.undeleted = False
+        self.unclean = self.may_have_lost_unsynced = self.undeleted = False
         changes = self._undo[:]
         if self.durability == "interval":
             self._unsynced.append(changes)
@@ -111,7 +111,7 @@ class Disk(MemoryStore):
             self._unsynced.clear()
 
     def _fail_to_sync(self) -> None:
-        self.outrun = True
+        self.may_have_lost_unsynced = True
         changes, kept = self._undo[:], self.fsync_fails == "kept"
         self.fsync_fails = ""
         if kept:

@@ -154,7 +154,7 @@ def _drain(world: World) -> None:
 
 def _read(world: World, keys: list[bytes], read_ms: int) -> list[Reader]:
     rng = random.Random(f"{world.seed}/readers")
-    inside = [name for name in world.running if world.census.inside(name)]
+    inside = [name for name in world.running if world.census.member_names(name)]
     readers = {name: Reader(name, world, rng) for name in inside}
     names = list(readers)
     asked: dict[str, list[bytes]] = {name: [] for name in names}
@@ -232,7 +232,9 @@ def _judge_key(
 def _dead(world: World, owners: tuple[str, ...]) -> dict[bytes, None]:
     """Return the superseded put ids that any of these replicas remembers."""
     nodes = [world.hosts[name].node for name in owners]
-    return {put_id: None for node in nodes if node is not None for put_id in node.replica.dead}
+    return {
+        put_id: None for node in nodes if node is not None for put_id in node.replica.superseded_ids
+    }
 
 
 def _judge_age(

@@ -323,13 +323,13 @@ def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
     hand.lose = lambda src, dst, message: isinstance(message, m.Keys) and src == c
     hand.start(c)
     hand.run(300)
-    w1 = next(iter(hand.nodes[a].replica.dead))
+    w1 = next(iter(hand.nodes[a].replica.superseded_ids))
     told = [msg for _, dst, msg in hand.sent if dst == c and isinstance(msg, m.RootsAre)]
     assert any(w1 in ids for msg in told for _, ids in msg.dead), "c received the put id"
-    assert w1 not in hand.nodes[c].replica.dead
+    assert w1 not in hand.nodes[c].replica.superseded_ids
     hand.heal()
     hand.settle(1_500)
-    assert w1 in hand.nodes[c].replica.dead
+    assert w1 in hand.nodes[c].replica.superseded_ids
     assert hand.values(c) == ["w2"]
 
 
@@ -540,7 +540,7 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     for peer in exchange._peers.values():
         peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     for _ in range(200):
-        exchange.pace.feel(20, hand.now)
+        exchange.pace.record_queue_delay(20, hand.now)
     exchange.pace.take(0, 1 << 14, hand.now)  # use up the budget saved while idle
     exchange.stir()
     steps = []
@@ -584,7 +584,7 @@ def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
         sent += 50_000
     assert 9_000_000 <= sent <= 11_000_000
     for _ in range(200):
-        pace.feel(20, 0)
+        pace.record_queue_delay(20, 0)
     assert 9 < pace.slowed <= 10
     start = sent
     while now < 20_000:
@@ -593,7 +593,7 @@ def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
         sent += 50_000
     assert 900_000 <= sent - start <= 1_200_000
     for _ in range(200):
-        pace.feel(10_000, 0)
+        pace.record_queue_delay(10_000, 0)
     assert pace.slowed == 16, "the slowdown is capped, so a busy ring still converges"
     pace.paused = True
     assert pace.free_ms(now) > 1 << 60

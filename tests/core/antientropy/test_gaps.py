@@ -125,7 +125,7 @@ def test_loss_is_reported_again_after_a_crash_before_it_was_recorded():
     store = hand.stores["n2"]
     store.damage(OBJECTS, *partition_bounds(hand, keys[0]))
     store.compact()
-    assert hand.nodes["n2"].replica.torn
+    assert hand.nodes["n2"].replica.has_lost_rows
     hand.kill("n2")
     node = hand.start("n2")
     assert not node.replica.identity.synced(hand.partition(keys[0]))

@@ -303,14 +303,14 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     watch = Watch()
     detector = watch.detector
     watch.run(50, heard=True)
-    assert detector.doubts == 0
+    assert detector.peers_not_up == 0
     detector.follow(["n1", "n3"], watch.now)
     assert detector.states() == {"n3": SUSPECT}
     assert (detector.state("n2"), detector.usable("n2")) == (DOWN, False), (
         "the departed peer is forgotten"
     )
     assert (detector.state("n1"), detector.usable("n1")) == (UP, True), "the local node is up"
-    assert detector.doubts == 1
+    assert detector.peers_not_up == 1
     assert detector.came_up == []
     watch.outbox.clear()
     watch.run(1)
@@ -318,7 +318,7 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
     detector.heard("n3", watch.now)
     detector.heard("n2", watch.now)
     assert detector.state("n2") == DOWN, "messages from a departed peer are ignored"
-    assert detector.doubts == 0
+    assert detector.peers_not_up == 0
     detector.follow(["n2", "n3"], watch.now)
     assert detector.states() == {"n3": UP, "n2": SUSPECT}, "a returning peer starts as suspect"
     watch.outbox.clear()
@@ -328,20 +328,22 @@ def test_new_peer_is_probed_immediately_and_departed_peer_is_forgotten():
 
 
 def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
-    """With `doubts` at zero, liveness checks are skipped and it would always be asked first."""
+    """With `peers_not_up` at zero, liveness checks are skipped and it would always be asked
+    first.
+    """
     hand = Hand(nodes=4)
     node = hand.nodes["n1"]
     hand.run(50)
-    assert node.detector.doubts == 0
+    assert node.detector.peers_not_up == 0
     node.cluster.change("w/n2", (2, 4, 1, 0))
     hand.run(1)
     assert node.detector.state("n2") == DOWN
-    assert node.detector.doubts == 1
+    assert node.detector.peers_not_up == 1
     for partition, register in enumerate(node.table.registers):
         cur = tuple(name for name in register.cur if name != "n2")
         node.cluster.adopt(partition, ring.proposal(1, 0, cur, ()))
     hand.run(1)
-    assert node.detector.doubts == 0
+    assert node.detector.peers_not_up == 0
 
 
 def test_probes_of_a_thousand_peers_are_rate_limited_and_fair():
@@ -366,7 +368,7 @@ def test_probes_of_a_thousand_peers_are_rate_limited_and_fair():
     assert min(probed.values()) >= 3, "every peer is probed"
     assert max(probed.values()) <= 4
     assert turns < 2.2 * sum(per_step)
-    assert detector.doubts == 0
+    assert detector.peers_not_up == 0
 
 
 def test_suspicion_timeout_in_a_large_ring_runs_from_the_failed_probe():

@@ -31,7 +31,7 @@ def test_a_locked_out_node_is_down_until_it_is_upgraded():
     hand.upgrade(old)
     assert states(hand, old) == {"up"}
     assert hand.values(old) == ["v"]
-    assert [node.detector.doubts for node in hand.nodes.values()] == [0] * 4
+    assert [node.detector.peers_not_up for node in hand.nodes.values()] == [0] * 4
 
 
 def test_old_gossip_does_not_lock_out_a_node_that_responds_to_probes():

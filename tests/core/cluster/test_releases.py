@@ -105,7 +105,7 @@ def test_member_of_unknown_release_does_not_block_features() -> None:
         hand.start(name)
     hand.run(400)
     releases = Releases(hand.nodes["n1"].cluster)
-    assert "n4" in hand.nodes["n1"].cluster.inside
+    assert "n4" in hand.nodes["n1"].cluster.member_names
     assert releases.behind(LEVEL) == []
     assert isinstance(hand.counts("n1", "one"), m.PutOk)
 

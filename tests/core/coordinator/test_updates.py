@@ -362,11 +362,11 @@ def test_put_ids_expire_in_bounded_batches():
     for number in range(1_000):
         node.replica.ids.remember(b"%016d" % number, 0)
     hand.run(term_ms - 1)
-    assert len(node.replica.dead) == 1_000
+    assert len(node.replica.superseded_ids) == 1_000
     left = [1_000]
     while left[-1]:
         hand.run(FORGET_EVERY_MS)
-        left.append(len(node.replica.dead))
+        left.append(len(node.replica.superseded_ids))
         share = max(FORGOTTEN_MIN, left[-2] * FORGET_EVERY_MS // term_ms)
         assert left[-2] - left[-1] <= share
     assert len(left) < 4 * term_ms // FORGET_EVERY_MS, "put ids must eventually expire"

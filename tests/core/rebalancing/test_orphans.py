@@ -629,11 +629,11 @@ def test_superseded_put_ids_are_ignored_by_a_replica_that_lost_the_rows(hand):
     hand.teach("n5")
     hand.release()
     hand.run(1)
-    assert not hand.nodes["n5"].replica.dead
-    assert hand.nodes["n4"].replica.dead
+    assert not hand.nodes["n5"].replica.superseded_ids
+    assert hand.nodes["n4"].replica.superseded_ids
     hand.run(RESEND_MS + 200)
     assert hand.holders(["k"]) == list(NEW)
-    assert hand.nodes["n5"].replica.dead
+    assert hand.nodes["n5"].replica.superseded_ids
 
 
 # --- Bounds ---------------------------------------------------------------------------------------

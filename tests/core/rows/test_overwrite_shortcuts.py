@@ -35,7 +35,9 @@ def history(seed: int) -> list[Any]:
         for other in replicas:
             if other is not replica and rng.random() < 0.8:
                 other.accept(partition, skey, obj, rng.choice([gone, []]), actor)
-        states.append((actor, n, gone, [(x.record(skey), sorted(x.dead)) for x in replicas]))
+        states.append(
+            (actor, n, gone, [(x.record(skey), sorted(x.superseded_ids)) for x in replicas])
+        )
     return states
 
 

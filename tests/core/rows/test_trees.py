@@ -281,7 +281,7 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
             node.exchange.peer_progress.peers["n2"].unsynced[0] = None
         before = node.replica.trees.rows
         for _ in range(10):
-            node.pace.feel(0, hand.now)
+            node.pace.record_queue_delay(0, hand.now)
             hand.run(20)
         grown.append(node.replica.trees.rows - before)
     assert 3 * grown[0] <= grown[1] >= 15

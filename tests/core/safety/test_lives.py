@@ -71,7 +71,9 @@ def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
     """The restored disk continues from (a,1), and its dots collide with (a,2) and (a,3)."""
     monkeypatch.setattr(Rollback, "run", lambda self, now_ms: self._begin_to_serve())
     monkeypatch.setattr(Replica, "seen", lambda self, mine, theirs, actor: 0)
-    monkeypatch.setattr(Replica, "notice_amnesia", lambda self, partition, mine, theirs: False)
+    monkeypatch.setattr(
+        Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False
+    )
     hand, a = old_copy()
     hand.start(a)
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
