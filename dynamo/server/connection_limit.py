@@ -108,10 +108,10 @@ def _listens(found: socket.socket, port: int) -> bool:
 class ConnectionLimit:
     """Blocks and unblocks ports according to descriptor usage. Call `look` at `due_ms`."""
 
-    __slots__ = ("_doors", "_quiet", "_stats", "due_ms")
+    __slots__ = ("_ports", "_quiet", "_stats", "due_ms")
 
     def __init__(self, stats: Counter[str]) -> None:
-        self._doors: list[ListeningPort] = []
+        self._ports: list[ListeningPort] = []
         self._stats = stats
         self._quiet = RateLimitedLog(log.warning)
         self.due_ms = 0
@@ -119,11 +119,11 @@ class ConnectionLimit:
     def add(self, what: str, port: int, share: float) -> None:
         """Manage a port on which this process is already listening."""
         if (listener := listener_of(port)) is not None:
-            self._doors.append(ListeningPort(what, listener, share))
+            self._ports.append(ListeningPort(what, listener, share))
 
     def look(self, now_ms: int) -> None:
         """Count the descriptors in use, and block or unblock each port."""
-        shut = any(door.shut for door in self._doors)
+        shut = any(door.shut for door in self._ports)
         self.due_ms = now_ms + (AGAIN_MS if shut else LOOK_MS)
         limit = descriptor_limit()
         if not shut and _lowest_free(limit) < limit * CLIENTS_SHARE:
@@ -132,7 +132,7 @@ class ConnectionLimit:
             used = open_descriptors()
         except OSError:  # counting needs a free descriptor
             used = limit
-        for door in self._doors:
+        for door in self._ports:
             full = used >= limit * door.share
             if door.set(full) and full:
                 self._stats["ports_shut"] += 1
@@ -145,7 +145,7 @@ class ConnectionLimit:
                 )
 
     def close(self) -> None:
-        for door in self._doors:
+        for door in self._ports:
             door.close()
 
 

@@ -151,7 +151,7 @@ class Server:
         self._ages = Ages()
         self._client_ages = Ages()
         self._running = True
-        self._intake = Admission(settings.requests_per_s, monotonic_ms())
+        self._admission = Admission(settings.requests_per_s, monotonic_ms())
         self._replies: list[tuple[Any, Message]] = []
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
@@ -159,7 +159,7 @@ class Server:
         self._router = self._socket(zmq.ROUTER)
         self._tune()
         self._guard = self._keep_doors()
-        self._doors = ConnectionLimit(self._stats)
+        self._connection_limit = ConnectionLimit(self._stats)
         self._clients = ClientQueues(
             self._router,
             self._stats,
@@ -168,7 +168,7 @@ class Server:
             hold_ms=settings.config.timeout_ms_max,
         )
         self._locked_out = LockedOut(node.detector)
-        self._tidings = LogEvents(node.cluster)
+        self._event_log = LogEvents(node.cluster)
         self._peers = Peers(
             node.cluster,
             self._connect,
@@ -254,11 +254,11 @@ class Server:
                         f"or choose another port in node.{what} and in [[members]], if present"
                     ) from None
                 raise StartError(f"cannot listen on {address}: {error.strerror}") from None
-            self._doors.add(what, address.port, share)
+            self._connection_limit.add(what, address.port, share)
 
     def close(self, linger_ms: int = 0) -> None:
         """Close all sockets, waiting up to `linger_ms` for queued responses to be sent."""
-        self._doors.close()
+        self._connection_limit.close()
         self._context.destroy(linger=linger_ms)
 
     # --- the loop ---------------------------------------------------------------------------------
@@ -277,8 +277,8 @@ class Server:
         inbox: list[tuple[Any, Message, int]] = []
         ready = self._poller.wait(self._patience_ms(wait_ms), self._peers.polled)
         now_ms = monotonic_ms()
-        if now_ms >= self._doors.due_ms:
-            self._doors.look(now_ms)
+        if now_ms >= self._connection_limit.due_ms:
+            self._connection_limit.look(now_ms)
         if self._guard is not None and now_ms >= self._guard.refusals.due_ms:
             self._guard.refusals.look(now_ms)
         clients: list[tuple[Any, m.Request, int]] = []
@@ -293,14 +293,14 @@ class Server:
                 self._guard.answer(now_ms)
             else:
                 self._peers.retry(source, now_ms)
-        if clients or self._intake:
-            inbox += self._intake.admit(clients, len(inbox), now_ms)
-            if self._intake.refused:
+        if clients or self._admission:
+            inbox += self._admission.admit(clients, len(inbox), now_ms)
+            if self._admission.refused:
                 self._shed(now_ms)
         if self._settings.requests_per_s:
             table = self._node.cluster.table
             if len(table.names) == table.n:
-                self._intake.share_puts(inbox, table.n)
+                self._admission.share_puts(inbox, table.n)
         began_ns = thread_time_ns() if len(inbox) >= MEASURED_MIN else 0
         ahead = self._node.prepare(now_ms, inbox, time.time_ns() // 1_000_000)
         if ahead:
@@ -318,18 +318,18 @@ class Server:
         self._peers.follow()
         self._flush(outbox, sent_ms)
         if began_ns:
-            self._intake.measure((thread_time_ns() - began_ns) / 1_000, len(inbox))
+            self._admission.measure((thread_time_ns() - began_ns) / 1_000, len(inbox))
         if self._node.events:
             self._log_events()
         if self._hourly is not None:
             self._hourly.say(OPEN_DOOR, "open", now_ms)
-        for level, text, data in self._tidings.news():
+        for level, text, data in self._event_log.news():
             log.log(level, text, extra={"data": data})
 
     def _patience_ms(self, wait_ms: int | None) -> int:
         patience = max(0, self._node.next_due_ms() - monotonic_ms())
-        if self._intake:
-            patience = min(patience, self._intake.patience_ms())
+        if self._admission:
+            patience = min(patience, self._admission.patience_ms())
         if self._clients.slow or self._peers.resolving:
             patience = min(patience, SLOW_RETRY_MS)
         return patience if wait_ms is None else min(patience, wait_ms)
@@ -499,7 +499,7 @@ class Server:
 
     def _shed(self, now_ms: int) -> None:
         """Reject the requests that were not admitted, before doing this turn's work."""
-        refused, self._intake.refused = self._intake.refused, []
+        refused, self._admission.refused = self._admission.refused, []
         self._stats["overloaded"] += len(refused)
         text = f"{self._name} is overloaded"
         if self._settings.requests_per_s:

@@ -331,7 +331,7 @@ def test_requests_beyond_one_step_are_queued_in_order(
     monkeypatch.setattr(admission, "TURN_MS_MAX", 0.5)  # ten messages at the assumed cost
     monkeypatch.setattr(admission, "RESERVED", 0)
     monkeypatch.setattr(loop, "monotonic_ms", lambda: 1_000_000)  # no request waits too long
-    rig.server._intake = admission.Admission()
+    rig.server._admission = admission.Admission()
     client = rig.client()
     client.send(from_client(*[m.Status(number, 1000, "status") for number in range(25)]))
     client.send(from_client(m.Status(25, 1000, "status")))

@@ -597,7 +597,7 @@ class Engine:
         if self._parked:
             self._parked.pop(op, None)
         if op.resting_at is not None:
-            op.rouse()
+            op.stop_waiting()
         if op.open:
             for item in op.open:
                 item.node.waiting.pop(item.req, None)
@@ -623,7 +623,7 @@ class Engine:
     def route(self, now_ms: int, op: Op, direct: bool = True) -> None:
         """Send the operation to the best node, or hold it until that node is reachable."""
         if op.resting_at is not None:
-            op.rouse()
+            op.stop_waiting()
         if op.kind is m.Wait:
             self._waits.route(now_ms, op)
             return
@@ -712,7 +712,7 @@ class Engine:
         return ring.beyond(op.partition, op.asked)
 
     def _rest_at(self, now_ms: int, op: Op, node: Node) -> None:
-        op.rouse()  # it rests at one node only: another would send what is over
+        op.stop_waiting()  # it rests at one node only: another would send what is over
         op.resting_at = node
         node.resting[op] = None
         self._finder.refresh(now_ms, REFRESH_MS)

@@ -173,7 +173,7 @@ class Op:
         self.asked = []
         self.open = []
 
-    def rouse(self) -> None:
+    def stop_waiting(self) -> None:
         """Stop waiting for a node to become reachable."""
         if self.resting_at is not None:
             self.resting_at.resting.pop(self, None)
