@@ -20,26 +20,26 @@ from dynamo.sim.clients import acts
 from dynamo.sim.clients.workload import Client
 from dynamo.sim.hardware.network import Weather
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 
-@mistake(
+@bug(
     "jepsen: 'failed' of a write that succeeded",
     "I2",
     near=near("kill", r=1, w=3, strictly=True, sloppy=False),
 )
-def timeout_passes_for_a_refusal(plant: Patcher) -> None:
+def timeout_passes_for_a_refusal(patcher: Patcher) -> None:
     """The client reports a put as not applied when its coordinator timed out."""
     real = Engine._refused
 
     def refused(self: Engine, now_ms: int, op: Any, node: Any, failed: m.Failed) -> None:
         real(self, now_ms, op, node, replace(failed, maybe_applied=0))
 
-    plant.set(Engine, "_refused", refused)
+    patcher.set(Engine, "_refused", refused)
 
 
-@mistake("CL1", "I2", near=near("after", "sending", every_ms=40, tries=1))
-def broken_connection_proves_nothing_was_done(plant: Patcher) -> None:
+@bug("CL1", "I2", near=near("after", "sending", every_ms=40, tries=1))
+def broken_connection_proves_nothing_was_done(patcher: Patcher) -> None:
     """The client reports a put as not applied when its coordinator crashed."""
     real = Engine.lost
 
@@ -51,11 +51,11 @@ def broken_connection_proves_nothing_was_done(plant: Patcher) -> None:
         for op in sure:
             op.uncertain = False
 
-    plant.set(Engine, "lost", lost)
+    patcher.set(Engine, "lost", lost)
 
 
-@mistake("CL3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
-def late_answer_given_to_the_next(plant: Patcher) -> None:
+@bug("CL3, riak-python-client#425", "I1", "I2", "I14", "I6", near=near("slow", weather=LOSSY))
+def late_answer_given_to_the_next(patcher: Patcher) -> None:
     """A late response is delivered to a different request."""
     real = Engine.handle
 
@@ -72,17 +72,17 @@ def late_answer_given_to_the_next(plant: Patcher) -> None:
             found.append(message)
         real(self, now_ms, address, found, tag)
 
-    plant.set(Engine, "handle", handle)
+    patcher.set(Engine, "handle", handle)
 
 
-@mistake("CL1, redis-raft: loops on any request", "I13")
-def deadline_forgotten(plant: Patcher) -> None:
+@bug("CL1, redis-raft: loops on any request", "I13")
+def deadline_forgotten(patcher: Patcher) -> None:
     """The client ignores its deadline."""
-    plant.set(Engine, "_expire", lambda self, now_ms, op: None)
+    patcher.set(Engine, "_expire", lambda self, now_ms, op: None)
 
 
-@mistake("D5: an id names one put", "I14", "I2", "I12", "I6", near=RACES)
-def put_ids_shared_by_clients(plant: Patcher) -> None:
+@bug("D5: an id names one put", "I14", "I2", "I12", "I6", near=RACES)
+def put_ids_shared_by_clients(patcher: Patcher) -> None:
     """Every client numbers its puts from one, so put ids collide."""
     real = Engine.__init__
 
@@ -90,11 +90,11 @@ def put_ids_shared_by_clients(plant: Patcher) -> None:
         real(self, *args, **how)
         self._put_ids = 0
 
-    plant.set(Engine, "__init__", init)
+    patcher.set(Engine, "__init__", init)
 
 
-@mistake("D5: a retry that is a new request", "I4", "I3", near=DYING)
-def retried_under_another_id(plant: Patcher) -> None:
+@bug("D5: a retry that is a new request", "I4", "I3", near=DYING)
+def retried_under_another_id(patcher: Patcher) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
     real_message, real_note = Attempt.message, Client._note_attempt
     at = 8  # the highest byte of the counter in an id: 0 for the first attempt
@@ -115,15 +115,15 @@ def retried_under_another_id(plant: Patcher) -> None:
         uids[put_id] = uids[put_id[:at] + b"\0" + put_id[at + 1 :]]
         real_note(self, put)
 
-    plant.set(Attempt, "message", message)
-    plant.set(Client, "_note_attempt", note)
+    patcher.set(Attempt, "message", message)
+    patcher.set(Client, "_note_attempt", note)
 
 
 # --- Validation and merging -----------------------------------------------------------------------
 
 
-@mistake("D4: a client may send any bytes", "D4", near=RACES)
-def contexts_not_checked(plant: Patcher) -> None:
+@bug("D4: a client may send any bytes", "D4", near=RACES)
+def contexts_not_checked(patcher: Patcher) -> None:
     """Contexts are accepted without checking their origin or key."""
     real = context.unseal
 
@@ -133,18 +133,18 @@ def contexts_not_checked(plant: Patcher) -> None:
         except m.Malformed:
             return {}
 
-    plant.set(writes, "unseal", unseal)
+    patcher.set(writes, "unseal", unseal)
 
 
-@mistake("an expired value must not be returned", "I3", near=near(mortal=0.5))
-def expired_shown(plant: Patcher) -> None:
+@bug("an expired value must not be returned", "I3", near=near(mortal=0.5))
+def expired_shown(patcher: Patcher) -> None:
     """An expired value is returned for as long as its row exists."""
-    plant.set(
+    patcher.set(
         Visibility, "shown", lambda self, clock: dvv.live(clock, 0, self._replica.superseded_ids)
     )
 
 
-@mistake(
+@bug(
     "Amazon S3, 2008: no checksum on messages",
     "I2",
     "I14",
@@ -152,16 +152,16 @@ def expired_shown(plant: Patcher) -> None:
     "D1",
     near=near(encode=True, weather=Weather(corrupt=0.05)),
 )
-def frames_not_checked(plant: Patcher) -> None:
+def frames_not_checked(patcher: Patcher) -> None:
     """Frame checksums are not verified."""
-    plant.set(frames, "crc32", lambda body: 0)
+    patcher.set(frames, "crc32", lambda body: 0)
 
 
-@mistake("I8: jepsen set-full", "I8", near=near(weights={"set": 1}))
-def merge_function_drops(plant: Patcher) -> None:
+@bug("I8: jepsen set-full", "I8", near=near(weights={"set": 1}))
+def merge_function_drops(patcher: Patcher) -> None:
     """A merge function discards one side of a conflict."""
 
     def union(siblings: Sequence[Any]) -> Any:
         return list(siblings[0])
 
-    plant.set(acts, "union", union)
+    patcher.set(acts, "union", union)

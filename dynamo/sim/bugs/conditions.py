@@ -13,14 +13,14 @@ from dynamo.core.base import messages as m
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LOSSY, near
 
-mistake = BugRegistry("conditions")
+bug = BugRegistry("conditions")
 
 RACING = near(weights={"race": 1}, clients=2, load_ms=600)
 CLEARING = near(weights={"clear": 1}, clients=2, load_ms=600)
 
 
-@mistake("I17: check, then act", "I17", near=RACING)
-def condition_checked_only_by_the_client(plant: Patcher) -> None:
+@bug("I17: check, then act", "I17", near=RACING)
+def condition_checked_only_by_the_client(patcher: Patcher) -> None:
     """A conditional write is sent as an ordinary put, so every racing call succeeds."""
     real = conditional.put_if_same
 
@@ -30,24 +30,24 @@ def condition_checked_only_by_the_client(plant: Patcher) -> None:
         yield op
         return op
 
-    plant.set(conditional, "put_if_same", put_if_same)
+    patcher.set(conditional, "put_if_same", put_if_same)
 
 
-@mistake("I17: expiry does not change the context", "I17", near=RACING)
-def missing_value_matches(plant: Patcher) -> None:
+@bug("I17: expiry does not change the context", "I17", near=RACING)
+def missing_value_matches(patcher: Patcher) -> None:
     """`if_match` accepts a key whose value has expired or been deleted."""
     real = conditional._matches
-    plant.set(conditional, "_matches", lambda found, etag: not found.values or real(found, etag))
+    patcher.set(conditional, "_matches", lambda found, etag: not found.values or real(found, etag))
 
 
-@mistake("I17: unknown outcomes", "I17", near=near(weights={"race": 1}, weather=LOSSY), rare=True)
-def unknown_outcome_reported_as_failed_condition(plant: Patcher) -> None:
+@bug("I17: unknown outcomes", "I17", near=near(weights={"race": 1}, weather=LOSSY), rare=True)
+def unknown_outcome_reported_as_failed_condition(patcher: Patcher) -> None:
     """A conflict counts as a failed condition although an earlier attempt may have been applied."""
-    plant.set(conditional, "_is_stored", lambda op: isinstance(answered(op), m.PutOk))
+    patcher.set(conditional, "_is_stored", lambda op: isinstance(answered(op), m.PutOk))
 
 
-@mistake("I1: concurrent writes survive delete_all", "I1", "I6", near=CLEARING)
-def delete_all_removes_newer_writes(plant: Patcher) -> None:
+@bug("I1: concurrent writes survive delete_all", "I1", "I6", near=CLEARING)
+def delete_all_removes_newer_writes(patcher: Patcher) -> None:
     """After a conflict, `delete_all` reads the key again and deletes whatever it finds."""
     real = clearing.delete_scanned
 
@@ -59,11 +59,11 @@ def delete_all_removes_newer_writes(plant: Patcher) -> None:
         answered(op)
         return (yield from real(view, scanned._replace(op=op)))
 
-    plant.set(clearing, "delete_scanned", delete_scanned)
+    patcher.set(clearing, "delete_scanned", delete_scanned)
 
 
-@mistake("I17: a new sibling does not replace the old value", "I17", near=CLEARING)
-def delete_all_skips_conflicts(plant: Patcher) -> None:
+@bug("I17: a new sibling does not replace the old value", "I17", near=CLEARING)
+def delete_all_skips_conflicts(patcher: Patcher) -> None:
     """`delete_all` skips a key that gained a sibling, leaving the scanned value in place."""
     real = clearing.delete_scanned
 
@@ -72,4 +72,4 @@ def delete_all_skips_conflicts(plant: Patcher) -> None:
         yield op
         return isinstance(answered(op), m.PutOk)
 
-    plant.set(clearing, "delete_scanned", delete_scanned)
+    patcher.set(clearing, "delete_scanned", delete_scanned)

@@ -15,7 +15,7 @@ from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import Draw, deletes, returns
 
-mistake = BugRegistry("deletes")
+bug = BugRegistry("deletes")
 
 
 def absent(drawn: Draw) -> Draw:
@@ -62,8 +62,8 @@ def with_old_contexts(drawn: Draw) -> Draw:
     return replace(drawn, nodes=3, drift=(), kinds=(), broken=(), forced=(), habits=habits)
 
 
-@mistake("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", near=absent)
-def collected_by_grace_seconds(plant: Patcher) -> None:
+@bug("Y1, CASSANDRA-6434: gc_grace_seconds", "I3", "I1", "I5", near=absent)
+def collected_by_grace_seconds(patcher: Patcher) -> None:
     """Each replica purges old tombstones without consulting the others."""
 
     def run(self: TombstoneGC, now_ms: int) -> None:
@@ -71,11 +71,11 @@ def collected_by_grace_seconds(plant: Patcher) -> None:
             if not line.ends_wall_ms and line.changed_ms < now_ms - 3 * self._config.quiet_ms:
                 self._replica.erase(skey, self._replica.record(skey))
 
-    plant.set(TombstoneGC, "run", run)
+    patcher.set(TombstoneGC, "run", run)
 
 
-@mistake("Y3, riak_kv#1777", "I3", "I1", near=absent)
-def collected_while_an_owner_is_away(plant: Patcher) -> None:
+@bug("Y3, riak_kv#1777", "I3", "I1", near=absent)
+def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     """Tombstone collection ignores unreachable replicas and their pending hints."""
     ask, go_on, stands = (
         TombstoneGC._ask,
@@ -101,12 +101,12 @@ def collected_while_an_owner_is_away(plant: Patcher) -> None:
         finally:
             self._detector = state
 
-    plant.set(TombstoneGC, "_ask", _ask)
-    plant.set(TombstoneGC, "_go_on", _go_on)
-    plant.set(TombstoneGC, "_stands", _stands)
+    patcher.set(TombstoneGC, "_ask", _ask)
+    patcher.set(TombstoneGC, "_go_on", _go_on)
+    patcher.set(TombstoneGC, "_stands", _stands)
     # Either of these would prevent the failure.
-    plant.set(Hints, "has_pending", lambda self, partition: False)
-    plant.set(Marks, "_set_aside", lambda self, partition: None)
+    patcher.set(Hints, "has_pending", lambda self, partition: False)
+    patcher.set(Marks, "_set_aside", lambda self, partition: None)
 
 
 class _Sunny:
@@ -116,8 +116,8 @@ class _Sunny:
         return "up"
 
 
-@mistake("Y1, scylladb#23712", "I3", "I1", "I9", near=absent)
-def collected_while_a_hint_lives(plant: Patcher) -> None:
+@bug("Y1, scylladb#23712", "I3", "I1", "I9", near=absent)
+def collected_while_a_hint_lives(patcher: Patcher) -> None:
     """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
     send = HintDelivery._send
 
@@ -128,24 +128,24 @@ def collected_while_a_hint_lives(plant: Patcher) -> None:
         if now_ms % 4_000 < 400:
             send(self, hint_target, owed, now_ms, window)
 
-    plant.set(HintDelivery, "_send", now_and_then)
-    plant.set(Hints, "has_pending", lambda self, partition: False)
+    patcher.set(HintDelivery, "_send", now_and_then)
+    patcher.set(Hints, "has_pending", lambda self, partition: False)
 
 
-@mistake("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
-def old_disk_believed(plant: Patcher) -> None:
+@bug("Y5, riak_kv#679", "I3", "I1", "I5", near=restored, rare=True)
+def old_disk_believed(patcher: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
-    plant.set(Marks, "_set_aside", lambda self, partition: None)
+    patcher.set(Marks, "_set_aside", lambda self, partition: None)
 
 
-@mistake("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
-def removed_node_believed(plant: Patcher) -> None:
+@bug("Y6: a removed node may come back", "I3", "I1", "I4", "I5", near=coming_back, rare=True)
+def removed_node_believed(patcher: Patcher) -> None:
     """Replicas keep no record of purged keys, so a removed node resurrects them."""
-    plant.set(Deletions, "note", lambda self, skey, obj: None)
+    patcher.set(Deletions, "note", lambda self, skey, obj: None)
 
 
-@mistake("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
-def old_actor_continued(plant: Patcher) -> None:
+@bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", near=with_old_contexts)
+def old_actor_continued(patcher: Patcher) -> None:
     """An actor resumes its counter from a stale context."""
-    plant.set(RetiredActors, "meet", lambda self, actor, n, may_be_purged: True)
-    plant.set(RetiredActors, "final", lambda self, actor: None)
+    patcher.set(RetiredActors, "meet", lambda self, actor, n, may_be_purged: True)
+    patcher.set(RetiredActors, "final", lambda self, actor: None)

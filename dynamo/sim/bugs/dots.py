@@ -23,10 +23,10 @@ from dynamo.core.values.records import counted
 from dynamo.sim.bugs.entry import BugRegistry, Patcher, SameBytes
 from dynamo.sim.bugs.needs import BLINDLY, FALLS, LONELY, RACES, UNREPAIRED, near
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 
-@mistake(
+@bug(
     "D3, riak_kv#679: a lost disk forgets its dots",
     "D1",
     "I1",
@@ -34,7 +34,7 @@ mistake = BugRegistry()
     "I6",
     near=near("wipe", every_ms=40, longest_ms=20, keys=12, weights=BLINDLY, forced=UNREPAIRED),
 )
-def actor_survives_its_disk(plant: Patcher) -> None:
+def actor_survives_its_disk(patcher: Patcher) -> None:
     """A wiped node reuses its old actors and counts from zero."""
     real_init, real_mint = Node.__init__, Replica.mint
 
@@ -43,28 +43,28 @@ def actor_survives_its_disk(plant: Patcher) -> None:
         self.replica.identity._incarnation = me.name.encode().ljust(16, b".")
         self.replica.identity._prefixes.clear()
 
-    plant.set(Node, "__init__", init)
-    plant.set(Replica, "mint", _with_same_bytes(real_mint, lambda partition: True))
-    _never_notice_amnesia(plant)
+    patcher.set(Node, "__init__", init)
+    patcher.set(Replica, "mint", _with_same_bytes(real_mint, lambda partition: True))
+    _never_notice_amnesia(patcher)
 
 
-@mistake(
+@bug(
     "D3: a deleted hint's dots survive on its target replica",
     "D1",
     "I1",
     "I12",
     near=near("kill", n=1, every_ms=60, longest_ms=600, load_ms=2_000, keys=6),
 )
-def stand_in_counts_on(plant: Patcher) -> None:
+def stand_in_counts_on(patcher: Patcher) -> None:
     """A fallback node reuses an actor after delivering and deleting its hint."""
-    plant.set(
+    patcher.set(
         Replica,
         "mint",
         _with_same_bytes(Replica.mint, lambda partition: partition == HINT_PARTITION),
     )
 
 
-@mistake(
+@bug(
     "D3, riak_kv#679: one key forgotten",
     "D1",
     "I1",
@@ -72,17 +72,17 @@ def stand_in_counts_on(plant: Patcher) -> None:
     near=near("forget", every_ms=20, longest_ms=10, keys=12, weights=BLINDLY, forced=UNREPAIRED),
     rare=True,
 )
-def actor_survives_its_row(plant: Patcher) -> None:
+def actor_survives_its_row(patcher: Patcher) -> None:
     """A key whose row was lost restarts its counter under the same actor."""
-    plant.set(
+    patcher.set(
         Replica,
         "mint",
         _with_same_bytes(Replica.mint, lambda partition: partition != HINT_PARTITION),
     )
-    _never_notice_amnesia(plant)
+    _never_notice_amnesia(patcher)
 
 
-@mistake(
+@bug(
     "D3: others know dots that this disk has lost",
     "D1",
     "I1",
@@ -92,7 +92,7 @@ def actor_survives_its_row(plant: Patcher) -> None:
         "torn", every_ms=30, longest_ms=30, keys=8, weights=BLINDLY, forced=(("repair lost", 0.7),)
     ),
 )
-def unclean_start_unnoticed(plant: Patcher) -> None:
+def unclean_start_unnoticed(patcher: Patcher) -> None:
     """A store that lost its last writes is opened as if it had lost none."""
     real = Identity._open
 
@@ -100,10 +100,10 @@ def unclean_start_unnoticed(plant: Patcher) -> None:
         self._store.unclean = False
         real(self)
 
-    plant.set(Identity, "_open", opened)
+    patcher.set(Identity, "_open", opened)
 
 
-@mistake(
+@bug(
     "N1: messages are sent before the commit",
     "D1",
     "I1",
@@ -119,7 +119,7 @@ def unclean_start_unnoticed(plant: Patcher) -> None:
         exchange_ms=100_000,
     ),
 )
-def power_cut_unnoticed(plant: Patcher) -> None:
+def power_cut_unnoticed(patcher: Patcher) -> None:
     """A store ignores that peers may have writes that it lost in a power failure."""
     real = Identity._open
 
@@ -127,10 +127,10 @@ def power_cut_unnoticed(plant: Patcher) -> None:
         self._store.may_have_lost_unsynced = False
         real(self)
 
-    plant.set(Identity, "_open", opened)
+    patcher.set(Identity, "_open", opened)
 
 
-@mistake(
+@bug(
     "D6: an old copy of the directory",
     "D1",
     "I1",
@@ -141,19 +141,19 @@ def power_cut_unnoticed(plant: Patcher) -> None:
     near=near("relapse", every_ms=40, longest_ms=600, gossip_ms=20, keys=8, weights=BLINDLY),
     rare=True,
 )
-def rollback_unnoticed(plant: Patcher) -> None:
+def rollback_unnoticed(patcher: Patcher) -> None:
     """A node that learns of its own rollback only increments its boot counter."""
-    plant.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
-    _never_notice_amnesia(plant)  # which would nearly always prevent the failure
+    patcher.set(Rollback, "_meet", lambda self, held, now_ms: self._begin(held.number + 1))
+    _never_notice_amnesia(patcher)  # which would nearly always prevent the failure
 
 
-@mistake("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
-def actors_named_alike(plant: Patcher) -> None:
+@bug("D1, riak_kv#1865", "D1", "I1", "I12", "I6", near=FALLS)
+def actors_named_alike(patcher: Patcher) -> None:
     """Actors are derived from the key alone, so two nodes issue the same dot."""
-    plant.set(Identity, "prefix", lambda self, partition: b"always")
-    plant.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda partition: True))
-    plant.set(Identity, "retire", lambda self, partition, why: None)
-    _never_notice_amnesia(plant)
+    patcher.set(Identity, "prefix", lambda self, partition: b"always")
+    patcher.set(Replica, "mint", _with_same_bytes(Replica.mint, lambda partition: True))
+    patcher.set(Identity, "retire", lambda self, partition, why: None)
+    _never_notice_amnesia(patcher)
 
 
 def _with_same_bytes(real: Any, where: Any) -> Any:
@@ -170,16 +170,16 @@ def _with_same_bytes(real: Any, where: Any) -> Any:
     return mint
 
 
-def _never_notice_amnesia(plant: Patcher) -> None:
-    plant.set(Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False)
-    plant.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
+def _never_notice_amnesia(patcher: Patcher) -> None:
+    patcher.set(Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False)
+    patcher.set(Replica, "seen", lambda self, mine, theirs, actor: 0)
 
 
 # --- Contexts -------------------------------------------------------------------------------------
 
 
-@mistake("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
-def siblings_kept_from_the_writer(plant: Patcher) -> None:
+@bug("D4: a context covers only what was shown", "I6", "I1", "I4", near=FALLS)
+def siblings_kept_from_the_writer(patcher: Patcher) -> None:
     """A put's response covers siblings that it omits, so the next put overwrites them unread."""
     real = Fanout._answer
 
@@ -190,11 +190,11 @@ def siblings_kept_from_the_writer(plant: Patcher) -> None:
                 to, message = sent[-1]
                 sent[-1] = (to, replace(message, values=[]))
 
-    plant.set(Fanout, "_answer", answer)
+    patcher.set(Fanout, "_answer", answer)
 
 
-@mistake("D4", "I6", "I1", near=RACES)
-def context_newer_than_its_values(plant: Patcher) -> None:
+@bug("D4", "I6", "I1", near=RACES)
+def context_newer_than_its_values(patcher: Patcher) -> None:
     """A read returns its values with the context of a newer version of the row."""
     real = Visibility.sealed
 
@@ -202,27 +202,27 @@ def context_newer_than_its_values(plant: Patcher) -> None:
         now = dvv.decode(self._replica.obj(ring.storage_key(key, self._cluster.table.partitions)))
         return real(self, key, dvv.merge(clock, now))
 
-    plant.set(Visibility, "sealed", sealed)
+    patcher.set(Visibility, "sealed", sealed)
 
 
-@mistake("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
-def nothing_superseded(plant: Patcher) -> None:
+@bug("riak_kv#746: sibling explosion", "I4", "I3", near=RACES)
+def nothing_superseded(patcher: Patcher) -> None:
     """Contexts cover nothing, so every old value remains as a sibling."""
-    plant.set(dvv, "discard", lambda clock, context: clock)
-    plant.set(
+    patcher.set(dvv, "discard", lambda clock, context: clock)
+    patcher.set(
         Replica, "_follow", lambda self, partition, clock, context: b""
     )  # it bypasses `discard`
 
 
-@mistake("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
-def last_write_wins(plant: Patcher) -> None:
+@bug("wall clocks do not say which write had seen which", "I6", "I1", "I4", near=RACES)
+def last_write_wins(patcher: Patcher) -> None:
     """A read returns only the latest sibling, with a context that covers them all."""
     real = Visibility.shown
-    plant.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
+    patcher.set(Visibility, "shown", lambda self, clock: real(self, clock)[:1])
 
 
-@mistake("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)
-def only_the_new_value_replicated(plant: Patcher) -> None:
+@bug("D2: a value without its clock supersedes nothing", "I1", "I6", "I12", near=RACES)
+def only_the_new_value_replicated(patcher: Patcher) -> None:
     """Replicas get the new value under its dot, and not the whole clock."""
     real = Fanout._message
 
@@ -235,11 +235,11 @@ def only_the_new_value_replicated(plant: Patcher) -> None:
         finally:
             op.obj = whole
 
-    plant.set(Fanout, "_message", message)
+    patcher.set(Fanout, "_message", message)
 
 
-@mistake("D2", "I6", "I1", "I12", "I9", near=RACES)
-def one_sibling_per_actor(plant: Patcher) -> None:
+@bug("D2", "I6", "I1", "I12", "I9", near=RACES)
+def one_sibling_per_actor(patcher: Patcher) -> None:
     """A merge keeps one value per actor, losing concurrent writes through one coordinator."""
     real = dvv._sync
 
@@ -247,12 +247,12 @@ def one_sibling_per_actor(plant: Patcher) -> None:
         actor, n, values = real(newer, older)
         return actor, n, values[:1]
 
-    plant.set(dvv, "discard", _discard)
-    plant.set(dvv, "_sync", sync)
+    patcher.set(dvv, "discard", _discard)
+    patcher.set(dvv, "_sync", sync)
 
 
-@mistake("D2; riak_kv#1094", "I3", "I4", "I9", near=FALLS)
-def superseded_values_return(plant: Patcher) -> None:
+@bug("D2; riak_kv#1094", "I3", "I4", "I9", near=FALLS)
+def superseded_values_return(patcher: Patcher) -> None:
     """A merge keeps values that one side has superseded."""
 
     def sync(newer: dvv.Entry, older: dvv.Entry) -> dvv.Entry:
@@ -262,8 +262,8 @@ def superseded_values_return(plant: Patcher) -> None:
         back = older_values[older_n - low :] if older_n >= low else []
         return actor, n, values + back
 
-    plant.set(dvv, "discard", _discard)
-    plant.set(dvv, "_sync", sync)
+    patcher.set(dvv, "discard", _discard)
+    patcher.set(dvv, "_sync", sync)
 
 
 def _discard(clock: dvv.Clock, context: dvv.Context) -> dvv.Clock:
@@ -276,8 +276,8 @@ def _discard(clock: dvv.Clock, context: dvv.Context) -> dvv.Clock:
     return sorted([*left, *((actor, n, []) for actor, n in context.items() if actor not in known)])
 
 
-@mistake("D2, riak_core#828: equal content, other hashes", "I5")
-def clocks_not_canonical(plant: Patcher) -> None:
+@bug("D2, riak_core#828: equal content, other hashes", "I5")
+def clocks_not_canonical(patcher: Patcher) -> None:
     """The encoding of a vector clock depends on insertion order."""
 
     def merge(mine: dvv.Clock, theirs: dvv.Clock) -> dvv.Clock:
@@ -290,26 +290,26 @@ def clocks_not_canonical(plant: Patcher) -> None:
             merged[entry[dvv.ACTOR]] = dvv._sync(newer, older)
         return list(merged.values())
 
-    plant.set(dvv, "merge", merge)
-    plant.set(dvv, "decode", lambda obj: sorted(dvv._decode(obj)) if obj else [])
+    patcher.set(dvv, "merge", merge)
+    patcher.set(dvv, "decode", lambda obj: sorted(dvv._decode(obj)) if obj else [])
 
 
 # --- Deletes --------------------------------------------------------------------------------------
 
 
-@mistake("D4: a delete covers what its client has read", "I6", "I1", near=RACES)
-def delete_covers_everything(plant: Patcher) -> None:
+@bug("D4: a delete covers what its client has read", "I6", "I1", near=RACES)
+def delete_covers_everything(patcher: Patcher) -> None:
     """A delete removes what its coordinator holds, read by its client or not."""
     real = Writes._context
 
     def context(self: Writes, op: Put, clock: dvv.Clock) -> dvv.Context | None:
         return dvv.context_of(clock) if op.flags & m.DELETE else real(self, op, clock)
 
-    plant.set(Writes, "_context", context)
+    patcher.set(Writes, "_context", context)
 
 
-@mistake("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
-def tombstone_dropped_at_once(plant: Patcher) -> None:
+@bug("Y1, riak_kv#226: a delete undone", "I12", "I1", "I3", near=RACES)
+def tombstone_dropped_at_once(patcher: Patcher) -> None:
     """A delete leaves no tombstone, so a stale replica resurrects the value."""
     real = Replica._write
 
@@ -321,14 +321,14 @@ def tombstone_dropped_at_once(plant: Patcher) -> None:
             self.trees.change(skey, counted(old), -1)
         return obj
 
-    plant.set(Replica, "_write", write)
+    patcher.set(Replica, "_write", write)
 
 
 # --- Rejections -----------------------------------------------------------------------------------
 
 
-@mistake("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
-def refused_and_stored(plant: Patcher) -> None:
+@bug("a refusal is certain to have done nothing", "I2", near=near(weights={"change": 1}))
+def refused_and_stored(patcher: Patcher) -> None:
     """A put is rejected with CONFLICT but stored anyway."""
     real = Writes._context
 
@@ -336,4 +336,4 @@ def refused_and_stored(plant: Patcher) -> None:
         found = real(self, op, clock)
         return {} if found is None else found
 
-    plant.set(Writes, "_context", context)
+    patcher.set(Writes, "_context", context)

@@ -1,8 +1,8 @@
 """Registers named bugs and patches them into the production code.
 
-    @mistake("H1: a lost message is a lost write", "I12", "I9")
-    def hint_erased_on_send(plant: Plant) -> None:
-        plant.set(HintDelivery, "_deliver", ...)
+    @bug("H1: a lost message is a lost write", "I12", "I9")
+    def hint_erased_on_send(patcher: Plant) -> None:
+        patcher.set(HintDelivery, "_deliver", ...)
 
 The function's docstring describes the bug. While injected, a bug replaces attributes of classes and
 modules, and the originals are restored afterwards. Production code needs no hooks for this.
@@ -98,12 +98,12 @@ class Entry(NamedTuple):
     @contextmanager
     def planted(self) -> Iterator[None]:
         """Inject the bug for the duration of a `with` block."""
-        plant = Patcher()
+        patcher = Patcher()
         try:
-            self.planting(plant)
+            self.planting(patcher)
             yield
         finally:
-            plant.clear()
+            patcher.clear()
 
 
 class BugRegistry:

@@ -18,7 +18,7 @@ from dynamo.sim.bugs.needs import LATE, near
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.runs.profiles import Draw
 
-mistake = BugRegistry("expiry")
+bug = BugRegistry("expiry")
 
 REWRITING = near(weights={"rewrite": 1}, clients=2, load_ms=300)
 CLEARING = near(
@@ -43,45 +43,45 @@ def one_node_stops(drawn: Draw) -> Draw:
     return replace(drawn, faults=(Fault(1_000 + 50 * (drawn.seed % 8), "kill", "n5", 2_000),))
 
 
-@mistake("I20: a permanent key stays permanent", "I20", near=REWRITING)
-def rewrite_applies_the_default_ttl(plant: Patcher) -> None:
+@bug("I20: a permanent key stays permanent", "I20", near=REWRITING)
+def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     """`modify` gives a permanent key its bucket's default TTL."""
     real = Expiry.of
-    plant.set(
+    patcher.set(
         Expiry, "of", classmethod(lambda cls, values: real(values)._replace(flags=m.KEEP_TTL))
     )
 
 
-@mistake("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
-def delete_all_wins_by_timestamp(plant: Patcher) -> None:
+@bug("I1: later writes survive delete_all", "I5", "I1", "I6", near=CLEARING, rare=True)
+def delete_all_wins_by_timestamp(patcher: Patcher) -> None:
     """A tombstone from `delete_all` has the current time, and hides an earlier concurrent write."""
-    plant.set(Backdated, "made", Latest.made)
+    patcher.set(Backdated, "made", Latest.made)
 
 
-@mistake("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)
-def purged_actor_replaced(plant: Patcher) -> None:
+@bug("I15: a purge does not lengthen a vector clock", "I15", near=CYCLING)
+def purged_actor_replaced(patcher: Patcher) -> None:
     """A key that is written with a context from before its purge gets an additional actor."""
     real = RetiredActors.final
-    plant.set(RetiredActors, "final", lambda self, actor: real(self, actor) and UNKNOWN)
-    plant.set(Replica, "unresumable", lambda self, partition, clock, actors: [])
+    patcher.set(RetiredActors, "final", lambda self, actor: real(self, actor) and UNKNOWN)
+    patcher.set(Replica, "unresumable", lambda self, partition, clock, actors: [])
 
 
-@mistake("I21: a via client reaches only one node", "I21", near=CYCLING)
-def purge_check_bypasses_via(plant: Patcher) -> None:
+@bug("I21: a via client reaches only one node", "I21", near=CYCLING)
+def purge_check_bypasses_via(patcher: Patcher) -> None:
     """A client with `via=` sends its purge check directly to the other nodes."""
-    plant.set(Relayable, "relayable", False)
+    patcher.set(Relayable, "relayable", False)
 
 
-@mistake("I21: an unrelated node does not block a session", "I21", near=one_node_stops, rare=True)
-def purge_check_needs_every_node(plant: Patcher) -> None:
+@bug("I21: an unrelated node does not block a session", "I21", near=one_node_stops, rare=True)
+def purge_check_needs_every_node(patcher: Patcher) -> None:
     """A session ignores the records of purges, and waits for a node that is down."""
-    plant.set(freshness._PurgeCheck, "_is_proven", False)
+    patcher.set(freshness._PurgeCheck, "_is_proven", False)
 
 
-@mistake("I21: a stale replica has not purged the key", "I21", near=LAGGING, rare=True)
-def missing_version_reported_as_purged(plant: Patcher) -> None:
+@bug("I21: a stale replica has not purged the key", "I21", near=LAGGING, rare=True)
+def missing_version_reported_as_purged(patcher: Patcher) -> None:
     """A node reports every version that it lacks as purged."""
-    plant.set(
+    patcher.set(
         Replica,
         "purged",
         lambda self, partition, clock, actors: dict.fromkeys(actors, dvv.COUNTER_MAX),

@@ -13,7 +13,7 @@ from dynamo.core.coordinator.ranges import Ranges
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import UNREPAIRED, near
 
-mistake = BugRegistry("groups")
+bug = BugRegistry("groups")
 
 # Many writes reach only two of three replicas, and the third is repaired late.
 _LAGGING: dict[str, Any] = {
@@ -32,14 +32,14 @@ DIVERGED = near(**_LAGGING)
 WIPED = near("wipe", every_ms=200, longest_ms=20, **_LAGGING)
 
 
-@mistake("I18: a listing needs a read quorum", "I18", near=DIVERGED)
-def range_listed_by_one_replica(plant: Patcher) -> None:
+@bug("I18: a listing needs a read quorum", "I18", near=DIVERGED)
+def range_listed_by_one_replica(patcher: Patcher) -> None:
     """The coordinator lists only its own keys, and omits those whose writes it missed."""
-    plant.set(ranges, "level", lambda asked, own, owners: 1)
+    patcher.set(ranges, "level", lambda asked, own, owners: 1)
 
 
-@mistake("I18: pages end at different keys", "I18", near=DIVERGED, rare=True)
-def range_follows_the_longest_page(plant: Patcher) -> None:
+@bug("I18: pages end at different keys", "I18", near=DIVERGED, rare=True)
+def range_follows_the_longest_page(patcher: Patcher) -> None:
     """Pages are merged up to the furthest replica, skipping keys that only a shorter page lacks."""
     real = group_pages.merged
 
@@ -48,11 +48,11 @@ def range_follows_the_longest_page(plant: Patcher) -> None:
         upto = (min if span.reverse else max)(ends) if all(ends) else b""
         return real([Page(page.keys, upto) for page in pages], span)
 
-    plant.set(group_pages, "merged", merged)
+    patcher.set(group_pages, "merged", merged)
 
 
-@mistake("scylladb/scylladb#9119", "I18", near=DIVERGED)
-def range_limit_counts_deleted_keys(plant: Patcher) -> None:
+@bug("scylladb/scylladb#9119", "I18", near=DIVERGED)
+def range_limit_counts_deleted_keys(patcher: Patcher) -> None:
     """The limit counts listed keys, so one that turns out to be deleted shortens the result."""
     real = RangeWalk._read
 
@@ -62,10 +62,10 @@ def range_limit_counts_deleted_keys(plant: Patcher) -> None:
         if self._left is not None:
             self._left = max(0, self._left - (self._absent - before))
 
-    plant.set(RangeWalk, "_read", _read)
+    patcher.set(RangeWalk, "_read", _read)
 
 
-@mistake("R4: an unsynced replica does not count", "I18", near=WIPED, rare=True)
-def range_counts_unsynced_replica(plant: Patcher) -> None:
+@bug("R4: an unsynced replica does not count", "I18", near=WIPED, rare=True)
+def range_counts_unsynced_replica(patcher: Patcher) -> None:
     """The page of a replica that has just lost its disk counts toward R."""
-    plant.set(Ranges, "_page", lambda self, head, span: self._pages.read(head, span))
+    patcher.set(Ranges, "_page", lambda self, head, span: self._pages.read(head, span))

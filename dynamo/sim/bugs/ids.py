@@ -12,11 +12,11 @@ from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import DYING, FORWARDS, dying
 from dynamo.sim.hardware.network import Weather
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 
-@mistake("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
-def forwarded_again_as_new(plant: Patcher) -> None:
+@bug("D5, riak_kv#1046: one put, stored twice", "I2", "I4", "I6", near=FORWARDS)
+def forwarded_again_as_new(patcher: Patcher) -> None:
     """A put forwarded to a second replica is not marked as a retry."""
     real = Forward.silent
 
@@ -27,16 +27,16 @@ def forwarded_again_as_new(plant: Patcher) -> None:
         finally:
             self._tried += tried
 
-    plant.set(Forward, "silent", silent)
+    patcher.set(Forward, "silent", silent)
 
 
-@mistake("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
-def put_ids_not_remembered(plant: Patcher) -> None:
+@bug("D5: a retry would become a sibling of its successor", "I4", "I6", "I12", near=DYING)
+def put_ids_not_remembered(patcher: Patcher) -> None:
     """The id of a superseded put is forgotten with its value."""
-    plant.set(PutIds, "remember_all", lambda self, put_ids, partition, skey: None)
+    patcher.set(PutIds, "remember_all", lambda self, put_ids, partition, skey: None)
 
 
-@mistake(
+@bug(
     "D5: one dot superseded, the other lived on",
     "I4",
     "I3",
@@ -49,7 +49,7 @@ def put_ids_not_remembered(plant: Patcher) -> None:
     ),
     rare=True,
 )
-def ids_compared_and_not_dots(plant: Patcher) -> None:
+def ids_compared_and_not_dots(patcher: Patcher) -> None:
     """A put counts as superseded only when no dot of it is left."""
 
     def settle(
@@ -63,11 +63,11 @@ def ids_compared_and_not_dots(plant: Patcher) -> None:
             merged = self._shed(skey, merged, kept)
         return merged, gone
 
-    plant.set(Replica, "settle", settle)
+    patcher.set(Replica, "settle", settle)
 
 
-@mistake("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
-def second_dot_kept(plant: Patcher) -> None:
+@bug("D5: superseding one dot supersedes the whole put", "I4", "I3", near=DYING)
+def second_dot_kept(patcher: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
-    plant.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
-    plant.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))
+    patcher.set(Replica, "_shed", lambda self, skey, clock, ids: clock)
+    patcher.set(Visibility, "shown", lambda self, clock: dvv.live(clock, self._turn.wall_ms))

@@ -14,13 +14,13 @@ from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import CONTESTED, GIVEN_UP, LEAVING, RACES, REHOUSED, moving, near
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS, World
 
-mistake = BugRegistry("membership")
+bug = BugRegistry("membership")
 
 
 # --- Cluster state --------------------------------------------------------------------------------
 
 
-@mistake(
+@bug(
     "Demers et al. 1987: rumours alone leave some out",
     "I10",
     "I5",
@@ -28,13 +28,13 @@ mistake = BugRegistry("membership")
     near=CONTESTED,
     rare=True,
 )
-def news_never_compared(plant: Patcher) -> None:
+def news_never_compared(patcher: Patcher) -> None:
     """Gossip pushes each change once and never compares state."""
-    plant.set(Gossip, "_speak", lambda self, receiver: None)
+    patcher.set(Gossip, "_speak", lambda self, receiver: None)
 
 
-@mistake("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))
-def register_adopted_and_not_written_down(plant: Patcher) -> None:
+@bug("G1, R3", "N0", "I10", "I6", "I11", near=moving("kill"))
+def register_adopted_and_not_written_down(patcher: Patcher) -> None:
     """A register received by gossip is not persisted."""
     real = ClusterState.adopt
 
@@ -46,24 +46,24 @@ def register_adopted_and_not_written_down(plant: Patcher) -> None:
         finally:
             ClusterState._set = put  # type: ignore
 
-    plant.set(ClusterState, "adopt", adopt)
+    patcher.set(ClusterState, "adopt", adopt)
 
 
-@mistake("G4, Das et al.: SWIM", "I13", "I10", "I5", near=REHOUSED, rare=True)
-def own_record_not_refuted(plant: Patcher) -> None:
+@bug("G4, Das et al.: SWIM", "I13", "I10", "I5", near=REHOUSED, rare=True)
+def own_record_not_refuted(patcher: Patcher) -> None:
     """A node that has moved does not refute an equally recent record of its old address."""
-    plant.set(ClusterState, "_refute", lambda self, claimed: False)
-    plant.set(ClusterState, "surpass", lambda self, incarnation: None)
+    patcher.set(ClusterState, "_refute", lambda self, claimed: False)
+    patcher.set(ClusterState, "surpass", lambda self, incarnation: None)
 
 
-@mistake(
+@bug(
     "Cassandra: generations from the wall clock, CASSANDRA-10969",
     "I11",
     "I10",
     near=near("skew", "kill", every_ms=50, clients=1, lanes=1, think_ms=50),
     rare=True,
 )
-def incarnation_from_the_clock(plant: Patcher) -> None:
+def incarnation_from_the_clock(patcher: Patcher) -> None:
     """A node's incarnation is its wall clock time at startup."""
     start, introduce = World.start, ClusterState._introduce
     at_ms = [0]
@@ -79,12 +79,12 @@ def incarnation_from_the_clock(plant: Patcher) -> None:
             introduce(self)
         self._set("n/" + self.name, record)
 
-    plant.set(World, "start", started)
-    plant.set(ClusterState, "_introduce", introduced)
+    patcher.set(World, "start", started)
+    patcher.set(ClusterState, "_introduce", introduced)
 
 
-@mistake("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
-def removed_node_admitted_again(plant: Patcher) -> None:
+@bug("G2; SWIM: a node refutes that it is dead", "I11", "I10", near=LEAVING)
+def removed_node_admitted_again(patcher: Patcher) -> None:
     """A removed node refutes its removal with a higher version."""
     real = Gossip._round
 
@@ -96,39 +96,39 @@ def removed_node_admitted_again(plant: Patcher) -> None:
             cluster._settle()
         real(self, now_ms)
 
-    plant.set(Gossip, "_round", speak)
+    patcher.set(Gossip, "_round", speak)
 
 
 # --- Authorization --------------------------------------------------------------------------------
 
 
-@mistake("A3", "I10", near=RACES)
-def last_key_revoked(plant: Patcher) -> None:
+@bug("A3", "I10", near=RACES)
+def last_key_revoked(patcher: Patcher) -> None:
     """The last admin key can be revoked."""
-    plant.set(access, "_check_last", lambda cluster, name: None)
+    patcher.set(access, "_check_last", lambda cluster, name: None)
 
 
-@mistake("A1", "I10", near=RACES)
-def any_key_speaks_for_any_node(plant: Patcher) -> None:
+@bug("A1", "I10", near=RACES)
+def any_key_speaks_for_any_node(patcher: Patcher) -> None:
     """An access key can be used under any node name."""
 
     def speaks_for(self: Access, public: str, sender: str) -> bool:
         return self.holder(public) is not None
 
-    plant.set(Access, "speaks_for", speaks_for)
+    patcher.set(Access, "speaks_for", speaks_for)
 
 
 # --- Pending hints --------------------------------------------------------------------------------
 
 
-@mistake("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
-def hints_of_a_moved_home_dropped(plant: Patcher) -> None:
+@bug("H5, CASSANDRA-21217", "I9", near=GIVEN_UP)
+def hints_of_a_moved_home_dropped(patcher: Patcher) -> None:
     """A hint is deleted if its target has stopped owning the key."""
-    plant.set(HintDelivery, "_targets", lambda self, partition: [])
+    patcher.set(HintDelivery, "_targets", lambda self, partition: [])
 
 
-@mistake("H5, riak_core#154", "I9", near=GIVEN_UP)
-def hints_of_a_removed_home_kept_for_it(plant: Patcher) -> None:
+@bug("H5, riak_core#154", "I9", near=GIVEN_UP)
+def hints_of_a_removed_home_kept_for_it(patcher: Patcher) -> None:
     """A hint stays addressed to a node that has permanently left the ring."""
     real = HintDelivery._pass_on
 
@@ -136,4 +136,4 @@ def hints_of_a_removed_home_kept_for_it(plant: Patcher) -> None:
         if not any(map(self._cluster.gone, row.hint_targets)):
             real(self, partition, skey, row)
 
-    plant.set(HintDelivery, "_pass_on", pass_on)
+    patcher.set(HintDelivery, "_pass_on", pass_on)

@@ -12,15 +12,15 @@ from dynamo.core.values.convergent import MAP, SET, State, Store
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import near
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 
-@mistake(
+@bug(
     "T4: a second increment counts",
     "I7",
     near=near("after", "sending", "isolate", weights={"count": 1}, every_ms=50, longest_ms=200),
 )
-def update_repeated_elsewhere(plant: Patcher) -> None:
+def update_repeated_elsewhere(patcher: Patcher) -> None:
     """A client retries a possibly applied CRDT update on another node."""
     real = Engine._pick
 
@@ -31,15 +31,15 @@ def update_repeated_elsewhere(plant: Patcher) -> None:
         finally:
             op.once = once
 
-    plant.set(Engine, "_pick", pick)
+    patcher.set(Engine, "_pick", pick)
 
 
-@mistake(
+@bug(
     "T2: an observed element that is absent was removed",
     "I8",
     near=near("isolate", nodes=3, apart=True, weights={"tag": 1}),
 )
-def only_what_is_held_is_known(plant: Patcher) -> None:
+def only_what_is_held_is_known(patcher: Patcher) -> None:
     """A CRDT's causal context lists only its surviving updates instead of all observed ones."""
     real = Update.over
 
@@ -53,7 +53,7 @@ def only_what_is_held_is_known(plant: Patcher) -> None:
         self._base = packed.decode(convergent.encode(forgetful))
         return covered
 
-    plant.set(Update, "over", over)
+    patcher.set(Update, "over", over)
 
 
 def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
@@ -62,12 +62,12 @@ def _dots(kind: int, store: Store) -> list[tuple[bytes, int, int]]:
     return [dot for leaf in store.values() for dot in leaf] if kind == SET else list(store)
 
 
-@mistake(
+@bug(
     "T1: maps merge at every depth",
     "I7",
     near=near("isolate", nodes=3, apart=True, weights={"fill": 1}),
 )
-def inner_maps_not_merged(plant: Patcher) -> None:
+def inner_maps_not_merged(patcher: Patcher) -> None:
     """Nested maps are taken from one replica instead of being merged."""
     real = packed._Join.stores
 
@@ -83,14 +83,14 @@ def inner_maps_not_merged(plant: Patcher) -> None:
         }
         return packed._decoded(found.close())
 
-    plant.set(packed._Join, "stores", stores)
+    patcher.set(packed._Join, "stores", stores)
 
 
-@mistake(
+@bug(
     "a last-write-wins bucket returns one value",
     "I4",
     near=near("isolate", apart=True, weights={"last": 1}),
 )
-def last_write_among_others(plant: Patcher) -> None:
+def last_write_among_others(patcher: Patcher) -> None:
     """A last-write-wins bucket returns all siblings."""
-    plant.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))
+    patcher.set(Visibility, "told", lambda self, clock, newest: self.shown(clock))

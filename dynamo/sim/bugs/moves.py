@@ -22,13 +22,13 @@ from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import BEREFT, CONTESTED, CROSSING, GIVEN_UP, LONELY, SLOWLY, moving
 from dynamo.sim.hardware.network import Weather
 
-mistake = BugRegistry("membership")
+bug = BugRegistry("membership")
 
 
 # --- Operations during a partition move -----------------------------------------------------------
 
 
-@mistake(
+@bug(
     "F1: phases two apart have no quorum in common",
     "I6",
     "I12",
@@ -37,12 +37,12 @@ mistake = BugRegistry("membership")
     near=moving(r=1, w=3, gossip_ms=3_000, forced=(("register lost", 0.3), ("news lost", 0.9))),
     rare=True,
 )
-def no_fence(plant: Patcher) -> None:
+def no_fence(patcher: Patcher) -> None:
     """Requests are served without checking their ownership register version."""
-    plant.set(Routing, "stale", lambda self, *request: False)
+    patcher.set(Routing, "stale", lambda self, *request: False)
 
 
-@mistake(
+@bug(
     "Raft: joint consensus",
     "I6",
     "I1",
@@ -51,7 +51,7 @@ def no_fence(plant: Patcher) -> None:
     near=moving(r=1, w=3, weather=Weather(delay_ms=3, jitter_ms=15)),
     rare=True,
 )
-def no_joint_quorum(plant: Patcher) -> None:
+def no_joint_quorum(patcher: Patcher) -> None:
     """While a partition moves, puts go only to the replicas that serve reads."""
     real = Put.aim
 
@@ -61,14 +61,14 @@ def no_joint_quorum(plant: Patcher) -> None:
         self.quorum = WriteQuorum(each for each in lists if each[0] == self.register.readers)
         self.owners = self.register.readers
 
-    plant.set(Put, "aim", aim)
+    patcher.set(Put, "aim", aim)
 
 
 # --- Phase changes --------------------------------------------------------------------------------
 
 
-@mistake("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
-def one_step_flip(plant: Patcher) -> None:
+@bug("phases two apart have no quorum in common", "I10", "I6", "I1", near=CONTESTED)
+def one_step_flip(patcher: Patcher) -> None:
     """A transfer goes directly from COPYING to DONE, skipping SWITCHED."""
     real = Attempt.result
 
@@ -76,13 +76,11 @@ def one_step_flip(plant: Patcher) -> None:
         found = real(self)
         return ring.advanced(found) if found.phase == SWITCHED else found
 
-    plant.set(Attempt, "result", result)
+    patcher.set(Attempt, "result", result)
 
 
-@mistake(
-    "V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True
-)
-def phase_2_without_votes(plant: Patcher) -> None:
+@bug("V3: its driver may be the only one that knows", "I10", "I6", "I1", near=CONTESTED, rare=True)
+def phase_2_without_votes(patcher: Patcher) -> None:
     """A new replica switches a partition without a vote."""
 
     def agree(self: Driver, move: Move) -> None:
@@ -90,20 +88,20 @@ def phase_2_without_votes(plant: Patcher) -> None:
         move.enter(AGREE)
         self._create(move, ring.advanced(move.task.register))
 
-    plant.set(Driver, "_agree", agree)
+    patcher.set(Driver, "_agree", agree)
 
 
-@mistake("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
-def superseded_without_a_quorum_of_promises(plant: Patcher) -> None:
+@bug("V1, V5: two sides of a network partition", "I10", "I6", "I1", near=CONTESTED, rare=True)
+def superseded_without_a_quorum_of_promises(patcher: Patcher) -> None:
     """A single Paxos promise, even the proposer's own, suffices for a new version."""
     real = Attempt.enough
-    plant.set(
+    patcher.set(
         Attempt,
         "enough",
         lambda self, quorum: bool(self.promises) or (self.voting and real(self, quorum)),
     )
-    plant.set(Attempt, "decide", lambda self: False)
-    plant.set(Attempt, "result", lambda self: _follower(self))
+    patcher.set(Attempt, "decide", lambda self: False)
+    patcher.set(Attempt, "result", lambda self: _follower(self))
 
 
 def _follower(attempt: Attempt) -> Ownership:
@@ -112,8 +110,8 @@ def _follower(attempt: Attempt) -> Ownership:
     return attempt.target
 
 
-@mistake("V2, Lamport: Paxos made simple", "I10", "I6", "I1", near=CROSSING, rare=True)
-def promise_not_kept(plant: Patcher) -> None:
+@bug("V2, Lamport: Paxos made simple", "I10", "I6", "I1", near=CROSSING, rare=True)
+def promise_not_kept(patcher: Patcher) -> None:
     """A replica votes for a ballot lower than one that it has promised."""
     real = paxos.on_vote
 
@@ -122,28 +120,28 @@ def promise_not_kept(plant: Patcher) -> None:
     ) -> tuple[int, Held]:
         return real(held._replace(promised=0), register, ver, ballot, kill)
 
-    plant.set(paxos, "on_vote", on_vote)
+    patcher.set(paxos, "on_vote", on_vote)
 
 
-@mistake(
+@bug(
     "the driver of a switched partition may be lost permanently",
     "I10",
     "I13",
     near=BEREFT,
     rare=True,
 )
-def phase_2_left_to_its_driver(plant: Patcher) -> None:
+def phase_2_left_to_its_driver(patcher: Patcher) -> None:
     """Only the node that began a move can finish phase 2."""
     real = Moves._finishes
 
     def finishes(self: Moves, partition: int, register: Ownership) -> bool:
         return real(self, partition, register) and paxos.gaining(register) in ("", self._me)
 
-    plant.set(Moves, "_finishes", finishes)
+    patcher.set(Moves, "_finishes", finishes)
 
 
-@mistake("R1: goals are stored, never derived again", "I10", near=SLOWLY)
-def target_derived_again(plant: Patcher) -> None:
+@bug("R1: goals are stored, never derived again", "I10", near=SLOWLY)
+def target_derived_again(patcher: Patcher) -> None:
     """Each node recomputes target owners from its own view of the ring."""
     real = Moves._task
 
@@ -159,13 +157,13 @@ def target_derived_again(plant: Patcher) -> None:
         finally:
             cluster.goals = stored
 
-    plant.set(Moves, "_task", task)
+    patcher.set(Moves, "_task", task)
 
 
 # --- Transfers ------------------------------------------------------------------------------------
 
 
-@mistake(
+@bug(
     "V8: CASSANDRA-2434, bootstrap from one replica",
     "I6",
     "I4",
@@ -174,13 +172,13 @@ def target_derived_again(plant: Patcher) -> None:
     near=GIVEN_UP,
     rare=True,
 )
-def copy_from_one_owner_only(plant: Patcher) -> None:
+def copy_from_one_owner_only(patcher: Patcher) -> None:
     """A transfer is considered complete after syncing with one replica, regardless of W."""
     real = paxos.need
-    plant.set(paxos, "need", lambda *args: min(1, real(*args)))
+    patcher.set(paxos, "need", lambda *args: min(1, real(*args)))
 
 
-@mistake(
+@bug(
     "X1: a new replica cannot confirm that a key is absent",
     "I6",
     "I4",
@@ -188,7 +186,7 @@ def copy_from_one_owner_only(plant: Patcher) -> None:
     near=moving(r=1, w=3),
     rare=True,
 )
-def gaining_owner_counts_before_its_copy_is_whole(plant: Patcher) -> None:
+def gaining_owner_counts_before_its_copy_is_whole(patcher: Patcher) -> None:
     """A new replica counts towards quorums before it has copied any data."""
     real = SyncStatus.follow
 
@@ -197,14 +195,14 @@ def gaining_owner_counts_before_its_copy_is_whole(plant: Patcher) -> None:
         if paxos.gaining(register) == self._me:
             self._replica.identity.set_synced(partition, True)
 
-    plant.set(SyncStatus, "follow", judge)
+    patcher.set(SyncStatus, "follow", judge)
 
 
 # --- Rows left behind -----------------------------------------------------------------------------
 
 
-@mistake("O1: they may be the only copy", "I1", "I3", near=moving(forced=LONELY))
-def dropped_before_proof(plant: Patcher) -> None:
+@bug("O1: they may be the only copy", "I1", "I3", near=moving(forced=LONELY))
+def dropped_before_proof(patcher: Patcher) -> None:
     """A former owner drops its rows without handing them off."""
 
     def step(
@@ -213,10 +211,10 @@ def dropped_before_proof(plant: Patcher) -> None:
         walk.rows = len(list(self._store.scan(OBJECTS, *ring.partition_range(orphan.partition))))
         walk.done_ms = now_ms
 
-    plant.set(RowHandover, "_step", step)
+    patcher.set(RowHandover, "_step", step)
 
 
-@mistake(
+@bug(
     "O1",
     "I1",
     "I3",
@@ -228,7 +226,7 @@ def dropped_before_proof(plant: Patcher) -> None:
         forced=(("copies lost", 0.4), ("offer lost", 0.5), ("repair lost", 0.7)),
     ),
 )
-def orphan_dropped_when_one_owner_confirmed(plant: Patcher) -> None:
+def orphan_dropped_when_one_owner_confirmed(patcher: Patcher) -> None:
     """A former owner drops its rows after only one replica has confirmed them."""
     real = RowHandover._confirm
 
@@ -239,11 +237,11 @@ def orphan_dropped_when_one_owner_confirmed(plant: Patcher) -> None:
                 self._sent.pop(other.req, None)
                 other.req, other.rows, other.done_ms = 0, walk.rows, walk.done_ms
 
-    plant.set(RowHandover, "_confirm", confirm)
+    patcher.set(RowHandover, "_confirm", confirm)
 
 
-@mistake("M1, riak_core#828", "I5", "I10", "N0", near=moving())
-def emptied_leaf_differs(plant: Patcher) -> None:
+@bug("M1, riak_core#828", "I5", "I10", "N0", near=moving())
+def emptied_leaf_differs(patcher: Patcher) -> None:
     """An emptied Merkle leaf differs from one that never had rows."""
     real = Trees.drop
 
@@ -252,4 +250,4 @@ def emptied_leaf_differs(plant: Patcher) -> None:
         self.change(partition.to_bytes(2, "big") + b"\0\0", 1, 1)
         self.tree(partition).rows = 0
 
-    plant.set(Trees, "drop", drop)
+    patcher.set(Trees, "drop", drop)

@@ -6,12 +6,12 @@ from dynamo.core.safety.duplicates import Duplicates
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import near
 
-mistake = BugRegistry("clones")
+bug = BugRegistry("clones")
 
 BESIDE = near("clone", every_ms=300, longest_ms=600, load_ms=4_000, gossip_ms=50)
 
 
-@mistake("a machine was cloned", "I11", near=BESIDE)
-def nobody_gives_up(plant: Patcher) -> None:
+@bug("a machine was cloned", "I11", near=BESIDE)
+def nobody_gives_up(patcher: Patcher) -> None:
     """Two processes with the same name keep serving and overwrite each other's address."""
-    plant.set(Duplicates, "_give_up", lambda self, claim, now_ms: None)
+    patcher.set(Duplicates, "_give_up", lambda self, claim, now_ms: None)

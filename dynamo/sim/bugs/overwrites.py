@@ -15,7 +15,7 @@ from dynamo.core.values import dvv
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LONELY, dying, near
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 # Constant siblings, and clients that overwrite them unread through varying nodes.
 UNREAD = near("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
@@ -32,7 +32,7 @@ APART = near(
 )
 
 
-def _covering_all(plant: Patcher, if_same: bool) -> None:
+def _covering_all(patcher: Patcher, if_same: bool) -> None:
     """Make such puts replace everything that their coordinator holds."""
     real = Writes._context
 
@@ -41,30 +41,28 @@ def _covering_all(plant: Patcher, if_same: bool) -> None:
             return {**op.context, **dvv.context_of(clock)}
         return real(self, op, clock)
 
-    plant.set(Writes, "_context", context)
+    patcher.set(Writes, "_context", context)
 
 
-@mistake(
+@bug(
     "D4: nothing is replaced that its client was not shown",
     "I1",
     "I6",
     near=near(weights={"auto": 1}),
 )
-def auto_put_covers_what_is_held(plant: Patcher) -> None:
+def auto_put_covers_what_is_held(patcher: Patcher) -> None:
     """A put without a prior read replaces values that its client never received."""
-    _covering_all(plant, if_same=False)
+    _covering_all(patcher, if_same=False)
 
 
-@mistake(
-    "D4: a compare-and-set that compares nothing", "I1", "I6", near=near(weights={"change": 1})
-)
-def changed_though_it_was_not_the_same(plant: Patcher) -> None:
+@bug("D4: a compare-and-set that compares nothing", "I1", "I6", near=near(weights={"change": 1}))
+def changed_though_it_was_not_the_same(patcher: Patcher) -> None:
     """A conditional write succeeds although the value has changed."""
-    _covering_all(plant, if_same=True)
+    _covering_all(patcher, if_same=True)
 
 
-@mistake("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
-def each_round_another_put(plant: Patcher) -> None:
+@bug("D5: one put, one id", "I4", near=dying(weights={"auto": 1}), rare=True)
+def each_round_another_put(patcher: Patcher) -> None:
     """A put that encounters unseen values continues under a new id."""
     real = overwrite.again
 
@@ -73,12 +71,12 @@ def each_round_another_put(plant: Patcher) -> None:
         following.put_id = b""
         return following
 
-    plant.set(overwrite, "again", again)
-    plant.set(writing, "again", again)
+    patcher.set(overwrite, "again", again)
+    patcher.set(writing, "again", again)
 
 
-@mistake("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)
-def changed_anew_though_it_may_be_stored(plant: Patcher) -> None:
+@bug("D5: a change counts once", "I7", near=dying(weights={"extend": 1}), rare=True)
+def changed_anew_though_it_may_be_stored(patcher: Patcher) -> None:
     """`modify` reapplies its function to a value that may already include the change."""
     real = writing._sent
 
@@ -88,17 +86,17 @@ def changed_anew_though_it_may_be_stored(plant: Patcher) -> None:
             op.uncertain = False
         return answer
 
-    plant.set(writing, "_sent", sent)
+    patcher.set(writing, "_sent", sent)
 
 
-@mistake("D4", "I1", "I6", near=UNREAD)
-def unread_siblings_replaced(plant: Patcher) -> None:
+@bug("D4", "I1", "I6", near=UNREAD)
+def unread_siblings_replaced(patcher: Patcher) -> None:
     """A put without a prior read replaces all siblings that its client received."""
-    plant.set(dvv, "overwritten", lambda clock, context: context)
+    patcher.set(dvv, "overwritten", lambda clock, context: context)
 
 
-@mistake("D4", "I1", "I6", near=APART)
-def siblings_that_are_missing_replaced(plant: Patcher) -> None:
+@bug("D4", "I1", "I6", near=APART)
+def siblings_that_are_missing_replaced(patcher: Patcher) -> None:
     """A node that holds only one of two siblings lets a put replace both without reading them."""
     real = dvv.overwritten
 
@@ -109,11 +107,11 @@ def siblings_that_are_missing_replaced(plant: Patcher) -> None:
         plain = [v for v in dvv.values_of(clock) if not v[dvv.FLAGS] & (dvv.UNREAD | dvv.TOMBSTONE)]
         return context if len(plain) < 2 else real(clock, context)
 
-    plant.set(dvv, "overwritten", overwritten)
+    patcher.set(dvv, "overwritten", overwritten)
 
 
-@mistake("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
-def turn_handed_on_with_siblings(plant: Patcher) -> None:
+@bug("D4", "I1", "I6", near=near(lanes=6, weights={"blind": 1, "auto": 4}, keys=1))
+def turn_handed_on_with_siblings(patcher: Patcher) -> None:
     """A put queued behind another for the same key replaces the siblings that the first found."""
     real = Queues.ended
 
@@ -123,10 +121,10 @@ def turn_handed_on_with_siblings(plant: Patcher) -> None:
             following.context = op.answer.context
         return following
 
-    plant.set(Queues, "ended", ended)
+    patcher.set(Queues, "ended", ended)
 
 
-def _never_apart(plant: Patcher) -> None:
+def _never_apart(patcher: Patcher) -> None:
     real = Replica.mint
 
     def mint(
@@ -141,17 +139,17 @@ def _never_apart(plant: Patcher) -> None:
     ) -> tuple[dvv.Clock, bytes, int]:
         return real(self, partition, clock, context, value, update, False, purged_actor)
 
-    plant.set(Replica, "mint", mint)
+    patcher.set(Replica, "mint", mint)
 
 
-@mistake("D4: no version vector covers one of them without the other", "I4", near=SAVING)
-def values_not_kept_apart(plant: Patcher) -> None:
+@bug("D4: no version vector covers one of them without the other", "I4", near=SAVING)
+def values_not_kept_apart(patcher: Patcher) -> None:
     """A value shares an actor with older siblings, so it cannot be replaced on its own."""
-    _never_apart(plant)
+    _never_apart(patcher)
 
 
-@mistake("D4", "I1", "I6", near=SAVING)
-def own_context_covers_siblings(plant: Patcher) -> None:
+@bug("D4", "I1", "I6", near=SAVING)
+def own_context_covers_siblings(patcher: Patcher) -> None:
     """The context for replacing a writer's own value also covers older siblings."""
 
     def dot_of(clock: dvv.Clock, put_id: bytes) -> dvv.Context:
@@ -159,28 +157,28 @@ def own_context_covers_siblings(plant: Patcher) -> None:
             actor: n for actor, n, values in clock if values and values[0][dvv.PUT_ID] == put_id
         }
 
-    _never_apart(plant)
-    plant.set(dvv, "dot_of", dot_of)
+    _never_apart(patcher)
+    patcher.set(dvv, "dot_of", dot_of)
 
 
-@mistake("L3", "L3", "I1", near=near("skew"))
-def own_clock_believed(plant: Patcher) -> None:
+@bug("L3", "L3", "I1", near=near("skew"))
+def own_clock_believed(patcher: Patcher) -> None:
     """Nodes use their local wall clocks for timestamps and expiry."""
-    plant.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
+    patcher.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
 
 
-@mistake("Equal results of two updates are a conflict", "I14", near=near(weights={"repeat": 1}))
-def equal_updates_read_as_one(plant: Patcher) -> None:
+@bug("Equal results of two updates are a conflict", "I14", near=near(weights={"repeat": 1}))
+def equal_updates_read_as_one(patcher: Patcher) -> None:
     """Equal siblings are reported as identical even if they are not plain puts."""
     real = dvv.are_identical
 
     def are_identical(values: list[dvv.Value]) -> bool:
         return real([dvv.with_flags(value, dvv.PLAIN) for value in values])
 
-    plant.set(dvv, "are_identical", are_identical)
+    patcher.set(dvv, "are_identical", are_identical)
 
 
-@mistake("A repeated plain put is not a conflict", "I14", near=near(weights={"repeat": 1}))
-def plain_puts_not_marked(plant: Patcher) -> None:
+@bug("A repeated plain put is not a conflict", "I14", near=near(weights={"repeat": 1}))
+def plain_puts_not_marked(patcher: Patcher) -> None:
     """The coordinator stores a plain put without its mark."""
-    plant.set(dvv, "PLAIN", 0)
+    patcher.set(dvv, "PLAIN", 0)

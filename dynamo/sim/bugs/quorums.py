@@ -25,14 +25,14 @@ from dynamo.sim.clients.client_profiles import Levels
 from dynamo.sim.hardware.machine import Disk
 from dynamo.sim.hardware.network import Weather
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 
 # --- W --------------------------------------------------------------------------------------------
 
 
-@mistake("C2", "I12")
-def answer_counted_twice(plant: Patcher) -> None:
+@bug("C2", "I12")
+def answer_counted_twice(patcher: Patcher) -> None:
     """A duplicated acknowledgement counts twice towards W."""
     real = Fanout.on_replicate_ok
 
@@ -41,11 +41,11 @@ def answer_counted_twice(plant: Patcher) -> None:
             op.acked.append(f"{sender} again")
         real(self, op, sender, message)
 
-    plant.set(Fanout, "on_replicate_ok", on_replicate_ok)
+    patcher.set(Fanout, "on_replicate_ok", on_replicate_ok)
 
 
-@mistake("C2: an unsolicited response", "N0", "I12", near=near("slow", weather=LOSSY))
-def answer_of_a_stranger(plant: Patcher) -> None:
+@bug("C2: an unsolicited response", "N0", "I12", near=near("slow", weather=LOSSY))
+def answer_of_a_stranger(patcher: Patcher) -> None:
     """A put counts unsolicited acknowledgements that carry its request number."""
     real = Fanout.on_replicate_ok
 
@@ -54,16 +54,16 @@ def answer_of_a_stranger(plant: Patcher) -> None:
             op.acked.append(sender)
         real(self, op, sender, message)
 
-    plant.set(Fanout, "on_replicate_ok", on_replicate_ok)
+    patcher.set(Fanout, "on_replicate_ok", on_replicate_ok)
 
 
-@mistake(
+@bug(
     "C2: W met by one disk under two names",
     "I12",
     near=near(nodes=6, r=1, w=3, weather=LATE, weights={"cold": 1}, load_ms=3_000),
     rare=True,
 )
-def names_counted_and_not_disks(plant: Patcher) -> None:
+def names_counted_and_not_disks(patcher: Patcher) -> None:
     """A replica and the fallback node that handed off to it count as two."""
 
     def count(self: Put, node: str, hint_target: str) -> None:
@@ -76,11 +76,11 @@ def names_counted_and_not_disks(plant: Patcher) -> None:
         if not hint_target or hint_target not in op.hint_targets:
             op.hint_targets[hint_target or node] = node
 
-    plant.set(Put, "count", count)
+    patcher.set(Put, "count", count)
 
 
-@mistake("C2", "I12", near=RACES)
-def acknowledged_by_the_coordinator_alone(plant: Patcher) -> None:
+@bug("C2", "I12", near=RACES)
+def acknowledged_by_the_coordinator_alone(patcher: Patcher) -> None:
     """A put is acknowledged after one replica, regardless of W."""
     real = Fanout.progress
 
@@ -88,11 +88,11 @@ def acknowledged_by_the_coordinator_alone(plant: Patcher) -> None:
         op.quorum = WriteQuorum((names, min(w, 1), pw) for names, w, pw in op.quorum.lists)
         real(self, op)
 
-    plant.set(Fanout, "progress", progress)
+    patcher.set(Fanout, "progress", progress)
 
 
-@mistake("C3", "I12", near=FALLS)
-def stand_in_counts_for_a_strict_put(plant: Patcher) -> None:
+@bug("C3", "I12", near=FALLS)
+def stand_in_counts_for_a_strict_put(patcher: Patcher) -> None:
     """A fallback node counts towards a put that requires primary replicas."""
     real, aim = Put.count, Put.aim
 
@@ -105,11 +105,11 @@ def stand_in_counts_for_a_strict_put(plant: Patcher) -> None:
         aim(self, routing, default_w)
         self.quorum = WriteQuorum((names, w, 0) for names, w, _ in self.quorum.lists)
 
-    plant.set(Put, "count", count)
-    plant.set(Put, "aim", aim_for_anybody)
+    patcher.set(Put, "count", count)
+    patcher.set(Put, "aim", aim_for_anybody)
 
 
-@mistake(
+@bug(
     "C2: an acknowledgement from before a disk was wiped",
     "D1",
     "I12",
@@ -126,7 +126,7 @@ def stand_in_counts_for_a_strict_put(plant: Patcher) -> None:
         forced=(("copies lost", 0.5),),
     ),
 )
-def numbers_begin_alike(plant: Patcher) -> None:
+def numbers_begin_alike(patcher: Patcher) -> None:
     """Request numbers repeat after a restart, so a late response matches a new request."""
     real = Node.__init__
 
@@ -146,10 +146,10 @@ def numbers_begin_alike(plant: Patcher) -> None:
         finally:
             del rng.getrandbits
 
-    plant.set(Node, "__init__", init)
+    patcher.set(Node, "__init__", init)
 
 
-@mistake(
+@bug(
     "N1",
     "I12",
     "I1",
@@ -157,7 +157,7 @@ def numbers_begin_alike(plant: Patcher) -> None:
     "I6",
     near=near("kill", r=1, w=3, every_ms=20, longest_ms=30, weather=Weather(jitter_ms=4)),
 )
-def sent_before_the_commit(plant: Patcher) -> None:
+def sent_before_the_commit(patcher: Patcher) -> None:
     """Responses are sent before the rows are committed."""
     real = Node.prepare
 
@@ -168,20 +168,20 @@ def sent_before_the_commit(plant: Patcher) -> None:
     def commit(self: Node) -> Any:
         return self._take(self.replies.ahead) + self._take(self._outbox)
 
-    plant.set(Node, "prepare", prepare)
-    plant.set(Node, "commit", commit)
-    plant.set(Disk, "dirty", False)  # otherwise the world's own assertion would fire first
+    patcher.set(Node, "prepare", prepare)
+    patcher.set(Node, "commit", commit)
+    patcher.set(Disk, "dirty", False)  # otherwise the world's own assertion would fire first
 
 
 # --- R --------------------------------------------------------------------------------------------
 
 
-@mistake(
+@bug(
     "R4, riak_cs#170",
     "I6",
     near=near("kill", n=1, every_ms=60, longest_ms=600, keys=6, levels=Levels(pw=1)),
 )
-def empty_stand_in_counts(plant: Patcher) -> None:
+def empty_stand_in_counts(patcher: Patcher) -> None:
     """A 'not found' from a non-replica counts towards the read quorum."""
     real = Serving.on_fetch
 
@@ -193,10 +193,10 @@ def empty_stand_in_counts(plant: Patcher) -> None:
             if isinstance(answer, m.Fetched):
                 self._replies.outbox[at] = (to, replace(answer, counts=1))
 
-    plant.set(Serving, "on_fetch", on_fetch)
+    patcher.set(Serving, "on_fetch", on_fetch)
 
 
-@mistake(
+@bug(
     "X1",
     "I6",
     "I5",
@@ -211,15 +211,13 @@ def empty_stand_in_counts(plant: Patcher) -> None:
         forced=LONELY,
     ),
 )
-def blank_owner_counts(plant: Patcher) -> None:
+def blank_owner_counts(patcher: Patcher) -> None:
     """A 'not found' from a freshly wiped node counts towards the read quorum."""
-    plant.set(Identity, "counts", lambda self, partition: True)
+    patcher.set(Identity, "counts", lambda self, partition: True)
 
 
-@mistake(
-    "R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY)
-)
-def first_answer_decides(plant: Patcher) -> None:
+@bug("R4", "I6", "I12", "I4", "I3", near=near(nodes=3, apart=True, strictly=True, forced=LONELY))
+def first_answer_decides(patcher: Patcher) -> None:
     """A read returns after the first response, regardless of R."""
     real = Reads._reach
 
@@ -227,11 +225,11 @@ def first_answer_decides(plant: Patcher) -> None:
         op.r, op.pr = 1, min(op.pr, 1)
         real(self, op)
 
-    plant.set(Reads, "_reach", reach)
+    patcher.set(Reads, "_reach", reach)
 
 
-@mistake("a put may overtake a get", "I6", "I1", near=RACES)
-def superseded_hidden_and_nothing_shown(plant: Patcher) -> None:
+@bug("a put may overtake a get", "I6", "I1", near=RACES)
+def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
     """A get hides a concurrently superseded value without returning its successor."""
 
     def answer(self: Reads, op: Get) -> None:
@@ -243,14 +241,14 @@ def superseded_hidden_and_nothing_shown(plant: Patcher) -> None:
         context = self._visibility.sealed(op.key, op.result)
         self.replies.reply(op.client, m.GetOk(op.creq, context, values, op.acked[:]))
 
-    plant.set(Reads, "answer", answer)
+    patcher.set(Reads, "answer", answer)
 
 
 # --- Reported outcomes ----------------------------------------------------------------------------
 
 
-@mistake("an earlier owner may have applied the put", "I2", near=FORWARDS)
-def second_refusal_passed_on(plant: Patcher) -> None:
+@bug("an earlier owner may have applied the put", "I2", near=FORWARDS)
+def second_refusal_passed_on(patcher: Patcher) -> None:
     """A second replica's rejection is reported while the slow first replica stores the put."""
     real = Forwarding.on_forwarded
 
@@ -260,11 +258,11 @@ def second_refusal_passed_on(plant: Patcher) -> None:
             op.waiting = {sender: ""}
         real(self, sender, message, born_ms)
 
-    plant.set(Forwarding, "on_forwarded", on_forwarded)
+    patcher.set(Forwarding, "on_forwarded", on_forwarded)
 
 
-@mistake("an owner that is slow may still store it", "I2", near=FORWARDS)
-def stand_in_forgets_the_forward(plant: Patcher) -> None:
+@bug("an owner that is slow may still store it", "I2", near=FORWARDS)
+def stand_in_forgets_the_forward(patcher: Patcher) -> None:
     """A node rejects a put as not applied after forwarding it to slow replicas."""
     real = Writes._refuse
 
@@ -272,15 +270,15 @@ def stand_in_forgets_the_forward(plant: Patcher) -> None:
         op.maybe = False
         real(self, op, refusal)
 
-    plant.set(Writes, "_refuse", refuse)
+    patcher.set(Writes, "_refuse", refuse)
 
 
-@mistake(
+@bug(
     "jepsen: 'failed' of a write that succeeded",
     "I2",
     near=near("kill", r=1, w=3, strictly=True, sloppy=False),
 )
-def minted_and_denied(plant: Patcher) -> None:
+def minted_and_denied(patcher: Patcher) -> None:
     """A coordinator reports a timed-out put as not applied."""
     real = Put.expired
 
@@ -288,4 +286,4 @@ def minted_and_denied(plant: Patcher) -> None:
         self.minted = self.maybe = False
         real(self)
 
-    plant.set(Put, "expired", expired)
+    patcher.set(Put, "expired", expired)

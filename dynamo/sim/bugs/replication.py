@@ -35,14 +35,14 @@ from dynamo.sim.bugs.needs import FALLS, RACES, UNREPAIRED, near
 from dynamo.storage.contract import StoreError
 from dynamo.storage.memory import MemoryStore
 
-mistake = BugRegistry()
+bug = BugRegistry()
 
 
 # --- Hints ----------------------------------------------------------------------------------------
 
 
-@mistake("H1: a lost message is a lost write", "I9", "I12", near=FALLS)
-def hint_erased_on_send(plant: Patcher) -> None:
+@bug("H1: a lost message is a lost write", "I9", "I12", near=FALLS)
+def hint_erased_on_send(patcher: Patcher) -> None:
     """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
 
@@ -53,11 +53,11 @@ def hint_erased_on_send(plant: Patcher) -> None:
             self._hints.erase(hint_target, skey, row)
         return size
 
-    plant.set(HintDelivery, "_deliver", deliver)
+    patcher.set(HintDelivery, "_deliver", deliver)
 
 
-@mistake("H1", "I9", near=FALLS)
-def hint_erased_though_it_grew(plant: Patcher) -> None:
+@bug("H1", "I9", near=FALLS)
+def hint_erased_though_it_grew(patcher: Patcher) -> None:
     """A delivered hint is deleted along with writes added to it during delivery."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
@@ -69,26 +69,26 @@ def hint_erased_though_it_grew(plant: Patcher) -> None:
         if message.status == m.STORED and row is not None and hint_target in row[0]:
             self._hints.erase(hint_target, skey, row)
 
-    plant.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
+    patcher.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
 
 
-@mistake(
+@bug(
     "H1: a rejection is not an acknowledgement",
     "I9",
     near=near("full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)),
 )
-def hint_erased_by_a_refusal(plant: Patcher) -> None:
+def hint_erased_by_a_refusal(patcher: Patcher) -> None:
     """A full replica's rejection of a hint is treated as an acknowledgement."""
     real = HintDelivery.on_replicate_ok
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
         real(self, sender, replace(message, status=m.STORED))
 
-    plant.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
+    patcher.set(HintDelivery, "on_replicate_ok", on_replicate_ok)
 
 
-@mistake("H4, riak_core#154", "N0", "I9", near=FALLS)
-def hints_forgotten_at_restart(plant: Patcher) -> None:
+@bug("H4, riak_core#154", "N0", "I9", near=FALLS)
+def hints_forgotten_at_restart(patcher: Patcher) -> None:
     """Pending hints are forgotten on restart."""
     real = Hints.__init__
 
@@ -98,17 +98,17 @@ def hints_forgotten_at_restart(plant: Patcher) -> None:
         self._bytes.clear()
         self._oldest.clear()
 
-    plant.set(Hints, "__init__", init)
+    patcher.set(Hints, "__init__", init)
 
 
-@mistake("riak#1135: hints that are never delivered", "I9", near=FALLS)
-def hints_never_delivered(plant: Patcher) -> None:
+@bug("riak#1135: hints that are never delivered", "I9", near=FALLS)
+def hints_never_delivered(patcher: Patcher) -> None:
     """Hints are stored but never delivered."""
-    plant.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
+    patcher.set(HintDelivery, "run", lambda self, now_ms, slowed: None)
 
 
-@mistake("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
-def needed_hint_dropped_at_the_limit(plant: Patcher) -> None:
+@bug("H2", "I12", near=near("kill", hint_window_ms=1, hint_bytes_max=1))
+def needed_hint_dropped_at_the_limit(patcher: Patcher) -> None:
     """Past the hint window or size limit, even required hints are acknowledged and dropped."""
     real = Hints.take
 
@@ -118,24 +118,24 @@ def needed_hint_dropped_at_the_limit(plant: Patcher) -> None:
         real(self, skey, hint_target, obj, False, *rest)
         return True
 
-    plant.set(Hints, "take", take)
+    patcher.set(Hints, "take", take)
 
 
-@mistake("H3", "I5", "I1", "I10", near=FALLS)
-def hint_kept_as_an_own_row(plant: Patcher) -> None:
+@bug("H3", "I5", "I1", "I10", near=FALLS)
+def hint_kept_as_an_own_row(patcher: Patcher) -> None:
     """A fallback node stores a hint as its own row and never hands it off."""
 
     def take(self: Hints, skey: bytes, hint_target: str, obj: bytes, *rest: Any) -> bool:
         self._replica.merge(partition_of_storage_key(skey), skey, obj)
         return True
 
-    plant.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
+    patcher.set(RowHandover, "_look", lambda self, now_ms: None)  # or this would hand it over
 
-    plant.set(Hints, "take", take)
+    patcher.set(Hints, "take", take)
 
 
-@mistake("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
-def deletes_not_handed_off(plant: Patcher) -> None:
+@bug("riak_kv#1850: a tombstone is a write", "I12", near=FALLS)
+def deletes_not_handed_off(patcher: Patcher) -> None:
     """A fallback node discards tombstones."""
     real = Hints.take
 
@@ -145,15 +145,15 @@ def deletes_not_handed_off(plant: Patcher) -> None:
             return True
         return real(self, skey, hint_target, obj, *rest)
 
-    plant.set(Hints, "take", take)
+    patcher.set(Hints, "take", take)
 
 
-@mistake(
+@bug(
     "scylladb#8863: hint storm",
     "I15",
     near=near("kill", longest_ms=800, keys=16, hint_batch=1),
 )
-def hints_sent_all_at_once(plant: Patcher) -> None:
+def hints_sent_all_at_once(patcher: Patcher) -> None:
     """A returning replica is sent all its hints at once."""
 
     def send(
@@ -164,14 +164,14 @@ def hints_sent_all_at_once(plant: Patcher) -> None:
             if skey not in flying:
                 self._deliver(hint_target, skey, now_ms)
 
-    plant.set(HintDelivery, "_send", send)
+    patcher.set(HintDelivery, "_send", send)
 
 
 # --- Rows and their trees -------------------------------------------------------------------------
 
 
-@mistake("M1, riak_kv#473", "N0", "I5", near=RACES)
-def leaf_not_updated(plant: Patcher) -> None:
+@bug("M1, riak_kv#473", "N0", "I5", near=RACES)
+def leaf_not_updated(patcher: Patcher) -> None:
     """Overwriting a row does not update the Merkle tree."""
     real = Trees.change
 
@@ -179,11 +179,11 @@ def leaf_not_updated(plant: Patcher) -> None:
         if rows:
             real(self, skey, delta, rows)
 
-    plant.set(Trees, "change", change)
+    patcher.set(Trees, "change", change)
 
 
-@mistake("M2, riak_kv#473", "N0", "I5", near=FALLS)
-def old_tree_believed(plant: Patcher) -> None:
+@bug("M2, riak_kv#473", "N0", "I5", near=FALLS)
+def old_tree_believed(patcher: Patcher) -> None:
     """Saved Merkle trees are reused at every later start, even after a crash."""
     real = Recount.__init__
 
@@ -198,12 +198,12 @@ def old_tree_believed(plant: Patcher) -> None:
         self._trees.unpack({int.from_bytes(name, "big"): row[CHECK_BYTES:] for name, row in rows})
         return self._store.get(TREES, LIFE) is not None
 
-    plant.set(Recount, "__init__", init)
-    plant.set(Recount, "_load", load)
+    patcher.set(Recount, "__init__", init)
+    patcher.set(Recount, "_load", load)
 
 
-@mistake("M2, riak_kv#478", "N0", "I5", near=FALLS)
-def tree_committed_apart(plant: Patcher) -> None:
+@bug("M2, riak_kv#478", "N0", "I5", near=FALLS)
+def tree_committed_apart(patcher: Patcher) -> None:
     """Merkle trees are saved periodically instead of atomically with their last row."""
     real = Recount.run
 
@@ -212,10 +212,10 @@ def tree_committed_apart(plant: Patcher) -> None:
         if now_ms % 64 == 0:
             self.save()
 
-    plant.set(Recount, "run", run)
+    patcher.set(Recount, "run", run)
 
 
-@mistake(
+@bug(
     "R4, riak_kv#679: a corrupt row is not an absent row",
     "I6",
     "I1",
@@ -224,7 +224,7 @@ def tree_committed_apart(plant: Patcher) -> None:
     near=near("rot", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
     rare=True,
 )
-def corrupt_taken_for_absent(plant: Patcher) -> None:
+def corrupt_taken_for_absent(patcher: Patcher) -> None:
     """A corrupt record is dropped, and its key is reported as absent."""
 
     def quarantine(self: Replica, skey: bytes, record: bytes) -> None:
@@ -232,10 +232,10 @@ def corrupt_taken_for_absent(plant: Patcher) -> None:
         self.trees.forget(partition_of_storage_key(skey))
         self.stats["records_corrupt"] += 1
 
-    plant.set(Replica, "_quarantine", quarantine)
+    patcher.set(Replica, "_quarantine", quarantine)
 
 
-@mistake(
+@bug(
     "R4: what cannot be read is not absent",
     "I6",
     "I1",
@@ -243,13 +243,13 @@ def corrupt_taken_for_absent(plant: Patcher) -> None:
     near=near("block", nodes=3, r=1, w=3, strictly=True, every_ms=10, keys=8, forced=UNREPAIRED),
     rare=True,
 )
-def lost_rows_taken_for_absent(plant: Patcher) -> None:
+def lost_rows_taken_for_absent(patcher: Patcher) -> None:
     """The keys in an unreadable block are reported as absent."""
-    plant.set(Gaps, "_is_alone", lambda self, partition: True)
+    patcher.set(Gaps, "_is_alone", lambda self, partition: True)
 
 
-@mistake("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
-def trees_keep_lost_rows(plant: Patcher) -> None:
+@bug("M2, riak_kv#473", "N0", "I5", "I1", near=near("block", every_ms=20, keys=24))
+def trees_keep_lost_rows(patcher: Patcher) -> None:
     """The rows of an unreadable block remain in the Merkle tree."""
     real = Gaps.hear
 
@@ -259,10 +259,10 @@ def trees_keep_lost_rows(plant: Patcher) -> None:
         real(self, space, start, end)
         self._replica.trees = trees
 
-    plant.set(Gaps, "hear", hear)
+    patcher.set(Gaps, "hear", hear)
 
 
-@mistake(
+@bug(
     "R4: a restart brings no row back",
     "I6",
     "I1",
@@ -281,7 +281,7 @@ def trees_keep_lost_rows(plant: Patcher) -> None:
     ),
     rare=True,
 )
-def loss_not_written_down(plant: Patcher) -> None:
+def loss_not_written_down(patcher: Patcher) -> None:
     """The loss of a block is forgotten on restart."""
     real = Identity.set_synced
 
@@ -289,10 +289,10 @@ def loss_not_written_down(plant: Patcher) -> None:
         if synced or partition not in self._doubted:
             real(self, partition, synced)
 
-    plant.set(Identity, "set_synced", set_synced)
+    patcher.set(Identity, "set_synced", set_synced)
 
 
-@mistake(
+@bug(
     "disks return other bytes than were written",
     "I14",
     "N0",
@@ -303,7 +303,7 @@ def loss_not_written_down(plant: Patcher) -> None:
     "I5",
     near=near("rot", every_ms=10, keys=8),
 )
-def checks_not_checked(plant: Patcher) -> None:
+def checks_not_checked(patcher: Patcher) -> None:
     """Record checksums are not verified."""
 
     def record(self: Replica, skey: bytes) -> bytes:
@@ -315,23 +315,23 @@ def checks_not_checked(plant: Patcher) -> None:
     ) -> list[tuple[bytes, bytes]]:
         return list(self._store.scan(OBJECTS, start, end, limit))
 
-    plant.set(Replica, "record", record)
-    plant.set(Replica, "rows", rows)
+    patcher.set(Replica, "record", record)
+    patcher.set(Replica, "rows", rows)
 
 
-@mistake("I14: values at the limit", "I14", near=near(large=0.2))
-def long_values_cut(plant: Patcher) -> None:
+@bug("I14: values at the limit", "I14", near=near(large=0.2))
+def long_values_cut(patcher: Patcher) -> None:
     """Large values are silently truncated."""
     real = Writes._operation
 
     def operation(self: Writes, client: Any, asked: m.Put, *rest: Any) -> Any:
         return real(self, client, replace(asked, value=asked.value[:1_000]), *rest)
 
-    plant.set(Writes, "_operation", operation)
+    patcher.set(Writes, "_operation", operation)
 
 
-@mistake("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
-def failed_commit_ignored(plant: Patcher) -> None:
+@bug("fsyncgate, 2018", "N0", "I12", "D1", near=near("fsync", every_ms=40))
+def failed_commit_ignored(patcher: Patcher) -> None:
     """A failed commit is retried in the next step, after the disk has dropped its data."""
     real = Node.commit
 
@@ -342,35 +342,35 @@ def failed_commit_ignored(plant: Patcher) -> None:
             cast(MemoryStore, self._store).crash()
             return real(self)
 
-    plant.set(Node, "commit", commit)
+    patcher.set(Node, "commit", commit)
 
 
 # --- Anti-entropy ---------------------------------------------------------------------------------
 
 
-@mistake(
+@bug(
     "Dynamo §4.7: hints and read repair do not reach every row",
     "I5",
     near=near("wipe", every_ms=100, longest_ms=100),
 )
-def owners_never_compare(plant: Patcher) -> None:
+def owners_never_compare(patcher: Patcher) -> None:
     """Anti-entropy never runs, so replicas never recover missed writes."""
-    plant.set(Schedule, "start", lambda self, now_ms: None)
+    patcher.set(Schedule, "start", lambda self, now_ms: None)
 
 
-@mistake("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)
-def copied_and_not_merged(plant: Patcher) -> None:
+@bug("D2: each row may have what the other lacks", "I1", "I3", "I9", near=FALLS)
+def copied_and_not_merged(patcher: Patcher) -> None:
     """Anti-entropy overwrites the local row instead of merging."""
 
     def take(self: MerkleDiff, walk: Any, skey: bytes, obj: bytes) -> None:
         replica = self._replica
         replica._write(skey, replica.record(skey), obj)
 
-    plant.set(MerkleDiff, "_take", take)
+    patcher.set(MerkleDiff, "_take", take)
 
 
-@mistake("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", near=RACES)
-def newest_row_wins(plant: Patcher) -> None:
+@bug("D2: each row may have what the other lacks", "I1", "I3", "I6", "I9", "I12", near=RACES)
+def newest_row_wins(patcher: Patcher) -> None:
     """A replica keeps the row with the later timestamp instead of merging both."""
 
     def newest(obj: bytes) -> int:
@@ -385,11 +385,11 @@ def newest_row_wins(plant: Patcher) -> None:
             return held, 0
         return self._write(skey, old, obj), 0
 
-    plant.set(Replica, "accept", accept)
+    patcher.set(Replica, "accept", accept)
 
 
-@mistake("O1: rows on the move", "I1", "I3", near=FALLS)
-def moved_and_not_copied(plant: Patcher) -> None:
+@bug("O1: rows on the move", "I1", "I3", near=FALLS)
+def moved_and_not_copied(patcher: Patcher) -> None:
     """A replica deletes a row after sending it to another replica."""
     real = MerkleDiff._push
 
@@ -401,15 +401,15 @@ def moved_and_not_copied(plant: Patcher) -> None:
             replica._store.delete(OBJECTS, skey)
             replica.trees.change(skey, counted(record), -1)
 
-    plant.set(MerkleDiff, "_push", push)
+    patcher.set(MerkleDiff, "_push", push)
 
 
-@mistake(
+@bug(
     "a tombstone is a write",
     "I5",
     near=near("wipe", longest_ms=100, keys=24, weights={"modify": 1, "remove": 1}),
 )
-def deletes_not_exchanged(plant: Patcher) -> None:
+def deletes_not_exchanged(patcher: Patcher) -> None:
     """Anti-entropy skips rows that contain only a tombstone."""
     real = Replica.rows
 
@@ -423,14 +423,14 @@ def deletes_not_exchanged(plant: Patcher) -> None:
                 found.append((skey, record))
         return found
 
-    plant.set(Replica, "rows", rows)
+    patcher.set(Replica, "rows", rows)
 
 
 # --- The process ----------------------------------------------------------------------------------
 
 
-@mistake("a flag that sticks", "I5", "I9", near=FALLS)
-def once_down_always_down(plant: Patcher) -> None:
+@bug("a flag that sticks", "I5", "I9", near=FALLS)
+def once_down_always_down(patcher: Patcher) -> None:
     """A peer that was marked down is never marked up again."""
     real = FailureDetector.heard
 
@@ -438,11 +438,11 @@ def once_down_always_down(plant: Patcher) -> None:
         if self.state(name) is not DOWN:
             real(self, name, now_ms)
 
-    plant.set(FailureDetector, "heard", heard)
+    patcher.set(FailureDetector, "heard", heard)
 
 
-@mistake("B1, riak_core#314: no cap", "I15", near=near(lanes=4, pending_ops_max=2))
-def no_limit_to_operations(plant: Patcher) -> None:
+@bug("B1, riak_core#314: no cap", "I15", near=near(lanes=4, pending_ops_max=2))
+def no_limit_to_operations(patcher: Patcher) -> None:
     """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
 
@@ -455,24 +455,24 @@ def no_limit_to_operations(plant: Patcher) -> None:
         finally:
             operations.pending, operations.bytes_held = pending, size
 
-    plant.set(Dispatch, "_admit", admit)
+    patcher.set(Dispatch, "_admit", admit)
 
 
-@mistake("I15", "I15", near=near(ids_max=8))
-def put_ids_kept_for_ever(plant: Patcher) -> None:
+@bug("I15", "I15", near=near(ids_max=8))
+def put_ids_kept_for_ever(patcher: Patcher) -> None:
     """The ids of superseded puts accumulate without limit."""
-    plant.set(PutIds, "forget_ids", lambda self: None)
+    patcher.set(PutIds, "forget_ids", lambda self: None)
 
 
-@mistake("a generation that does not rise", "I11", near=FALLS)
-def start_counter_stands_still(plant: Patcher) -> None:
+@bug("a generation that does not rise", "I11", near=FALLS)
+def start_counter_stands_still(patcher: Patcher) -> None:
     """A node's boot counter does not increase on restart."""
     real = Rollback._begin
-    plant.set(Rollback, "_begin", lambda self, number: real(self, max(1, number - 1)))
+    patcher.set(Rollback, "_begin", lambda self, number: real(self, max(1, number - 1)))
 
 
-@mistake("B1, riak_core#314", "I15", "I5", near=FALLS)
-def operations_never_forgotten(plant: Patcher) -> None:
+@bug("B1, riak_core#314", "I15", "I5", near=FALLS)
+def operations_never_forgotten(patcher: Patcher) -> None:
     """Completed requests stay in the request table."""
     real = Operations.close
 
@@ -481,11 +481,11 @@ def operations_never_forgotten(plant: Patcher) -> None:
             return
         real(self, op)
 
-    plant.set(Operations, "close", close)
+    patcher.set(Operations, "close", close)
 
 
-@mistake("N2", "I16", twice=True, near=RACES)
-def numbered_by_address(plant: Patcher) -> None:
+@bug("N2", "I16", twice=True, near=RACES)
+def numbered_by_address(patcher: Patcher) -> None:
     """Request numbers depend on memory addresses."""
     real = Operations.enter
 
@@ -493,4 +493,4 @@ def numbered_by_address(plant: Patcher) -> None:
         self._seq += object.__hash__(op) % 7
         real(self, op, due_ms)
 
-    plant.set(Operations, "enter", enter)
+    patcher.set(Operations, "enter", enter)

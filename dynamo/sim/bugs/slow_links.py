@@ -11,27 +11,27 @@ from dynamo.core.hints.hints import Hints
 from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.runs.profiles import Draw, wan
 
-mistake = BugRegistry("wan")
+bug = BugRegistry("wan")
 
 
 def _distant(drawn: Draw) -> Draw:
     return wan(drawn.seed)
 
 
-@mistake("I9: a slow link is not a failure", "I9", near=_distant)
-def replica_timeout_ignores_round_trip(plant: Patcher) -> None:
+@bug("I9: a slow link is not a failure", "I9", near=_distant)
+def replica_timeout_ignores_round_trip(patcher: Patcher) -> None:
     """A put stores hints for distant replicas before they can respond."""
-    plant.set(Fanout, "_due_ms", lambda self, op, name: 0)
+    patcher.set(Fanout, "_due_ms", lambda self, op, name: 0)
 
 
-@mistake("I9: a slow link is not a failure", "I9", near=_distant)
-def forwarding_ignores_round_trip(plant: Patcher) -> None:
+@bug("I9: a slow link is not a failure", "I9", near=_distant)
+def forwarding_ignores_round_trip(patcher: Patcher) -> None:
     """A request is forwarded again before a distant replica can respond."""
-    plant.set(Forward, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
+    patcher.set(Forward, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
 
 
-@mistake("H1: later puts replicate themselves", "I9", near=_distant)
-def hot_key_keeps_its_hint(plant: Patcher) -> None:
+@bug("H1: later puts replicate themselves", "I9", near=_distant)
+def hot_key_keeps_its_hint(patcher: Patcher) -> None:
     """A hint that refers to the local row is kept if that row changed during delivery."""
     real = HintDelivery._end
 
@@ -39,11 +39,11 @@ def hot_key_keeps_its_hint(plant: Patcher) -> None:
         real(self, req)
         return False
 
-    plant.set(HintDelivery, "_end", end)
+    patcher.set(HintDelivery, "_end", end)
 
 
-@mistake("H1", "I9", near=_distant)
-def identical_hint_taken_as_unchanged(plant: Patcher) -> None:
+@bug("H1", "I9", near=_distant)
+def identical_hint_taken_as_unchanged(patcher: Patcher) -> None:
     """A hint that refers to the local row is deleted although a later put wrote it again."""
     real = Hints.keep_own
 
@@ -52,4 +52,4 @@ def identical_hint_taken_as_unchanged(plant: Patcher) -> None:
         real(self, *args)
         self.unchanged |= unchanged
 
-    plant.set(Hints, "keep_own", keep_own)
+    patcher.set(Hints, "keep_own", keep_own)

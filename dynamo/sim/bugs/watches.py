@@ -9,7 +9,7 @@ from dynamo.sim.bugs.entry import BugRegistry, Patcher
 from dynamo.sim.bugs.needs import LOSSY, near
 from dynamo.sim.hardware.network import Weather
 
-mistake = BugRegistry("groups")
+bug = BugRegistry("groups")
 
 WRITES = {"row": 1}
 CALM = near(weights=WRITES, watchers=3, load_ms=700, weather=Weather())
@@ -17,39 +17,39 @@ EXPIRING = near(weights=WRITES, watchers=3, load_ms=700, mortal=1.0, weather=Wea
 DIVERGING = near("split", "kill", weights=WRITES, watchers=6, load_ms=2_000, weather=LOSSY)
 
 
-@mistake("I19: superfly/corrosion#89", "I19", near=CALM)
-def watch_misses_writes_between_waits(plant: Patcher) -> None:
+@bug("I19: superfly/corrosion#89", "I19", near=CALM)
+def watch_misses_writes_between_waits(patcher: Patcher) -> None:
     """A node reports only the latest written key, not all since the watcher's position."""
     real = Topic.since
-    plant.set(Topic, "since", lambda self, position: real(self, position)[-1:])
+    patcher.set(Topic, "since", lambda self, position: real(self, position)[-1:])
 
 
-@mistake("I19: the latest state arrives", "I19", near=CALM, rare=True)
-def watch_is_not_notified(plant: Patcher) -> None:
+@bug("I19: the latest state arrives", "I19", near=CALM, rare=True)
+def watch_is_not_notified(patcher: Patcher) -> None:
     """A node does not tell its waiters about writes."""
-    plant.set(Waiters, "written", lambda self, keys: None)
+    patcher.set(Waiters, "written", lambda self, keys: None)
 
 
-@mistake("I19: expiry does not change the context", "I19", near=EXPIRING, rare=True)
-def watch_ignores_expiry(plant: Patcher) -> None:
+@bug("I19: expiry does not change the context", "I19", near=EXPIRING, rare=True)
+def watch_ignores_expiry(patcher: Patcher) -> None:
     """A watch rereads a key only after a write."""
-    plant.set(Version, "expires_ms", 0)
+    patcher.set(Version, "expires_ms", 0)
 
 
-@mistake("I19: monotonic reads", "I19", near=DIVERGING, rare=True)
-def watch_accepts_stale_reads(plant: Patcher) -> None:
+@bug("I19: monotonic reads", "I19", near=DIVERGING, rare=True)
+def watch_accepts_stale_reads(patcher: Patcher) -> None:
     """A watch delivers whatever a read returns, also from a replica that is behind."""
-    plant.set(Version, "lacks", lambda self, vector: False)
+    patcher.set(Version, "lacks", lambda self, vector: False)
 
 
-@mistake("I19: states, not notifications", "I19", near=CALM)
-def watch_repeats_states(plant: Patcher) -> None:
+@bug("I19: states, not notifications", "I19", near=CALM)
+def watch_repeats_states(patcher: Patcher) -> None:
     """Every read counts as a change."""
     real = Version.accept
-    plant.set(Version, "accept", lambda self, response: real(self, response) or True)
+    patcher.set(Version, "accept", lambda self, response: real(self, response) or True)
 
 
-@mistake("I19: etcd-io/etcd#8980", "I19", near=CALM)
-def watch_trusts_silent_replicas(plant: Patcher) -> None:
+@bug("I19: etcd-io/etcd#8980", "I19", near=CALM)
+def watch_trusts_silent_replicas(patcher: Patcher) -> None:
     """A subscription stays live without responses, so a disconnected watch reports nothing."""
-    plant.set(Subscriptions, "live", lambda self, now_ms: len(self))
+    patcher.set(Subscriptions, "live", lambda self, now_ms: len(self))
