@@ -15,7 +15,7 @@ from dynamo.bench.results.summary import Json
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.cluster import planner
 from dynamo.embedded.ring import Ring
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 EVERY_S, ASK_S = 0.5, 2.0
 COUNTERS = (

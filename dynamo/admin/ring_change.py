@@ -13,7 +13,7 @@ from typing import Any
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 ROUND_S = 1.0  # timeout of one round of status requests
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 0.25

@@ -19,7 +19,7 @@ from dynamo.core.base import reports
 from dynamo.core.version import FIRST_VERSION
 
 if TYPE_CHECKING:
-    from dynamo.server.config import Address
+    from dynamo.net.addresses import Address
 
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
@@ -300,7 +300,7 @@ def _beside(shell: Shell, found: Survey) -> Survey:
 
     A duplicate lists itself in the ring, but its status gives the real member's address.
     """
-    from dynamo.server.config import Address
+    from dynamo.net.addresses import Address
 
     def at(text: str) -> Address:
         host, _, port = text.rpartition(":")

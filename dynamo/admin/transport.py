@@ -22,10 +22,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.frames import decode_frame, encode_frame, frame_tag
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
+from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
 from dynamo.net.resolver import is_name, shared
 from dynamo.net.tcp_probe import knock
-from dynamo.server.config import Address
 
 REQ = 1
 AGAIN_S, REFUSED_S = 1.0, 0.05  # retry delays after a timeout and after a rejection

@@ -21,7 +21,7 @@ from dynamo.client.calls.results import Written
 from dynamo.client.errors import DynamoError
 from dynamo.demo.records import Records, batches
 from dynamo.demo.traffic import CITIES, Traffic
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 NODES = 5
 # A write needs two disks, so the demo leaves two nodes alone.

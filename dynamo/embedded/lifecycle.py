@@ -40,7 +40,7 @@ from dynamo.embedded.processes import (
 )
 from dynamo.embedded.sharing import Share, members
 from dynamo.embedded.supervisor import Supervisor, log
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 ASK_S = 5.0
 START_TRIES = 5

@@ -24,7 +24,7 @@ from typing import IO, Any
 
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 START_S = 60.0
 STOP_S = 20.0

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.ring_change import Changing
+from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.options import Seconds, as_seconds
 from dynamo.embedded.layout import Place
 from dynamo.embedded.lifecycle import ASK_S as ASK_S
@@ -306,17 +307,10 @@ class Ring(Life):
                 {
                     "name": name,
                     "address": str(self._process(name).client),
-                    "state": _opinion(name, answers),
+                    "state": majority_state(name, answers),
                 }
                 for name in self.nodes
             ],
             "hints": sum(sum(answer["hints"].values()) for answer in answers.values()),
             "ring": first["ring"] if first else {},
         }
-
-
-def _opinion(name: str, answers: dict[str, dict[str, Any]]) -> str:
-    votes = Counter(answer["peers"][name] for answer in answers.values() if name in answer["peers"])
-    if not votes:
-        return "up" if name in answers else "down"
-    return max(("up", "suspect", "down"), key=lambda state: votes[state])

@@ -37,7 +37,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -46,6 +46,7 @@ from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
 from dynamo.core.cluster.items import Key
 from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Cluster
+from dynamo.net.addresses import Address
 from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.server.initial_keys import (
     ALL_NODES,
@@ -75,14 +76,6 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 class ConfigError(Exception):
     """A setting is invalid. The message names it and says what is allowed."""
-
-
-class Address(NamedTuple):
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
 
 
 class NodeSection(msgspec.Struct, forbid_unknown_fields=True):

@@ -21,8 +21,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
+from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
-from dynamo.server.config import ANY, AUTO, Address, Settings
+from dynamo.server.config import ANY, AUTO, Settings
 from dynamo.server.initial_keys import is_loopback
 
 RETRY_S, REFRESH_S = 0.5, 2.0

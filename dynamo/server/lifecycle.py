@@ -6,7 +6,8 @@ import logging
 
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.node import Node
-from dynamo.server.config import Address, Settings
+from dynamo.net.addresses import Address
+from dynamo.server.config import Settings
 from dynamo.server.discovery import Discovery
 
 log = logging.getLogger("dynamo.server")

@@ -46,10 +46,11 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS
+from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
 from dynamo.server.admission import MEASURED_MIN, Admission
 from dynamo.server.backup import Finish, Saver, no_backup
-from dynamo.server.config import Address, Settings
+from dynamo.server.config import Settings
 from dynamo.server.connection_limit import CLIENTS_SHARE, PEERS_SHARE, ConnectionLimit
 from dynamo.server.guard import Guard, sent_by
 from dynamo.server.hot_keys import HotKeys

@@ -32,8 +32,8 @@ import zmq
 from dynamo.core.base.frames import IDENT, LIFE_BITS
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NAME
+from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name, shared
-from dynamo.server.config import Address
 from dynamo.server.send_queues import Backlog, PeerQueue
 
 VISITS_MAX = 16

@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 # Start attempts, and the wait between them: a minute in total. The process then exits, and its
 # supervisor decides what to do.

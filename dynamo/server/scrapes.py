@@ -24,7 +24,7 @@ from contextlib import suppress
 import msgspec
 
 from dynamo.core.base import reports
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from dynamo.server.exposition import missing
 from dynamo.server.initial_keys import is_loopback
 from dynamo.server.loop import StartError

@@ -1,5 +1,6 @@
 """Deterministic simulation: whole rings in one thread, with virtual time and injected faults.
 
+    harness      `Ring` and `seeds`: a simulated ring for application tests, with real clients
     campaigns    running many seeds in worker processes
     bugs         injected bugs that the simulator must detect
     runs         a single run: scenario generation, final checks, reports and shrinking
@@ -9,14 +10,14 @@
     cluster      the environment in which the production nodes run
     checkers     the invariants and their checkers
     hardware     simulated disks, processes, clocks and network
-    ring         the same nodes and faults for application tests: `Ring`, `seeds`
+    ring         the nodes and faults behind `harness`
 
     from dynamo.sim import run
     report = run(7)
     assert not report.violations, report.story()
 
-Start with `promises.oracle`, which lists the invariants. In the code, a `Draw` is a generated
-scenario, a `Judge` is an invariant checker and `Weather` is the network conditions.
+Start with `checkers.oracle`, which lists the invariants. In the code, a `Draw` is a generated
+scenario, and `Weather` is the network conditions.
 """
 
 from __future__ import annotations
@@ -38,10 +39,12 @@ from dynamo.sim.runs.simulation import Draw, Report, draw, run
 from dynamo.sim.runs.story import tell
 
 if TYPE_CHECKING:
-    from dynamo.testing import Ring, seeds
+    from dynamo.sim.harness.ring import Ring
+    from dynamo.sim.harness.seeding import seeds
 
 # Layers from top to bottom. Each may import from those after it.
 PACKAGES = (
+    "harness",
     "campaigns",
     "bugs",
     "runs",
@@ -66,12 +69,11 @@ __all__ = [
     "tell",
 ]
 
-# Public aliases of names in the test kit, which is built on top of this package because it needs
-# threads and the environment. The simulator itself never uses them.
-_ALIASES = {"Ring": "dynamo.sim.harness.ring", "seeds": "dynamo.sim.harness.seeding"}
+# Imported on first use, because the harness loads the whole client, which campaigns do not need.
+_HARNESS = {"Ring": "dynamo.sim.harness.ring", "seeds": "dynamo.sim.harness.seeding"}
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _ALIASES:
+    if name not in _HARNESS:
         raise AttributeError(f"module 'dynamo.sim' has no attribute {name!r}")
-    return getattr(import_module(_ALIASES[name]), name)
+    return getattr(import_module(_HARNESS[name]), name)

@@ -34,7 +34,8 @@ from dynamo.cli.values.writing import parse_value
 from dynamo.client import errors
 from dynamo.client.causality.context import Context
 from dynamo.core.cluster.ring import Member, Table, full_key
-from dynamo.server.config import Address, ConfigError
+from dynamo.net.addresses import Address
+from dynamo.server.config import ConfigError
 from tests.support.stalls import ignore_stalls
 
 NOBODY = "dynamo://127.0.0.1:9"

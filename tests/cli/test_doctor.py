@@ -20,7 +20,7 @@ from dynamo.cli.common.shared import Ring
 from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring as Local
 from dynamo.embedded.ring import local
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 NAMES = ("n1", "n2", "n3")
 HOUR_MS = 3_600_000

@@ -27,8 +27,8 @@ from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import ANSWERS, PACE_MS, PROBES, RESENT_MS, Links
 from dynamo.embedded.ring import local
+from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NAMELESS, OPEN, REFUSED, SILENT, knock
-from dynamo.server.config import Address
 from dynamo.server.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
 from tests.support.hand import Hand

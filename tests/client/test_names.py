@@ -31,7 +31,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import Member
 from dynamo.net import resolver as names
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from dynamo.server.loop import Server
 from dynamo.server.peers import Peers
 from tests.support.client_fakes import FakeRing, ring_is

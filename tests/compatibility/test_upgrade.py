@@ -23,7 +23,7 @@ import dynamo
 from dynamo.admin.transport import AdminTransport
 from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from tests.support import ROOT, release1
 from tests.support.release1 import FIRST_RELEASE
 from tests.support.releases import RELEASES, code_of, environment, unpack

@@ -23,7 +23,7 @@ from dynamo.client.calls.converged import Verdict, unpack_owners
 from dynamo.core.base import messages as m
 from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from tests.support.client_fakes import FakeRing, failed
 
 pytestmark = pytest.mark.net

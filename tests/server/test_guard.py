@@ -29,9 +29,10 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.ring import full_key
+from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair, read_client_key
 from dynamo.server import loop
-from dynamo.server.config import Address, load
+from dynamo.server.config import load
 from dynamo.server.guard import serve
 from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
 from dynamo.server.loop import Server, monotonic_ms

@@ -9,8 +9,9 @@ import pytest
 
 from dynamo.cli.main import main
 from dynamo.core.cluster.ring import Member
+from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, read_client_key
-from dynamo.server.config import Address, ConfigError, Settings, load
+from dynamo.server.config import ConfigError, Settings, load
 from dynamo.server.keyring import CLIENT, port_pair
 
 GOOD = """

@@ -21,7 +21,8 @@ import zmq
 
 import dynamo
 from dynamo.embedded.processes import NodeProcess, PortTaken, free_ports
-from dynamo.server.config import Address, ConfigError
+from dynamo.net.addresses import Address
+from dynamo.server.config import ConfigError
 from dynamo.server.exit_codes import FAILED, REFUSED, disk_trouble, exit_code
 from dynamo.server.loop import StartError
 from dynamo.storage import (

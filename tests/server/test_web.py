@@ -26,9 +26,10 @@ from dynamo.core.base import messages as m
 from dynamo.embedded import layout
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
+from dynamo.net.addresses import Address
 from dynamo.server import scrapes as scraping
 from dynamo.server import web
-from dynamo.server.config import Address, ConfigError, load
+from dynamo.server.config import ConfigError, load
 from dynamo.server.loop import Server, StartError
 from dynamo.server.scrapes import Scrapes
 from dynamo.server.timing import ASKED_MAX, UNTIMED, Timing

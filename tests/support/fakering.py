@@ -14,7 +14,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster import planner
 from dynamo.core.cluster.ring import Member, Ownership, Table
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 STARTED_MS = 1_700_000_000_000
 LIMIT = 5 << 20

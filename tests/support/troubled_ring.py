@@ -7,7 +7,7 @@ from typing import Any
 
 from dynamo.core.base.messages import Message
 from dynamo.core.version import VERSION
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from tests.support.fakering import FakeRing
 
 TWIN = "127.0.0.1:7013"

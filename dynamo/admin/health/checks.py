@@ -111,30 +111,30 @@ def hints(facts: Facts) -> Iterator[Finding]:
     now_s, old, unreachable = time.time(), {}, facts.found.away
     for name, answer in facts.hints.items():
         for hint in answer["hints"]:
-            hint_target = hint["home"]
+            target = hint["home"]
             age_s = now_s - (hint.get("oldest_wall_ms") or now_s * 1000) / 1000
-            away = hint_target in unreachable
+            away = target in unreachable
             if age_s < (HINT_OLD_S if away else HINT_STUCK_S):
                 continue
-            old[hint_target] = True
+            old[target] = True
             kept = show.plural(hint["count"], "hint")
             yield Finding(
-                f"{name} holds {kept} for {hint_target} ({show.size(hint['bytes'])}), pending for "
-                f"{show.span(age_s)}" + ("" if away else f", though {hint_target} is up"),
-                _bring_back([hint_target])
+                f"{name} holds {kept} for {target} ({show.size(hint['bytes'])}), pending for "
+                f"{show.span(age_s)}" + ("" if away else f", though {target} is up"),
+                _bring_back([target])
                 if away
-                else f"check the log and disk of {hint_target}; {suggest.command('hints')} shows progress",
+                else f"check the log and disk of {target}; {suggest.command('hints')} shows progress",
                 HINTED,
                 RECOVERING,
             )
     waiting = {
-        hint_target: count
-        for hint_target, count in facts.found.hints_for().items()
-        if hint_target not in old
+        target: count for target, count in facts.found.hints_for().items() if target not in old
     }
     if waiting:
         total = show.plural(sum(waiting.values()), "hint pending", "hints pending")
-        hint_targets = f": {', '.join(f'{count:,} for {hint_target}' for hint_target, count in waiting.items())}"
+        hint_targets = (
+            f": {', '.join(f'{count:,} for {target}' for target, count in waiting.items())}"
+        )
         if len(waiting) == 1:
             hint_targets = f" for {next(iter(waiting))}"
         yield Finding(f"{total}{hint_targets}", suggest.command("hints"), HINTED, RECOVERING, True)

@@ -22,7 +22,7 @@ from dynamo.cli.common.shared import Shell
 from dynamo.core.base import reports
 
 if TYPE_CHECKING:
-    from dynamo.server.config import Address
+    from dynamo.net.addresses import Address
 
 # The time limit for planning a change to a large ring.
 CHANGE_S = 10.0

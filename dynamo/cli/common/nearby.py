@@ -22,7 +22,7 @@ from dynamo.core.base import messages as m
 
 if TYPE_CHECKING:
     from dynamo.admin.transport import AdminTransport
-    from dynamo.server.config import Address
+    from dynamo.net.addresses import Address
 
 HOST = "127.0.0.1"
 PORT = DEFAULT_PORT
@@ -84,7 +84,7 @@ def find(admin: AdminTransport, key: str, command: str) -> tuple[Near, str] | No
 
     `key` is the caller's access key file. Raises ConnectionFailed if the choice is uncertain.
     """
-    from dynamo.server.config import Address
+    from dynamo.net.addresses import Address
 
     files = _files()
     guesses = {f"{HOST}:{port}": Address(HOST, port) for port in PORTS}

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from dynamo.client.options import Options
     from dynamo.client.protocol.other_rings import RingId
     from dynamo.core.base.messages import RingIs
-    from dynamo.server.config import Address
+    from dynamo.net.addresses import Address
 
 # The default timeout for node queries.
 ASK_S = 2.0
@@ -174,7 +174,7 @@ class Shell:
         """
         from dynamo.client.calls.converged import unpack_owners
         from dynamo.client.protocol.other_rings import RingId
-        from dynamo.server.config import Address
+        from dynamo.net.addresses import Address
 
         seeds = self.seeds()
         answers = self.admin.ring(seeds, self.ask_s) or self.admin.ring(self._known, self.ask_s)
@@ -213,7 +213,7 @@ class Shell:
 
     def seeds(self) -> dict[str, Address]:
         """The nodes that the URL names, each by its address."""
-        from dynamo.server.config import Address
+        from dynamo.net.addresses import Address
 
         self._locate()
         found = {}

@@ -22,7 +22,7 @@ from dynamo.cli.common.changing import Contact, change
 from dynamo.cli.common.shared import Shell, command
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import storage_key
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 
 class Holder(NamedTuple):

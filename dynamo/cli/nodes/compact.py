@@ -8,7 +8,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 
 POLL_S, SAY_EVERY_S = 0.2, 5.0
 ATTEMPTS = 3

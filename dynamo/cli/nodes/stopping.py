@@ -21,7 +21,8 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell
 
 if TYPE_CHECKING:
-    from dynamo.server.config import Address, Settings
+    from dynamo.net.addresses import Address
+    from dynamo.server.config import Settings
 
 WAIT_S, POLL_S, SAY_EVERY_S = 30.0, 0.02, 3.0
 # struct flock of Linux on 64 bits: type, whence, start, length, process.

@@ -70,8 +70,8 @@ class Verdict:
         self.silent = [name for name in self.nodes if name not in answers]
         self.owed = {}
         for answer in answers.values():
-            for hint_target, count in answer["owed"].items():
-                self.owed[hint_target] = self.owed.get(hint_target, 0) + count
+            for target, count in answer["owed"].items():
+                self.owed[target] = self.owed.get(target, 0) + count
         if self.hints_done:  # W1: found in an earlier round
             self.compared = True
             self.open = [
@@ -93,10 +93,10 @@ class Verdict:
         reasons = []
         if self.silent:
             reasons.append(f"no answer from {', '.join(self.silent)}")
-        owed = {hint_target: count for hint_target, count in sorted(self.owed.items()) if count}
+        owed = {target: count for target, count in sorted(self.owed.items()) if count}
         if owed and not self.hints_done:
             reasons.append(
-                f"hints left: {', '.join(f'{count:,} for {hint_target}' for hint_target, count in owed.items())}"
+                f"hints left: {', '.join(f'{count:,} for {target}' for target, count in owed.items())}"
             )
         partition_ids = self.open if self.compared else []
         if partition_ids:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -38,3 +39,11 @@ def report_of(op: Op) -> dict[str, Any] | None:
         )
     report: dict[str, Any] = msgspec.json.decode(op.answer.body)
     return report
+
+
+def majority_state(name: str, answers: dict[str, dict[str, Any]]) -> str:
+    """Return the state (up, suspect or down) that most status reports give the node."""
+    votes = Counter(answer["peers"][name] for answer in answers.values() if name in answer["peers"])
+    if not votes:
+        return "up" if name in answers else "down"
+    return max(("up", "suspect", "down"), key=lambda state: votes[state])

@@ -40,8 +40,8 @@ class Forward(Operation):
         "_asked",
         "_config",
         "_detector",
+        "_fall_back",
         "_heard",
-        "_is_fallback",
         "_left",
         "_me",
         "_once",
@@ -85,7 +85,7 @@ class Forward(Operation):
         self._tried = 0
         self._heard: dict[str, None] = {}  # nodes that responded to this request number
         self._patient_ms = 0  # wait for the latest replica until then, whatever timer fires
-        self._is_fallback = fallback
+        self._fall_back = fallback
         self.is_put = isinstance(asked, m.Put)
         self.maybe = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
@@ -145,7 +145,7 @@ class Forward(Operation):
             return due_ms
         self.done = True
         self._operations.close(self)
-        self._is_fallback(attempt)
+        self._fall_back(attempt)
         return self.deadline_ms
 
     def again(self, peer: str) -> None:

@@ -103,7 +103,7 @@ class Hints:
         wall_ms: int,
         dead: Iterable[bytes] = (),
     ) -> bool:
-        """Store a hint for `hint_target`. Returns False if it is optional and exceeds the window or cap.
+        """Store a hint. Returns False if it is optional and exceeds the window or cap.
 
         `dead` lists the put ids that `obj` superseded. They are delivered with it, so that the
         target recognises late retries.

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, Self
 
 from dynamo.client.api.virtual import VirtualAsyncClient, VirtualClient
 from dynamo.client.calls.converged import Verdict
+from dynamo.client.calls.node_requests import majority_state
 from dynamo.client.deadlines import Clock
 from dynamo.client.errors import ClientClosed
 from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_codec
 from dynamo.client.protocol.op import Op
-from dynamo.embedded.ring import _opinion
 from dynamo.sim.harness import failure_report, seeding
 from dynamo.sim.harness.scheduler import Cast
 from dynamo.sim.ring import Line, Stage
@@ -151,7 +151,7 @@ class Ring(Stage, Clock):
                 {
                     "name": name,
                     "address": self.world.address_of[name],
-                    "state": _opinion(name, answers),
+                    "state": majority_state(name, answers),
                 }
                 for name in self.nodes
             ],

@@ -37,7 +37,7 @@ from dynamo.core.cluster.planner import Quota, tie_of
 from dynamo.core.rows.trees import Trees
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from dynamo.storage.memory import MemoryStore
 from tests.support.hand import Hand
 from tests.support.ring_changes import change, commit, done, stage

@@ -24,7 +24,7 @@ from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.cluster import ring
 from dynamo.core.rows.kept import keep
 from dynamo.core.values.records import HintRow, seal_record
-from dynamo.server.config import Address
+from dynamo.net.addresses import Address
 from tests.support.hand import Hand
 from tests.support.removed_node import NEW, Parted, away
 from tests.support.tombstones import delete, ring_in_hand
