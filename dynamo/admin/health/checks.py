@@ -123,7 +123,8 @@ def hints(facts: Facts) -> Iterator[Finding]:
                 f"{show.span(age_s)}" + ("" if away else f", though {target} is up"),
                 _bring_back([target])
                 if away
-                else f"check the log and disk of {target}; {suggest.command('hints')} shows progress",
+                else f"check the log and disk of {target}; "
+                f"{suggest.command('hints')} shows progress",
                 HINTED,
                 RECOVERING,
             )

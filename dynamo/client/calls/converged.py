@@ -95,9 +95,8 @@ class Verdict:
             reasons.append(f"no answer from {', '.join(self.silent)}")
         owed = {target: count for target, count in sorted(self.owed.items()) if count}
         if owed and not self.hints_done:
-            reasons.append(
-                f"hints left: {', '.join(f'{count:,} for {target}' for target, count in owed.items())}"
-            )
+            counts = (f"{count:,} for {target}" for target, count in owed.items())
+            reasons.append(f"hints left: {', '.join(counts)}")
         partition_ids = self.open if self.compared else []
         if partition_ids:
             reasons.append(
