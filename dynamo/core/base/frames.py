@@ -34,6 +34,7 @@ GROUPS_VERSION = 2  # the same layout, between the nodes of a ring that has grou
 LIFE_BITS = 22
 IDENT = (1 << LIFE_BITS) - 1  # mask for the random, per-process part of a boot
 MAGIC = b"dy"
+NO_TAG = bytes(8)  # the cluster tag of a client that does not know its ring yet
 
 Frame = tuple[str, int, int, list[Any]]  # sender, boot, sent_ms, messages
 
