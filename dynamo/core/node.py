@@ -52,6 +52,7 @@ from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.antientropy.gaps import Gaps
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
+from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import LIFE_BITS
 from dynamo.core.base.messages import FROM_STRANGER, Malformed, Message
@@ -162,7 +163,7 @@ class Node:
         # Request numbers start at a random value in every boot, so that a late acknowledgement for
         # an earlier boot cannot count for another put, even after a disk was wiped.
         life = rng.getrandbits(LIFE_BITS)
-        ident, life = life, life << 40
+        ident, life = life, life << REQUEST_ID_BITS
         self.detector = FailureDetector(
             config, name, self.cluster.peers(), outbox, events, stats, rng, now_ms, turn
         )

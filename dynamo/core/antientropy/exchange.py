@@ -32,6 +32,7 @@ from dynamo.core.antientropy.merkle_diff import DIGEST_BYTES, WALK_TIMEOUT_MS, M
 from dynamo.core.antientropy.peer_progress import Asked, Peer, PeerProgress
 from dynamo.core.antientropy.schedule import Schedule
 from dynamo.core.base import messages as m
+from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.base.pace import NEVER_MS, Pace
@@ -92,7 +93,7 @@ class Exchange:
         self._replica = replica
         self._detector = detector
         self._outbox = outbox
-        self._reqs = count(life + 1)
+        self._reqs = count((life | RequestIds.ANTI_ENTROPY) + 1)
         self.stats = replica.stats
         self.sync_status = SyncStatus(config, me, table, replica, ballots)
         self.copies = Copies(config.transfer_bytes_per_s, now_ms)

@@ -35,6 +35,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT, Message
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
@@ -45,16 +46,13 @@ from dynamo.core.hints.hints import Hints, with_hint_target
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import HintRow
 
-# An unacknowledged delivery is resent after this long, because the failure detector does not notice
-# an outage shorter than a probe.
-RESEND_MS = 2_000
 # Maximum hints and bytes rerouted per step.
 REROUTE_ROWS = 64
 REROUTE_BYTES = 1 << 20
 SLOW_BYTES_PER_MS = 500  # the slowest link on which a hint arrives before its timeout
 # Set in the request ids of hint deliveries, to distinguish their acknowledgements from those of
 # client writes.
-OF_HINTS = 1 << 39
+OF_HINTS = RequestIds.HINTS.value
 
 
 class Sent(NamedTuple):
@@ -101,7 +99,7 @@ class HintDelivery:
         self._replica = replica
         self._detector = detector
         self._outbox = outbox
-        self._seq = life | OF_HINTS
+        self._seq = life | RequestIds.HINTS
         self._now_ms = 0
         self.stats = replica.stats
         self._seen = (-1, -1)  # the ring state that `astray` was computed from

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from dynamo.core.antientropy.copying import Copy
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
+from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster import ring
@@ -159,7 +160,7 @@ class Driver:
         self._ballots = elector.ballots
         self._outbox = outbox
         self._rng = rng
-        self._seq = life | 1 << 38
+        self._seq = life | RequestIds.MOVES
         self.stats = cluster.stats
         self.now_ms = now_ms
         self.has_work = True  # `moves` must look for work again

@@ -39,6 +39,7 @@ from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
+from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
@@ -58,7 +59,6 @@ from dynamo.core.tombstones.marks import Marks
 from dynamo.core.values.records import CHECK_BYTES, intact
 
 PAGE_BYTES = 1 << 20  # limit on the rows read per checksum page, and on objects per message
-RESEND_MS = 2_000
 FRESH_MS = 2_000
 WAIT_MS = 200  # polling interval for conditions that no message signals
 # Interval between scans for rows of unowned partitions; ring changes also trigger one. Drops are
@@ -170,7 +170,7 @@ class RowHandover:
         self._detector = detector
         self._hints = hints
         self._outbox = outbox
-        self._seq = life | 1 << 38
+        self._seq = life | RequestIds.ROW_HANDOVER
         self.stats = replica.stats
         self._now_ms = 0
         self._partitions: dict[int, _Orphan] = {}

@@ -55,6 +55,7 @@ import mmh3
 
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
+from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import partition_of_storage_key
@@ -71,7 +72,6 @@ from dynamo.core.tombstones.marks import MARK_MAX, Marks
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
 
-RESEND_MS = 2_000
 SWEEP_PARTITIONS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
 TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged in the next round
 SWEEPS_KEPT = 8  # recent sweep responses remembered per leader
@@ -206,7 +206,7 @@ class TombstoneGC:
         self._detector = detector
         self._hints = hints
         self._outbox = outbox
-        self._seq = life | 3 << 37
+        self._seq = life | RequestIds.TOMBSTONE_GC
         self.stats = replica.stats
         self._due_ms = 0
         self._next_ms = 0  # when the next sweep may begin

@@ -24,6 +24,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.storage_keys import partition_of_storage_key
@@ -41,7 +42,6 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
 
 PAGE_BYTES = 1 << 20
-RESEND_MS = 2_000
 WAIT_MS = 200
 ROWS_A_STEP = 2_000  # maximum rows scanned per step to build the next request
 # A key costs a replica about 20 µs, which delays its clients. 10,000 keys/s take 20% of its time.
@@ -130,7 +130,7 @@ class Returning:
         self._outbox = outbox
         self._replica = replica
         self._cluster = cluster
-        self._seq = life | 5 << 36
+        self._seq = life | RequestIds.RETURNING
         self.stats = replica.stats
         self._due_ms = 0
         self._report_ms = 0

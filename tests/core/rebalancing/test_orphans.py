@@ -8,10 +8,11 @@ import pytest
 
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
+from dynamo.core.base.background_requests import RESEND_MS
 from dynamo.core.base.spaces import OBJECTS, QUARANTINE
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVED, DesiredStatus
-from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RESEND_MS, RowHandover
+from dynamo.core.rebalancing.row_handover import FRESH_MS, LOOK_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES
