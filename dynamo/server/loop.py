@@ -32,7 +32,15 @@ from typing import Any, Protocol
 import zmq
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.frames import Ages, Frame, decode_frame, encode_frame, frame_tag, only_claims
+from dynamo.core.base.frames import (
+    NO_TAG,
+    Ages,
+    Frame,
+    decode_frame,
+    encode_frame,
+    frame_tag,
+    only_claims,
+)
 from dynamo.core.base.messages import (
     FROM_CLIENT,
     FROM_GHOST,
@@ -83,7 +91,6 @@ STEP_SLOW_MS = 1_000
 OPEN_DOOR = "--insecure: any host that can reach this node can read and change all data"
 
 MORE = int(zmq.RCVMORE)
-NO_TAG = bytes(8)  # sent by a client that does not know its ring yet
 
 
 class StartError(Exception):

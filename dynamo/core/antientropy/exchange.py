@@ -35,7 +35,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
-from dynamo.core.base.pace import NEVER_MS, Pace
+from dynamo.core.base.pace import Pace
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.items import UNKNOWN
 from dynamo.core.cluster.ring import COPYING, Table

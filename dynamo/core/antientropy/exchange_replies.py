@@ -12,6 +12,7 @@ from dynamo.core.antientropy.peer_progress import PeerProgress
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.base.store import Row
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import GROUP_BYTES, unequal
@@ -22,7 +23,6 @@ PAGE_BYTES = 1 << 20
 SPANS_MAX = 64  # maximum ranges per page; each costs a seek
 
 Span = list[bytes]  # [start, end) storage keys
-Row = tuple[bytes, bytes]
 
 
 def read_page(

@@ -9,8 +9,7 @@ from __future__ import annotations
 import mmh3
 
 from dynamo.core.base import reports
-from dynamo.core.base.pace import NEVER_MS
-from dynamo.core.base.turn import Turn
+from dynamo.core.base.turn import NEVER_MS, Turn
 from dynamo.core.cluster.ring import COPYING, Ownership
 from dynamo.core.rows.trees import Trees
 

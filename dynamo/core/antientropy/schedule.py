@@ -22,7 +22,8 @@ from dynamo.core.antientropy.merkle_diff import (
 from dynamo.core.antientropy.peer_progress import Peer, PeerProgress
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.base.pace import NEVER_MS, Pace
+from dynamo.core.base.pace import Pace
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.safety.sync_status import SyncStatus
 

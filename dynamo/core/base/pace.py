@@ -14,6 +14,7 @@ Source: riak_kv#689 (tree building that cost a third of throughput).
 from __future__ import annotations
 
 from dynamo.core.base.config import Config
+from dynamo.core.base.turn import NEVER_MS
 
 # The default rate. Other background work scales with the configured rate relative to this.
 USUAL_BYTES_PER_S = Config().exchange_bytes_per_s
@@ -28,7 +29,6 @@ PACE_BURST_MS = 20
 BUSY_MS = 100  # a node counts as busy for this long after a client request
 CALM_WAIT_MS = 2.0  # queuing delay up to which there is no backoff
 SLOWEST = 16.0
-NEVER_MS = 1 << 62
 
 
 class TokenBucket:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+# Later than any time. The expiry index stores it, and a TTL must be below it.
+NEVER_MS = 1 << 62
+
 
 class Turn:
     """The current step's number and time, and the flags that components set during it."""

@@ -31,7 +31,6 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
 
 RETRY_AFTER_MS = 50
-PUT_ID_BYTES = 16
 
 Client = Any  # bytes for a local client, or (peer, req) for a forwarded request
 

@@ -35,10 +35,11 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import PUT_ID_BYTES, Client, as_values
+from dynamo.core.coordinator.requests import Client, as_values
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum.levels import level
+from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES

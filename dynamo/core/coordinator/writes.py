@@ -59,6 +59,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -70,7 +71,6 @@ from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import Put
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
-    PUT_ID_BYTES,
     Client,
     Operations,
     Refused,
@@ -82,7 +82,7 @@ from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.updates import Update, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.quorum import levels
-from dynamo.core.rows.expiry_index import NEVER_MS
+from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal

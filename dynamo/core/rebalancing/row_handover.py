@@ -50,9 +50,9 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.cluster.ring import Ownership
-from dynamo.core.coordinator.requests import PUT_ID_BYTES, Operations
+from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.put_ids import TOLD_MAX
+from dynamo.core.rows.put_ids import PUT_ID_BYTES, TOLD_MAX
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import collected
 from dynamo.core.tombstones.marks import Marks

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 from dynamo.core.base.spaces import FADING, META
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECK_BYTES, intact
 
-NEVER_MS = 1 << 62
 NOTED = b"fading"  # META key, present while the index is complete
 
 _LINE = Struct(">4q")

@@ -16,6 +16,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key, skey_prefix
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 
+PUT_ID_BYTES = 16
 FORGET_LATE_MS = 250  # delay that lets an idle node expire many ids in one wakeup
 PARTITION_BITS = 16
 PARTITION_MASK = (1 << PARTITION_BITS) - 1

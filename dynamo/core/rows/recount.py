@@ -16,10 +16,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dynamo.core.base.pace import NEVER_MS, USUAL_BYTES_PER_S, Pace
+from dynamo.core.base.pace import USUAL_BYTES_PER_S, Pace
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import CHECK_BYTES, counted, intact, seal_record

@@ -27,11 +27,9 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.ring import Ownership, Table
 from dynamo.core.quorum import levels
-from dynamo.core.rows.put_ids import TOLD_MAX
+from dynamo.core.rows.put_ids import PUT_ID_BYTES, TOLD_MAX
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import Ballots, Held
-
-PUT_ID_BYTES = 16
 
 
 class SyncStatus:
