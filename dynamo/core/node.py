@@ -77,7 +77,7 @@ from dynamo.core.coordinator.ranges import Ranges
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Operations, Requests
+from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.scanning import Scanning
 from dynamo.core.coordinator.serving import Serving
@@ -650,20 +650,6 @@ class Node:
             "locked_out": self.detector.locked_out,
             **self.configured,
         }
-
-    @property
-    def requests(self) -> Requests:
-        """The coordinator's components as one object, for programs written against 0.3.0."""
-        return Requests(
-            config=self.config,
-            cluster=self.cluster,
-            replica=self.replica,
-            operations=self.operations,
-            replies=self.replies,
-            routing=self.routing,
-            visibility=self.visibility,
-            serving=self.serving,
-        )
 
     @property
     def boot(self) -> int:

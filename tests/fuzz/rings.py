@@ -100,7 +100,7 @@ def play(seed: bytes, sequences: int, hostile_peers: bool) -> bool:
         assert len(node.events) <= EVENTS_MAX
     hand.run(1_200)  # past every deadline
     for node in hand.nodes.values():
-        assert len(node.requests.pending) <= PENDING_MAX, "expired requests are still pending"
+        assert len(node.operations.pending) <= PENDING_MAX, "expired requests are still pending"
     if not hostile_peers:
         hand.settle()
         assert hand.read(hand.names[1], key=HONEST) == ["stays"]

@@ -267,7 +267,7 @@ def test_crash_loop_restarts_a_node_with_a_rising_boot_counter() -> None:
         cluster.run(5)
         node = cluster.world.hosts["n1"].node
         if node is not None:
-            boots.append(node.replica.boot)
+            boots.append(node.replica.identity.boot)
     assert cluster.world.marks["died again and again"] >= 5
     assert boots == sorted(boots)
     assert boots[-1] >= 6

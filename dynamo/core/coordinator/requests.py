@@ -19,7 +19,6 @@ from heapq import heappop, heappush
 from typing import Any
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.compat import Requests as Requests
 from dynamo.core.base.messages import (
     ALL,
     INVALID,

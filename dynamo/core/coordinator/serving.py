@@ -13,8 +13,6 @@ Source: Dynamo §4.5-4.6.
 
 from __future__ import annotations
 
-from typing import Any
-
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import (
@@ -186,9 +184,3 @@ class Serving:
             client, m.GetOk(asked.req, context, values, [self._me], part, check, identical)
         )
         return True
-
-
-def answer_alone(requests: Any, client: Client, asked: m.Get, skey: bytes) -> bool:
-    """`Serving.answer_alone` with its 0.3.0 signature. `requests` is `Node.requests`."""
-    serving: Serving = requests.serving
-    return serving.answer_alone(client, asked, skey)

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from dynamo.core.base import groups
-from dynamo.core.base.compat import delegate
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS, QUARANTINE
 from dynamo.core.base.storage_keys import partition_of_storage_key, skey_key
@@ -555,12 +554,3 @@ class Replica:
 def _seems_purged(partition: int, held: int, values: list[dvv.Value]) -> bool:
     """Whether a local actor has no entry in the row, and no values in an incoming clock."""
     return not held and not values and partition != HINT_PARTITION
-
-
-# Names that 0.3.0 had on Replica itself.
-delegate(Replica, "ids", "doubt_ids doubt_ids_between forget_due_ms forget_ids haunt")
-delegate(Replica, "ids", "hold_ids ids_of keep_missed knows_ids load_ids lose_ids miss_ids")
-delegate(Replica, "ids", "next_due_ms remember remember_all restore_ids revive")
-delegate(Replica, "identity", "boot counts disown doubt incarnation is_new is_own lapsed prefix")
-delegate(Replica, "identity", "rename renew retire retired_actors roll_back set_boot set_synced")
-delegate(Replica, "identity", "stirred synced synced_arcs take_doubted")
